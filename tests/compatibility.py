@@ -53,6 +53,7 @@ Where releases of etcd differ, the server behaves like the newest one.
 
 PATHS = {
     "/v3/…": "",
+    "/v2/…": "like etcd 3.4, [with a few exceptions](v2.md#differences-from-etcd-34)",
     "/version": "",
     "/health": "",
     "/livez": "",
@@ -61,7 +62,7 @@ PATHS = {
     "/debug/vars": "only the state of Raft",
     "/debug/pprof": "",
 }
-_LIMITED = {"/metrics", "/debug/vars"}
+_LIMITED = {"/v2/…", "/metrics", "/debug/vars"}
 _MISSING = {"/debug/pprof"}
 
 _SUPPORT = {
@@ -69,7 +70,7 @@ _SUPPORT = {
     Support.ACCEPTED: "Accepted, without effect",
     Support.REFUSED: "Not supported, and refused unless they have their default",
 }
-_OWN = {"idle-stop", "ready-fd"}
+_OWN = {"idle-stop", "ready-fd", "discovery-srv-resolver"}
 
 
 def document() -> str:

@@ -26,6 +26,7 @@ from coord.server.member.housekeeping import (
     freeze_startup_objects,
     unfreeze_and_collect,
 )
+from coord.server.peers.discovery import ClusterFull
 from coord.server.server import Server, StartError
 from coord.server.settings.config import ServerConfig
 
@@ -84,6 +85,8 @@ async def _serve(config: ServerConfig, on_idle: Callable[[Server], bool] | None)
     received: list[signal.Signals] = []
     stopping = asyncio.Event()
     _handle_signals(received, stopping)
+    if config.is_proxy:
+        return await _run_proxy(config, stopping), received[0] if received else None
     while True:
         server = Server(config, on_idle=on_idle)
         code = await _run_server(server, stopping)
@@ -131,10 +134,12 @@ async def _run_server(server: Server, stopping: asyncio.Event) -> int:
         if server.started:
             freeze_startup_objects()
             collector.start()
-            _notify_ready_fd(server.config.ready_fd)
-            notify_systemd("READY=1")
+            _notify_ready(server.config)
             await ending
     except (StartError, CoordError, OSError) as error:
+        if isinstance(error, ClusterFull) and server.config.discovery.fallback == "proxy":
+            _log.warning("discovery cluster is full, falling back to proxy", reason=str(error))
+            return await _run_proxy(server.config, stopping)
         _log.fatal("failed to start etcd", error=str(error))
         await server.stop()
         return 1
@@ -152,6 +157,18 @@ async def _run_server(server: Server, stopping: asyncio.Event) -> int:
     return 1 if server.failure is not None else 0
 
 
+async def _run_proxy(config: ServerConfig, stopping: asyncio.Event) -> int:
+    """Forward requests of the v2 API until the process should stop; returns the exit code."""
+    from coord.server.v2.proxy import run_proxy  # members do not need its HTTP client
+
+    try:
+        await _first(run_proxy(config, lambda: _notify_ready(config)), stopping.wait())
+    except (CoordError, OSError) as error:
+        _log.fatal("the proxy failed", error=str(error))
+        return 1
+    return 0
+
+
 async def _first(*works: Awaitable[Any]) -> None:
     """Wait until one of them has ended, and cancel the others.
 
@@ -167,6 +184,11 @@ async def _first(*works: Awaitable[Any]) -> None:
         await asyncio.wait(tasks)
     for task in done:
         task.result()
+
+
+def _notify_ready(config: ServerConfig) -> None:
+    _notify_ready_fd(config.ready_fd)
+    notify_systemd("READY=1")
 
 
 def _notify_ready_fd(fd: int) -> None:

@@ -26,6 +26,7 @@ from coord.server.member.boot import open_member
 from coord.server.member.credentials import JsonWebTokens
 from coord.server.member.housekeeping import AutoCompactor, Periodic, make_compaction_policy
 from coord.server.member.member import Member
+from coord.server.peers.discovery import discover_cluster
 from coord.server.peers.joining import contact_cluster
 from coord.server.peers.service import PeerService, StateSender
 from coord.server.settings.config import ServerConfig, Url, parse_url
@@ -36,6 +37,7 @@ from coord.server.transport.handler_table import Health, Row, Table
 from coord.server.transport.listeners import Certificates
 from coord.server.transport.self_signed import add_certificates
 from coord.server.transport.web import Access, web_handler
+from coord.server.v2.api import V2Api
 from coord.server.version import ETCD_VERSION, coord_version
 
 _log = logger(__name__)
@@ -148,6 +150,7 @@ class Server:
             StartError: An address is in use, or the data directory cannot be used.
             CertificateError: A certificate or key file cannot be used.
             ConfigError: The keys for tokens cannot be used.
+            DiscoveryError: Discovery failed, or the cluster is complete without this server.
         """
         config = self.config
         _log.info(
@@ -168,6 +171,7 @@ class Server:
                 listeners.check_free(url)
                 if url.secure:
                     certificates.server_context()
+            await discover_cluster(config)
             joining = None if self._memory else await contact_cluster(config)
             self._member = open_member(config, loop, memory=self._memory, joining=joining, on_fatal=self.fail)
             self._table = self._make_table(self._member)
@@ -236,11 +240,11 @@ class Server:
     def _listen_http(self, member: Member, table: Table, grpc: GrpcServer, certificates: Certificates) -> None:
         """Serve HTTP/1.1 on the addresses for gRPC, or on addresses of its own if there are any."""
         config = self.config
-        names = [parse_url(url).host for url in config.advertise_client_urls]
-        access = Access(config.host_whitelist, config.cors, names)
+        access = Access.of(config)
         pages = Pages(member, table)
         gateway = Gateway(table, receive_bytes_max=config.receive_bytes_max, handler_failed=grpc.handler_failed)
-        handler = web_handler(access, pages.find, gateway.handle if config.enable_grpc_gateway else None)
+        v3 = gateway.handle if config.enable_grpc_gateway else None
+        handler = web_handler(access, pages.find, v3, V2Api(member, table).handle)
         if not config.listen_client_http_urls:
             grpc.http = handler
         for url in config.listen_client_http_urls:

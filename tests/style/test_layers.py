@@ -72,7 +72,7 @@ LAYERS = (
     Layer("coord.server.mvcc*", (*SERVER_VALUES, "coord.server.mvcc"), (*TASKS, *NETWORK, *DISK, *CHANCE)),
     *(
         Layer(f"coord.server.{name}", (*SERVER_VALUES, "coord.server", WIRE), (*TASKS, *NETWORK, *DISK, *CHANCE))
-        for name in ("machine*", "member.commands", "member.commands")
+        for name in ("machine*", "member.commands", "v2.store")
     ),
     # storage: bytes and files; not what the bytes mean
     Layer(

@@ -24,6 +24,7 @@ from coord.server.machine.txn import RESPONSE_TOO_LARGE, Transactions, Writer, t
 from coord.server.mvcc.store import Store, compact_steps, hash_steps, is_compaction_pending, varint
 from coord.server.mvcc.watchers import WatchHub
 from coord.server.storage.backend import Backend, Bucket
+from coord.server.v2.store import V2Store, v2_cost
 from coord.statuses import COMPACTED, CORRUPT, FUTURE_REVISION, LEASE_NOT_FOUND, NO_SPACE, Refused, Status
 from coord.wire import mvcc_pb2
 from coord.wire import rpc_pb2 as pb
@@ -61,6 +62,7 @@ class StateMachine:
         self.alarms = Alarms(backend)
         self.members = Members(backend)
         self.auth = AuthStore(backend, self.lessor, Logins(now, auth_token_ttl))
+        self.v2 = V2Store(backend)
         self._ids = b"\x08%b\x10%b" % (varint(cluster_id), varint(member_id))
         self._cluster_id, self._member_id = cluster_id, member_id
         self._term = term
@@ -82,6 +84,7 @@ class StateMachine:
             "member_attributes": self._member_attributes,
             "membership_change": self._membership_change,
             "login": self._login,
+            "v2": self.v2.apply,
         }
         for kind, (change, response) in self.auth.commands.items():
             self._handlers[kind] = partial(self._change_auth, change, response)
@@ -341,6 +344,7 @@ class StateMachine:
         self.alarms.load()
         self.members.load()
         self.auth.load()
+        self.v2.load()
         self.lessor.load()
         leases = yield from self.store.load()
         self.lessor.load_keys(leases.items())
@@ -387,7 +391,9 @@ def _unknown(kind: object) -> Response:
 
 # --- Alarms
 
-_REFUSED_IF_CORRUPT: Final = frozenset(("put", "delete_range", "txn", "compaction", "lease_grant", "lease_revoke"))
+_REFUSED_IF_CORRUPT: Final = frozenset(
+    ("put", "delete_range", "txn", "compaction", "lease_grant", "lease_revoke", "v2")
+)
 
 
 class Alarms:
@@ -447,6 +453,7 @@ class Alarms:
         if kind in _REFUSED_IF_CORRUPT and self.is_set(pb.CORRUPT):
             raise Refused(CORRUPT)
         adds = kind in ("put", "lease_grant") or (kind == "txn" and txn_cost(envelope.txn) > 0)
+        adds = adds or (kind == "v2" and v2_cost(envelope.v2) > 0)
         if adds and self.is_set(pb.NOSPACE):
             raise Refused(NO_SPACE)
 

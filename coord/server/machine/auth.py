@@ -110,7 +110,7 @@ class AuthStore:
                 self.check_txn(envelope, envelope.txn)
             case "lease_revoke":
                 self.check_leases(envelope, (envelope.lease_revoke.ID,), write=True)
-            case _ if kind in self.commands:
+            case _ if kind in self.commands or kind == "v2":
                 self.check_admin(envelope)
             case _:
                 pass  # was checked before it was proposed, or comes from the server itself

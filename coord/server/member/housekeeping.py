@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol
 
+from coord.server.entry_pb2 import V2Command
 from coord.server.logs import logger
 from coord.server.machine.apply import StateMachine
 from coord.server.machine.auth import ROOT
@@ -20,6 +21,7 @@ from coord.server.member.metrics import Metrics
 from coord.server.member.pending import Pending
 from coord.server.mvcc.store import WAITING
 from coord.server.mvcc.watchers import WatchHub
+from coord.server.v2.store import V2Store
 from coord.statuses import COMPACTED, LEASE_NOT_FOUND, NOT_LEADER, STOPPED, Refused
 from coord.wire.rpc_pb2 import CompactionRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest
 
@@ -234,6 +236,42 @@ class PauseDetector:
             _log.warning("the server was paused; extending all leases", seconds=round(pause, 3))
             self.extend_leases(pause)
         return now
+
+
+# --- TTLs of the v2 API
+
+
+class V2Expiry:
+    """Deletes expired v2 keys through the log, one batch at a time.
+
+    Unlike leases, these keys expire by the wall clock: the API tells clients the date of the expiration.
+    """
+
+    def __init__(self, store: V2Store, propose: Callable[..., Pending[Any]], is_leader: Callable[[], bool]) -> None:
+        self._store = store
+        self._propose = propose
+        self._is_leader = is_leader
+        self._in_progress = False
+
+    def scan(self) -> None:
+        """Propose to delete what has expired. Call this regularly."""
+        now = time.time_ns()
+        if self._in_progress or not self._store.has_expired(now) or not self._is_leader():
+            return
+        try:
+            pending = self._propose(user=ROOT, v2=V2Command(action="expire", time=now))
+        except Refused as refused:
+            _log.warning("could not propose to delete expired v2 keys", why=str(refused))
+            return
+        self._in_progress = True
+        pending.on_done(self._answered)
+
+    def _answered(self, pending: Pending[Any]) -> None:
+        self._in_progress = False
+        if pending.error is None:
+            self.scan()
+        else:
+            _log.warning("failed to delete expired v2 keys", why=str(pending.error))
 
 
 # --- Automatic compaction: ``--auto-compaction-mode`` and ``--auto-compaction-retention``

@@ -23,6 +23,7 @@ from coord.server.member.housekeeping import (
     LeaseExpiry,
     PauseDetector,
     Periodic,
+    V2Expiry,
     WatcherCatchUp,
 )
 from coord.server.member.journal import Journal
@@ -103,6 +104,7 @@ class Member:
         self._leader_term = 0
         self._expiry = LeaseExpiry(state.lessor, replica.propose, clock.now, lambda: self._leader_term, self.metrics)
         checkpoints = LeaseCheckpointer(state.lessor, replica.propose, clock.now, lambda: self._leader_term)
+        v2_expiry = V2Expiry(state.v2, replica.propose, lambda: replica.is_leader)
         self._corruption = CorruptionCheck(replica, network)
         self._compaction = CompactionRunner(loop, state, replica.seal, replica.fatal)
         replica.compaction_finished = self._compaction_finished
@@ -119,6 +121,7 @@ class Member:
             Periodic(loop, TICK_SECONDS, clock.tick, replica.fatal),
             Periodic(loop, LEASE_SCAN_SECONDS, self._expiry.scan, replica.fatal),
             Periodic(loop, LEASE_SCAN_SECONDS, checkpoints.scan, replica.fatal),
+            Periodic(loop, LEASE_SCAN_SECONDS, v2_expiry.scan, replica.fatal),
             Periodic(loop, _MAINTENANCE_SECONDS, self._maintain, replica.fatal),
             Periodic(loop, TICK_SECONDS, watchers.check, replica.fatal),
         ]
@@ -259,6 +262,8 @@ class Member:
     async def drain(self, grace: float = 5.0) -> None:
         """Refuse new requests and wait for pending ones. This needs the connections to the other members."""
         self._stop_timers()
+        for watcher in self.state.v2.history.watchers:
+            self.state.v2.history.cancel(watcher)
         await self._corruption.stop()
         await self.replica.stop(grace)
 

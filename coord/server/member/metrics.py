@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict, deque
 from dataclasses import dataclass, field
 
 _SECONDS = tuple(0.0001 * 2**n for n in range(17))
@@ -44,6 +45,32 @@ def _counts() -> Histogram:
     return Histogram(_COUNTS)
 
 
+class Appends:
+    """The append messages that this member has sent to one follower.
+
+    Attributes:
+        sent: Number of all messages.
+        lost: Number of those that could not be delivered.
+        round_trips: Seconds until the next response, for a sample of recent messages.
+    """
+
+    def __init__(self) -> None:
+        self.sent = self.lost = 0
+        self.round_trips: deque[float] = deque(maxlen=100)
+        self._waiting_since = 0.0
+
+    def on_send(self, now: float) -> None:
+        """Count a message."""
+        self.sent += 1
+        self._waiting_since = self._waiting_since or now
+
+    def on_response(self, now: float) -> None:
+        """End the round trip that is being measured."""
+        if self._waiting_since:
+            self.round_trips.append(now - self._waiting_since)
+            self._waiting_since = 0.0
+
+
 @dataclass(slots=True)
 class Metrics:
     """All metrics of one replica."""
@@ -59,6 +86,8 @@ class Metrics:
     snapshots: int = 0
     leases_expired: int = 0
     pauses: int = 0
+    appends_received: int = 0
+    appends: defaultdict[int, Appends] = field(default_factory=lambda: defaultdict(Appends))
     fsync_seconds: Histogram = field(default_factory=_seconds)
     flush_seconds: Histogram = field(default_factory=_seconds)
     loop_lag_seconds: Histogram = field(default_factory=_seconds)

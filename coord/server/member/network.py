@@ -189,15 +189,23 @@ class Network:
                 self._handle_snapshot_message(message, message.snapshot)
             elif message.kind is Kind.PROP:
                 self._replica.propose_forwarded(message)
+            elif message.kind is Kind.APP:
+                self._replica.metrics.appends_received += 1
+            elif message.kind is Kind.APP_RESP:
+                self._replica.metrics.appends[message.sender].on_response(time.monotonic())
         self._replica.step([each for each in messages if each.kind not in _HANDLED_SEPARATELY])
 
     def _send(self, messages: Sequence[Message]) -> None:
         for message in messages:
             if message.kind is Kind.SNAP:
                 self._fetch_deadlines[message.to] = self._loop.time() + SNAPSHOT_RETRY_SECONDS
+            elif message.kind is Kind.APP:
+                self._replica.metrics.appends[message.to].on_send(time.monotonic())
         self._peers.send(messages)
 
     def _message_lost(self, message: Message) -> None:
+        if message.kind is Kind.APP:
+            self._replica.metrics.appends[message.to].lost += 1
         if message.kind is Kind.SNAP:
             self._fetch_deadlines.pop(message.to, None)
             self._raft.report_snapshot(message.to, ok=False)

@@ -28,6 +28,7 @@ from coord.server.member import commands
 from coord.server.member.journal import Journal
 from coord.server.member.pending import Pending
 from coord.server.raft.core import Kind, Message
+from coord.server.v2.store import v2_cost
 from coord.statuses import Refused, Status
 from coord.wire.rpc_pb2 import AlarmRequest, AlarmType
 
@@ -446,6 +447,8 @@ def cost(body: dict[str, Any]) -> int:
         return put_cost(put)
     if (txn := body.get("txn")) is not None:
         return txn_cost(txn)
+    if (v2 := body.get("v2")) is not None:
+        return v2_cost(v2)
     return LEASE_OVERHEAD if "lease_grant" in body else 0
 
 

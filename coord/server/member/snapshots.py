@@ -1,7 +1,7 @@
 """Snapshots in the format of etcd: creates them, reads them, and creates a data directory from one.
 
 Keys, leases, alarms, users and roles have the same records here and in etcd, so they are copied. Only the records about
-the members and about the database itself differ.
+the members and about the database itself differ. The keys of the v2 API have a bucket that etcd ignores.
 
 Source: etcd etcdutl/snapshot/v3_snapshot.go, server/storage/schema.
 """
@@ -39,7 +39,7 @@ from coord.wire.rpc_pb2 import Member
 PART_BYTES: Final = 1 << 18
 """Size of the parts in which a file is made. Each takes a few milliseconds."""
 
-_COPIED: Final = (Bucket.ALARM, Bucket.AUTH, Bucket.AUTH_ROLES, Bucket.AUTH_USERS, Bucket.KEY, Bucket.LEASE)
+_COPIED: Final = (Bucket.ALARM, Bucket.AUTH, Bucket.AUTH_ROLES, Bucket.AUTH_USERS, Bucket.KEY, Bucket.LEASE, Bucket.V2)
 _COMPACTIONS: Final = (FINISHED_COMPACTION, SCHEDULED_COMPACTION)
 _FLUSH_BYTES: Final = 16 << 20
 

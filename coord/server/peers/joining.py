@@ -72,7 +72,7 @@ async def _join(config: ServerConfig) -> RunningCluster:
             if left <= 0:
                 raise failure
             try:
-                return _joining(config, await _request_members(dialer, url, min(left, REQUEST_SECONDS)))
+                return _joining(config, await request_members(dialer, url, min(left, REQUEST_SECONDS)))
             except grpc.aio.AioRpcError as error:
                 reason, answered = str(error.details()), error.code() not in _NO_ANSWER
             except BootRefused as refused:
@@ -134,7 +134,7 @@ async def _check_not_started_before(config: ServerConfig) -> None:
 
     async def check(url: str) -> None:
         try:
-            found = await _request_members(dialer, url, FOUNDING_SECONDS)
+            found = await request_members(dialer, url, FOUNDING_SECONDS)
         except grpc.aio.AioRpcError:
             return  # not running yet, or another program
         if found.cluster_id == own.cluster_id:
@@ -159,7 +159,12 @@ def _other_urls(config: ServerConfig) -> list[str]:
     return [url for name, urls in config.members().items() if name != config.name for url in urls]
 
 
-async def _request_members(dialer: Dialer, url: str, timeout: float) -> MembersResponse:
+async def request_members(dialer: Dialer, url: str, timeout: float) -> MembersResponse:
+    """Ask the member at a peer URL for all members.
+
+    Raises:
+        grpc.aio.AioRpcError: It does not answer.
+    """
     async with dialer.open(url) as channel:
         call = channel.unary_unary(MEMBERS.path, MEMBERS.request.SerializeToString, MEMBERS.response.FromString)
         response: MembersResponse = await call(MembersRequest(), timeout=timeout)

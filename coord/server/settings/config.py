@@ -147,6 +147,82 @@ class TlsLimits:
                 raise ConfigError(f'unexpected TLS cipher suite "{suite}"')
 
 
+@dataclass(frozen=True, slots=True)
+class Discovery:
+    """How the first members of a cluster find each other: by `url`, by `token`, or by `domain`.
+
+    Attributes:
+        url: A directory of the v2 API in another cluster, the discovery service.
+        http_proxy: The proxy for requests to `url`.
+        token: The name of this cluster in a discovery service that speaks v3.
+        endpoints: The client URLs of that service.
+        insecure: Use no TLS for endpoints without a scheme, unless there are certificates.
+        cacert: The CA certificates that verify the discovery service.
+        cert: The client certificate for it.
+        key: The private key of `cert`.
+        user: The user at the discovery service, as NAME or NAME:PASSWORD.
+        password: The password of `user`.
+        timeout_s: The time limit for one request.
+        domain: The domain whose SRV records name the members.
+        suffix: Distinguishes the records of several clusters in one domain.
+        resolver: The DNS server for the SRV records as IP:port; empty for that of the system.
+        fallback: What a surplus server does: "proxy" or "exit".
+    """
+
+    url: str = ""
+    http_proxy: str = ""
+    token: str = ""
+    endpoints: Sequence[str] = ()
+    insecure: bool = True
+    cacert: str = ""
+    cert: str = ""
+    key: str = ""
+    user: str = ""
+    password: str = field(default="", repr=False)
+    timeout_s: float = 5.0
+    domain: str = ""
+    suffix: str = ""
+    resolver: str = ""
+    fallback: str = "proxy"
+
+    @property
+    def enabled(self) -> bool:
+        """True if any kind of discovery is configured."""
+        return bool(self.url or self.token or self.domain)
+
+    @property
+    def security(self) -> Security:
+        """TLS for connections to the discovery service."""
+        return Security(cert_file=self.cert, key_file=self.key, trusted_ca_file=self.cacert)
+
+    @property
+    def login(self) -> tuple[str, str] | None:
+        """User and password, if there is a user."""
+        name, _, password = self.user.partition(":")
+        return (name, self.password or password) if name else None
+
+    @property
+    def endpoint_urls(self) -> list[str]:
+        """The `endpoints`, each with a scheme."""
+        scheme = "http" if self.insecure and not (self.cacert or self.cert) else "https"
+        return [each if "://" in each else f"{scheme}://{each}" for each in self.endpoints]
+
+    def validate(self) -> None:
+        """Check everything that does not need the network.
+
+        Raises:
+            ConfigError: If a setting is invalid.
+        """
+        if bool(self.token) != bool(self.endpoints):
+            raise ConfigError("both --discovery-token and --discovery-endpoints must be set")
+        if self.url and not re.fullmatch(r"https?://[^/\s]+/[^?#\s]+", self.url):
+            raise ConfigError("--discovery must be a URL with a token; `coord discovery new` creates one")
+        if self.resolver and not _parse_config_url(f"http://{self.resolver}").host_is_ip:
+            raise ConfigError("--discovery-srv-resolver must be IP:port")
+        for url in self.endpoint_urls:
+            _parse_config_url(url)
+
+
 # --- Server settings
 
 DEFAULT_NAME = "default"
@@ -186,6 +262,7 @@ class ServerConfig:
         listen_client_http_urls: The addresses for HTTP/1.1. If set, `listen_client_urls` accept only gRPC.
         listen_metrics_urls: More addresses for the pages about health and metrics.
         enable_grpc_gateway: Serve the JSON gateway.
+        enable_v2: Serve the v2 API. None means only on loopback addresses and without authentication.
         cors: The origins of web pages that may use the server, ``*`` for all. By default all may, but none may use a
             loopback address.
         host_whitelist: The accepted names in the Host header, ``*`` for all. By default all are accepted, but for a
@@ -199,6 +276,11 @@ class ServerConfig:
             permanently.
         initial_cluster_token: A part of the member ids, so that two clusters with the same addresses have different
             ids.
+        discovery: Finds the first members, in place of `initial_cluster`.
+        proxy: "off" for a member; "on" or "readonly" for a proxy of the v2 API.
+        proxy_failure_wait_ms: The time between the health checks of a proxy.
+        proxy_refresh_interval_ms: The time after which a proxy asks for the members again.
+        proxy_dial_timeout_ms: The time in which a proxy must connect to a member; 0 for no limit.
         client_security: TLS for clients.
         auth_token: The kind of tokens for users: "simple", or ``jwt,sign-method=…,priv-key=…``.
         auth_token_ttl_s: How long a simple token lives after its last use.
@@ -250,6 +332,7 @@ class ServerConfig:
     listen_client_http_urls: Sequence[str] = ()
     listen_metrics_urls: Sequence[str] = ()
     enable_grpc_gateway: bool = True
+    enable_v2: bool | None = None
     cors: Sequence[str] = ()
     host_whitelist: Sequence[str] = ()
     listen_peer_urls: Sequence[str] = ()
@@ -258,6 +341,11 @@ class ServerConfig:
     initial_cluster_state: str = "new"
     initial_cluster_token: str = "etcd-cluster"
     force_new_cluster: bool = False
+    discovery: Discovery = field(default_factory=Discovery)
+    proxy: str = "off"
+    proxy_failure_wait_ms: int = 5000
+    proxy_refresh_interval_ms: int = 30_000
+    proxy_dial_timeout_ms: int = 1000
     client_security: Security = field(default_factory=Security)
     peer_security: Security = field(default_factory=Security)
     auth_token: str = "simple"
@@ -312,6 +400,16 @@ class ServerConfig:
         return any(log.glob("*.wal"))
 
     @property
+    def proxy_file(self) -> Path:
+        """The file in which a proxy remembers its cluster."""
+        return Path(self.directory, "proxy", "cluster")
+
+    @property
+    def is_proxy(self) -> bool:
+        """True if this server is told to be a proxy, or has been one. A proxy never becomes a member by itself."""
+        return self.proxy != "off" or os.path.exists(self.proxy_file)
+
+    @property
     def quota_bytes(self) -> int:
         """The database size at which writes are refused; 0 for no quota."""
         if self.quota_backend_bytes < 0:
@@ -362,6 +460,13 @@ class ServerConfig:
             return "revision", REVISIONS_KEPT
         return self.auto_compaction_mode, self.retention
 
+    def serves_v2(self, *, authentication: bool) -> bool:
+        """Return whether the v2 API is on, given whether authentication is enabled."""
+        if self.enable_v2 is not None:
+            return self.enable_v2
+        urls = (*self.listen_client_urls, *self.listen_client_http_urls)
+        return not authentication and all(parse_url(url).is_local for url in urls)
+
     def peer_listeners(self, members: int) -> Sequence[str]:
         """Return the addresses for other members, given the number of members in the cluster."""
         default = (DEFAULT_PEER_URL,) if self.initial_cluster or members > 1 else ()
@@ -375,15 +480,10 @@ class ServerConfig:
         """
         if not self.initial_cluster:
             return {self.name: tuple(self.initial_advertise_peer_urls)}
-        found: dict[str, list[str]] = {}
-        for part in self.initial_cluster.split(","):
-            name, sign, url = part.partition("=")
-            if not sign or not url:
-                raise ConfigError(f"empty URL given for {name.strip()!r}")
-            found.setdefault(name.strip(), []).append(url.strip())
+        found = parse_members(self.initial_cluster)
         if self.name not in found:
             raise ConfigError(f'couldn\'t find local name "{self.name}" in the initial cluster configuration')
-        return {name: tuple(urls) for name, urls in found.items()}
+        return found
 
     def validate(self) -> None:
         """Check everything that does not need the network. Adds to `warnings`.
@@ -405,6 +505,20 @@ class ServerConfig:
         except OSError as error:
             raise ConfigError(f"cannot read the data directory: {error}") from error
         if not started_before:
+            self._validate_first_start()
+        elif self.is_proxy:
+            raise ConfigError(f"{self.directory} belongs to a member; a proxy needs a data directory of its own")
+
+    def _validate_first_start(self) -> None:
+        discovery = self.discovery
+        discovery.validate()
+        sources = sum(map(bool, (self.initial_cluster, discovery.url, discovery.token, discovery.domain)))
+        choices = '"initial-cluster", "discovery", "discovery-endpoints" or "discovery-srv"'
+        if sources > 1:
+            raise ConfigError(f"multiple discovery or bootstrap flags are set. Choose one of {choices}")
+        if self.is_proxy and not sources and not os.path.exists(self.proxy_file):
+            raise ConfigError(f"a proxy must find its cluster. Choose one of {choices}")
+        if not self.is_proxy and not discovery.enabled:
             self._validate_cluster()
 
     def _validate_urls(self) -> None:
@@ -468,6 +582,9 @@ class ServerConfig:
             ("--snapshot-count", self.snapshot_count),
             ("--snapshot-catchup-entries", self.snapshot_catchup_entries),
             ("--lease-checkpoint-interval", self.lease_checkpoint_interval_s),
+            ("--discovery-request-timeout", self.discovery.timeout_s),
+            ("--proxy-failure-wait", self.proxy_failure_wait_ms),
+            ("--proxy-refresh-interval", self.proxy_refresh_interval_ms),
             ("--self-signed-cert-validity", self.self_signed_cert_validity),
         ):
             if value <= 0:
@@ -518,8 +635,22 @@ class ServerConfig:
         urls = [url for each in members.values() for url in each]
         if len(urls) != len(set(urls)):
             raise ConfigError(f'initial cluster "{self.initial_cluster}" has duplicate URLs')
-        for url in urls:
-            _parse_config_url(url)
+
+
+def parse_members(text: str) -> dict[str, tuple[str, ...]]:
+    """Return the peer URLs by name for ``name=url,…``.
+
+    Raises:
+        ConfigError: If a URL is missing or invalid.
+    """
+    found: dict[str, list[str]] = {}
+    for part in text.split(","):
+        name, sign, url = part.partition("=")
+        if not sign or not url:
+            raise ConfigError(f"empty URL given for {name.strip()!r}")
+        _parse_config_url(url)
+        found.setdefault(name.strip(), []).append(url.strip())
+    return {name: tuple(urls) for name, urls in found.items()}
 
 
 def _parse_config_url(url: str) -> Url:
@@ -581,6 +712,13 @@ class Url:
         except ValueError:
             return False
         return True
+
+    @property
+    def is_local(self) -> bool:
+        """True if other machines cannot reach the address."""
+        if self.host_is_ip:
+            return ipaddress.ip_address(self.host.partition("%")[0]).is_loopback
+        return self.is_unix or self.host == "localhost"
 
     @property
     def grpc_address(self) -> str:

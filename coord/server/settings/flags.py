@@ -12,18 +12,18 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import yaml
 from yaml.reader import Reader
 
-from coord.server.settings.config import ConfigError, Security, ServerConfig, TlsLimits, parse_duration
+from coord.server.settings.config import ConfigError, Discovery, Security, ServerConfig, TlsLimits, parse_duration
 
 Value = str | bool | int | float | tuple[str, ...]
 
-_TRUE = frozenset(("1", "t", "T", "true", "TRUE", "True"))
-_FALSE = frozenset(("0", "f", "F", "false", "FALSE", "False"))
+TRUE = frozenset(("1", "t", "T", "true", "TRUE", "True"))
+FALSE = frozenset(("0", "f", "F", "false", "FALSE", "False"))
 
 
 class FlagError(Exception):
@@ -49,9 +49,9 @@ def read_value(flag: Flag, text: str) -> Value:
         case Kind.LIST:
             return tuple(part.strip() for part in text.split(",") if part.strip())
         case Kind.BOOL:
-            if text in _TRUE:
+            if text in TRUE:
                 return True
-            if text in _FALSE:
+            if text in FALSE:
                 return False
             raise ValueError("parse error")
         case Kind.DURATION:
@@ -107,7 +107,12 @@ def _checked(flag: Flag, name: str, text: str) -> str:
     return text
 
 
-_GROUPS: dict[str, type[Any]] = {"client_security": Security, "peer_security": Security, "tls": TlsLimits}
+_GROUPS: dict[str, type[Any]] = {
+    "client_security": Security,
+    "peer_security": Security,
+    "tls": TlsLimits,
+    "discovery": Discovery,
+}
 
 
 def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfig:
@@ -132,10 +137,13 @@ def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfi
             value = value * flag.scale if isinstance(value, float) and flag.scale != 1 else value
             group, _, field = flag.field.rpartition(".")
             (groups[group] if group else fields)[field] = value
-    if "listen-client-urls" in given and "advertise-client-urls" not in given:
+    if "listen-client-urls" in given and "advertise-client-urls" not in given and given.get("proxy", "off") == "off":
         raise ConfigError("--advertise-client-urls is required when --listen-client-urls is set explicitly")
     fields |= {group: _GROUPS[group](**values) for group, values in groups.items()}
     config = ServerConfig(**fields)
+    if config.discovery.domain and not config.peer_security.trusted_ca_file:
+        # As in etcd. A forged SRV record could otherwise name any host that has a certificate of a public CA.
+        config.peer_security = replace(config.peer_security, server_name=config.discovery.domain)
     config.warnings.extend(warnings)
     _warn_of_defaults(config, given)
     config.validate()
@@ -156,7 +164,7 @@ def _gates(text: str) -> dict[str, str]:
             raise ConfigError(f"unrecognized feature gate: {gate}")
         if not sign:
             raise ConfigError(f"missing bool value for {gate}")
-        if value not in _TRUE | _FALSE:
+        if value not in TRUE | FALSE:
             raise ConfigError(f'invalid value of {gate}={value}: parsing "{value}": invalid syntax')
         if GATES[gate]:
             found[GATES[gate]] = value
@@ -269,6 +277,9 @@ def from_file(path: str) -> dict[str, str]:
         return {}
     if not isinstance(content, dict):
         raise ConfigError(f"--config-file {path} is not a map of settings")
+    if isinstance(section := content.get("discovery-config"), dict) and section.get("token"):
+        # If it was ignored like other unknown keys, each member would found a cluster of its own.
+        raise ConfigError("the section discovery-config is not supported; use discovery-token and discovery-endpoints")
     found: dict[str, str] = {}
     for key, value in content.items():
         if key in _SECURITY:
@@ -381,6 +392,7 @@ _SET = (
     ),
     Flag("listen-metrics-urls", _L, "", "more URLs for /metrics, /health, /livez and /readyz", "listen_metrics_urls"),
     Flag("enable-grpc-gateway", _B, "true", "serve the JSON gateway", "enable_grpc_gateway"),
+    Flag("enable-v2", _B, "", "serve the v2 API (default only on loopback without authentication)", "enable_v2"),
     Flag("cors", _L, "", "web pages that may use the server (default all, none on a loopback address)", "cors"),
     Flag(
         "host-whitelist",
@@ -413,6 +425,32 @@ _SET = (
         "distinguishes clusters with the same URLs",
         "initial_cluster_token",
     ),
+    Flag("discovery", _T, "", "URL at which the first members find each other", "discovery.url"),
+    Flag("discovery-proxy", _T, "", "HTTP proxy for requests to --discovery", "discovery.http_proxy"),
+    Flag("discovery-token", _T, "", "token with which the first members find each other", "discovery.token"),
+    Flag("discovery-endpoints", _L, "", "client URLs of the cluster that has the token", "discovery.endpoints"),
+    Flag("discovery-insecure-transport", _B, "true", "no TLS for endpoints without a scheme", "discovery.insecure"),
+    Flag("discovery-cacert", _T, "", "CAs that verify the discovery service", "discovery.cacert"),
+    Flag("discovery-cert", _T, "", "client certificate for the discovery service", "discovery.cert"),
+    Flag("discovery-key", _T, "", "private key of --discovery-cert", "discovery.key"),
+    Flag("discovery-user", _T, "", "user at the discovery service", "discovery.user"),
+    Flag("discovery-password", _T, "", "password of --discovery-user", "discovery.password"),
+    Flag("discovery-request-timeout", _D, "5s", "time limit for one discovery request", "discovery.timeout_s"),
+    Flag("discovery-srv", _T, "", "domain whose SRV records name the first members", "discovery.domain"),
+    Flag("discovery-srv-name", _T, "", "suffix of the service in these records", "discovery.suffix"),
+    Flag("discovery-srv-resolver", _T, "", "DNS server for these records, as IP:port", "discovery.resolver"),
+    Flag(
+        "discovery-fallback",
+        _T,
+        "proxy",
+        "proxy or exit, if the cluster is complete without this server",
+        "discovery.fallback",
+        choices=("proxy", "exit"),
+    ),
+    Flag("proxy", _T, "off", "on or readonly: be a v2 proxy, not a member", "proxy", choices=("off", "on", "readonly")),
+    Flag("proxy-failure-wait", _U, "5000", "milliseconds between health checks of members", "proxy_failure_wait_ms"),
+    Flag("proxy-refresh-interval", _U, "30000", "milliseconds between member lists", "proxy_refresh_interval_ms"),
+    Flag("proxy-dial-timeout", _U, "1000", "milliseconds to connect to a member", "proxy_dial_timeout_ms"),
     Flag("auto-compaction-mode", _T, "periodic", "periodic or revision", "auto_compaction_mode"),
     Flag("auto-compaction-retention", _T, "0", "history to keep, 0 for all", "auto_compaction_retention"),
     Flag("strict-reconfig-check", _B, "true", "refuse changes that could lose the quorum", "strict_reconfig_check"),
@@ -495,23 +533,11 @@ _ACCEPTED = (
     Flag("downgrade-check-time", _D, "5s", "", support=_OK),
     Flag("memory-mlock", _B, "false", "", support=_OK),
     Flag("bootstrap-defrag-threshold-megabytes", _U, "0", "", support=_OK),
-    Flag("proxy-failure-wait", _U, "5000", "", support=_OK),
-    Flag("proxy-refresh-interval", _U, "30000", "", support=_OK),
-    Flag("proxy-dial-timeout", _U, "1000", "", support=_OK),
     Flag("proxy-write-timeout", _U, "5000", "", support=_OK),
     Flag("proxy-read-timeout", _U, "0", "", support=_OK),
-    Flag("discovery-fallback", _T, "proxy", "", support=_OK),
     Flag("discovery-dial-timeout", _D, "2s", "", support=_OK),
-    Flag("discovery-request-timeout", _D, "5s", "", support=_OK),
     Flag("discovery-keepalive-time", _D, "2s", "", support=_OK),
     Flag("discovery-keepalive-timeout", _D, "6s", "", support=_OK),
-    Flag("discovery-insecure-transport", _B, "true", "", support=_OK),
-    Flag("discovery-insecure-skip-tls-verify", _B, "false", "", support=_OK),
-    Flag("discovery-cert", _T, "", "", support=_OK),
-    Flag("discovery-key", _T, "", "", support=_OK),
-    Flag("discovery-cacert", _T, "", "", support=_OK),
-    Flag("discovery-user", _T, "", "", support=_OK),
-    Flag("discovery-password", _T, "", "", support=_OK),
     Flag("distributed-tracing-address", _T, "localhost:4317", "", support=_OK),
     Flag("distributed-tracing-service-name", _T, "etcd", "", support=_OK),
     Flag("distributed-tracing-instance-id", _T, "", "", support=_OK),
@@ -524,14 +550,7 @@ _ACCEPTED = (
 
 _REFUSED = (
     Flag("socket-reuse-port", _B, "false", "", support=_NO),
-    Flag("discovery", _T, "", "", support=_NO),
-    Flag("discovery-srv", _T, "", "", support=_NO),
-    Flag("discovery-srv-name", _T, "", "", support=_NO),
-    Flag("discovery-proxy", _T, "", "", support=_NO),
-    Flag("discovery-token", _T, "", "", support=_NO),
-    Flag("discovery-endpoints", _L, "", "", support=_NO),
-    Flag("proxy", _T, "off", "", support=_NO),
-    Flag("enable-v2", _B, "false", "", support=_NO),
+    Flag("discovery-insecure-skip-tls-verify", _B, "false", "", support=_NO),
     Flag("enable-v2v3", _T, "", "", support=_NO),
     Flag("enable-pprof", _B, "false", "", support=_NO),
     Flag("enable-distributed-tracing", _B, "false", "", support=_NO),

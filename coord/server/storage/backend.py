@@ -48,6 +48,7 @@ class Bucket(enum.Enum):
     AUTH = "auth"
     AUTH_USERS = "authUsers"
     AUTH_ROLES = "authRoles"
+    V2 = "v2"  # nodes and recent events of the v2 API
 
     # Every read looks up its bucket in a dict. `Enum.__hash__` is a Python function that takes as long as the read
     # itself.

@@ -147,7 +147,7 @@ class Gateway:
         row = self._table.rows.get(method.path)
         if row is None:
             raise Refused(self._table.unimplemented(method.path))
-        call = _HttpCall(exchange)
+        call = HttpCall(exchange)
         if row.method.kind is Kind.UNARY:
             response = await self._call_unary(row, call, await self._read(exchange, row, method, call))
             await exchange.respond(200, await self.to_json(method, response), _SUCCESS)
@@ -157,7 +157,7 @@ class Gateway:
         else:
             await self._call_stream(row, call, _JsonStream(self, exchange, method))
 
-    async def _read(self, exchange: Exchange, row: Row, method: Method, call: _HttpCall) -> bytes:
+    async def _read(self, exchange: Exchange, row: Row, method: Method, call: HttpCall) -> bytes:
         """Read a request and return it in protobuf's encoding."""
         limit = self._receive_bytes_max
         try:
@@ -173,14 +173,14 @@ class Gateway:
             raise Refused(_too_large(len(request), limit))
         return request
 
-    async def _require_user(self, row: Row, call: _HttpCall) -> None:
+    async def _require_user(self, row: Row, call: HttpCall) -> None:
         """Refuse callers without a valid token if authentication is enabled. They could keep the thread busy."""
         if self._table.authorizer is not None:
             waiting = self._table.authorizer.authorize(Context(call), row, None)
             if waiting is not None:
                 await _result(waiting)
 
-    async def _call_unary(self, row: Row, call: _HttpCall, request: bytes) -> Any:
+    async def _call_unary(self, row: Row, call: HttpCall, request: bytes) -> Any:
         began, code = perf_counter(), statuses.OK
         try:
             async with asyncio.timeout(call.time_remaining()):
@@ -202,7 +202,7 @@ class Gateway:
         finally:
             self._table.record(row, code, perf_counter() - began)
 
-    async def _call_stream(self, row: Row, call: _HttpCall, stream: _JsonStream | _SingleAnswer) -> None:
+    async def _call_stream(self, row: Row, call: HttpCall, stream: _JsonStream | _SingleAnswer) -> None:
         context = Context(call)
         # A task of its own, because the server ends streams by cancelling them, and the connection goes on.
         task = asyncio.create_task(self._table.stream(row, context, stream))
@@ -252,7 +252,7 @@ async def _result(pending: Pending[Any]) -> Any:
         raise
 
 
-class _HttpCall:
+class HttpCall:
     """Implements `coord.server.transport.handler_table.Call`."""
 
     def __init__(self, exchange: Exchange) -> None:

@@ -65,6 +65,7 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         self._handler = handler
         self._http = h11.Connection(h11.SERVER)
         self._draining = False
+        self._headers_only = False
 
     def _begin(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._input, self._output = reader, writer
@@ -113,10 +114,12 @@ class HttpConnection(asyncio.StreamReaderProtocol):
 
     async def _serve_request(self) -> bool:
         """Serve the next request; returns whether another one may follow."""
+        self._headers_only = False
         async with asyncio.timeout(_REQUEST_TIMEOUT_S):
             request = await self._receive()
         if not isinstance(request, h11.Request):
             return False
+        self._headers_only = request.method == b"HEAD"
         await self._handler(Exchange(self, request))
         async with asyncio.timeout(_REST_TIMEOUT_S):
             while await self.read_body():
@@ -142,8 +145,8 @@ class HttpConnection(asyncio.StreamReaderProtocol):
 
     async def respond(self, status: int, body: bytes, headers: Headers) -> None:
         """Send a whole response, in one piece: Go's clients may cancel a request as soon as they have the headers."""
-        head = _head(status, [*headers, ("Content-Length", str(len(body)))])
-        await self._send(head, h11.Data(data=body), h11.EndOfMessage())
+        length = [] if status == HTTPStatus.NO_CONTENT else [("Content-Length", str(len(body)))]
+        await self._send(_head(status, [*headers, *length]), *self._body(body), h11.EndOfMessage())
 
     async def start(self, status: int, headers: Headers) -> None:
         """Send the status and the headers of a response."""
@@ -151,11 +154,14 @@ class HttpConnection(asyncio.StreamReaderProtocol):
 
     async def send(self, data: bytes) -> None:
         """Send a part of the body. Waits while the client has much to read."""
-        await self._send(h11.Data(data=data))
+        await self._send(*self._body(data))
 
     async def end(self) -> None:
         """End the response."""
         await self._send(h11.EndOfMessage())
+
+    def _body(self, data: bytes) -> list[h11.Data]:
+        return [h11.Data(data=data)] if data and not self._headers_only else []  # an empty chunk would end the body
 
     async def _send(self, *events: Any) -> None:
         self._output.write(b"".join(self._http.send(event) or b"" for event in events))
@@ -172,6 +178,7 @@ class Exchange:
 
     Attributes:
         method: such as GET.
+        target: path and query of the URL, as the client sent them.
         path: path of the URL, decoded.
         query: values of the query by name.
         headers: pairs of lower-case name and value.
@@ -180,7 +187,8 @@ class Exchange:
     """
 
     def __init__(self, connection: HttpConnection, request: h11.Request) -> None:
-        path, _, query = request.target.decode("ascii", "replace").partition("?")
+        self.target = request.target.decode("ascii", "replace")
+        path, _, query = self.target.partition("?")
         self.method = request.method.decode("ascii")
         self.path = unquote(path)
         self.query = parse_qs(query, keep_blank_values=True)
@@ -193,6 +201,11 @@ class Exchange:
     def transport(self) -> Any:
         """The asyncio transport, which knows the addresses."""
         return self._connection.transport
+
+    @property
+    def content_type(self) -> str:
+        """The media type of the body in lower case, without parameters."""
+        return self.header(b"content-type").partition(";")[0].strip().lower()
 
     def header(self, name: bytes) -> str:
         """Return a header of the request, empty if it is missing."""
@@ -220,8 +233,6 @@ class Exchange:
         """Send a whole response."""
         self.started = True
         data = body.encode() if isinstance(body, str) else body
-        if self.method == "HEAD":
-            data = b""
         await self._connection.respond(status, data, [*self.response_headers, *headers])
 
     async def start(self, status: int, headers: Headers = ()) -> None:

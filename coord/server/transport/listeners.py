@@ -273,6 +273,14 @@ class Certificates:
             return str(error)
         return f"the certificate with serial number {certificate['serialNumber']} is revoked" if revoked else ""
 
+    def client_context(self) -> ssl.SSLContext:
+        """Return a context for HTTPS requests to other servers.
+
+        Raises:
+            CertificateError: A file cannot be used.
+        """
+        return self._client.client_context()
+
     def channel_credentials(self) -> grpc.ChannelCredentials:
         """Return the credentials for the next connection to another member.
 
@@ -363,6 +371,18 @@ class PemFiles:
             raise CertificateError("the files are being changed")
         self._loaded, self.context = found, context
         return found
+
+    def client_context(self) -> ssl.SSLContext:
+        """Return a context that presents the certificate to servers.
+
+        Raises:
+            CertificateError: A file cannot be used.
+        """
+        self.read()
+        context = ssl.create_default_context(cafile=self._ca or None)
+        if self._cert:
+            context.load_cert_chain(self._cert, self._key)
+        return context
 
     def _contents(self) -> PemContents:
         return PemContents(*(_read(path) if path else b"" for path in (self._cert, self._key, self._ca)))

@@ -14,12 +14,13 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from urllib.parse import urlsplit
 
 from coord.server.logs import logger
+from coord.server.settings.config import ServerConfig, parse_url
 from coord.server.transport.http1 import Exchange, Handler
 
 _log = logger(__name__)
 
 _ANY = ("*",)
-_PLAIN = (("Content-Type", "text/plain; charset=utf-8"), ("X-Content-Type-Options", "nosniff"))
+PLAIN = (("Content-Type", "text/plain; charset=utf-8"), ("X-Content-Type-Options", "nosniff"))
 
 _UNKNOWN_HOST = """
 etcd received your request, but the Host header was unrecognized.
@@ -56,15 +57,20 @@ class Access:
         self.origins = origins
         self.own_names = frozenset(own_names) | {"localhost"}
 
+    @classmethod
+    def of(cls, config: ServerConfig) -> Access:
+        """Return the rules of a server."""
+        return cls(config.host_whitelist, config.cors, [parse_url(url).host for url in config.advertise_client_urls])
+
     async def refuse(self, exchange: Exchange) -> bool:
         """Answer a request that is not accepted; returns False for one that is. Adds the headers for web pages."""
         local = _is_loopback(exchange)
         host, origin = _host_name(exchange.header(b"host")), exchange.header(b"origin")
         if exchange.transport.get_extra_info("sslcontext") is None and not self._knows_host(host, local):
             _log.warning("rejecting HTTP request to prevent DNS rebinding attacks", host=host)
-            await exchange.respond(421, _UNKNOWN_HOST.format(host), _PLAIN)
+            await exchange.respond(421, _UNKNOWN_HOST.format(host), PLAIN)
             return True
-        origins = self.origins or (() if local else _ANY)
+        origins = self.origins or (() if local and _is_browser(exchange) else _ANY)
         allowed = "*" if "*" in origins else origin if origin in origins else ""
         if allowed:
             exchange.response_headers += [
@@ -74,7 +80,7 @@ class Access:
             ]
         elif origin and local:
             _log.warning("rejecting HTTP request of a web page", origin=origin)
-            await exchange.respond(403, _UNKNOWN_ORIGIN.format(origin), _PLAIN)
+            await exchange.respond(403, _UNKNOWN_ORIGIN.format(origin), PLAIN)
             return True
         return False
 
@@ -82,6 +88,15 @@ class Access:
         if self.hosts:
             return "*" in self.hosts or host in self.hosts
         return not local or host in self.own_names or _is_address(host)  # nobody can rebind an address
+
+
+def _is_browser(exchange: Exchange) -> bool:
+    """Whether a browser sent the request. Other clients get etcd's CORS headers, which mean nothing to them.
+
+    `Origin` is not enough. A page can load a URL as an image, without that header, and then read it from the cache.
+    """
+    marked = exchange.header(b"origin") or exchange.header(b"sec-fetch-site")
+    return bool(marked) or exchange.header(b"user-agent").startswith("Mozilla/")
 
 
 def _is_loopback(exchange: Exchange) -> bool:
@@ -112,6 +127,7 @@ def web_handler(
     access: Access,
     find_page: Callable[[str], PageMaker | None],
     gateway: Handler | None = None,
+    v2: Handler | None = None,
 ) -> Handler:
     """Return the handler for the requests of an address.
 
@@ -119,6 +135,7 @@ def web_handler(
         access: Decides which requests are accepted.
         find_page: Returns the function that makes the page of a path, None for an unknown path.
         gateway: Answers the requests below /v3/.
+        v2: Answers the requests below /v2/.
     """
 
     async def handle(exchange: Exchange) -> None:
@@ -130,12 +147,24 @@ def web_handler(
             await exchange.respond(200)
         elif gateway is not None and exchange.path.startswith("/v3/"):
             await gateway(exchange)
+        elif v2 is not None and exchange.path.startswith("/v2/"):
+            await v2(exchange)
         elif (page := find_page(exchange.path)) is None:
-            await exchange.respond(404, "404 page not found\n", _PLAIN)
+            await not_found(exchange)
         elif exchange.method != "GET":
-            await exchange.respond(405, "Method Not Allowed\n", [*_PLAIN, ("Allow", "GET")])
+            await method_not_allowed(exchange, "GET")
         else:
             status, content_type, text = await page(exchange.query)
             await exchange.respond(status, text, [("Content-Type", content_type)])
 
     return handle
+
+
+async def not_found(exchange: Exchange) -> None:
+    """Answer a request for an unknown path."""
+    await exchange.respond(404, "404 page not found\n", PLAIN)
+
+
+async def method_not_allowed(exchange: Exchange, allowed: str) -> None:
+    """Answer a request whose method is not among the `allowed` ones."""
+    await exchange.respond(405, "Method Not Allowed\n", [*PLAIN, ("Allow", allowed)])

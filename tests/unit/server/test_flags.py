@@ -139,7 +139,7 @@ def test_listening_without_advertising_is_refused() -> None:
 @pytest.mark.parametrize(
     "argv",
     [
-        "--discovery=http://x:1", "--enable-pprof",
+        "--enable-v2v3=/v2", "--enable-pprof",
     ],
 )  # fmt: skip
 def test_unsupported_features_are_refused(argv: str) -> None:
@@ -186,7 +186,7 @@ def test_every_flag_that_sets_a_field_has_the_fields_default() -> None:
     plain = ServerConfig()
     for flag in FLAGS.values():
         if flag.support is Support.SET:
-            value = flags.read_value(flag, flag.default)
+            value = None if flag.name == "enable-v2" else flags.read_value(flag, flag.default)
             shown = value * flag.scale if isinstance(value, float) else value
             assert shown == attrgetter(flag.field)(plain), flag.name
 

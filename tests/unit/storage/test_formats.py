@@ -66,7 +66,8 @@ def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
     wal.close()
     backend = LmdbBackend.open(RealFiles(), tmp_path / "db", map_size=1 << 20)
     assert backend.applied == (6, 3)
-    for bucket in Bucket:
+    assert not list(backend.scan(Bucket.V2))  # the fixture is older than this bucket
+    for bucket in set(Bucket) - {Bucket.V2}:
         name = bucket.value.encode()
         assert backend.get(bucket, b"key of " + name) == b"value of " + name
     backend.close()

@@ -1,0 +1,291 @@
+"""How the first members of a cluster find each other without --initial-cluster.
+
+With a discovery service, which is another cluster, each server registers its peer URLs under a token. The token has a
+size, and the servers that register first are the founders. With DNS, SRV records name the founders.
+
+Discovery only matters for the first start. The libraries for HTTP and DNS are imported when they are needed.
+
+Source: etcd server/etcdserver/api/v2discovery and v3discovery, client/pkg/srv.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import cycle
+from typing import Any, Final, TypeVar
+from urllib.parse import urlsplit
+
+import grpc
+
+from coord.errors import CoordError
+from coord.server.logs import logger
+from coord.server.member.commands import member_id
+from coord.server.peers.links import Dialer
+from coord.server.settings.config import Discovery, ServerConfig, parse_members, parse_url
+from coord.server.transport.listeners import Certificates
+from coord.wire import methods, rpc_pb2
+
+_log = logger(__name__)
+
+REGISTRY: Final = "/_etcd/registry"
+"""The directory of all tokens, in v2 and in v3."""
+
+SIZE: Final = "_config/size"
+"""The key below a token that has the size of the cluster."""
+
+_RETRY_SECONDS: Final = 1.0
+
+T = TypeVar("T")
+PeerUrls = tuple[str, ...]
+
+
+class DiscoveryError(CoordError):
+    """Discovery failed; the message says why."""
+
+
+class ClusterFull(DiscoveryError):
+    """The cluster is complete without this server."""
+
+
+class NotYet(DiscoveryError):
+    """A step cannot be completed now, but may succeed later."""
+
+
+async def discover_cluster(config: ServerConfig) -> None:
+    """Wait until all founders are known, and enter them in `config`. Does nothing if discovery is not needed.
+
+    Raises:
+        ClusterFull: This server is not among the founders.
+        DiscoveryError: The token is unknown, or the discovery service refuses this server.
+    """
+    discovery = config.discovery
+    if not discovery.enabled or config.started_before:
+        return
+    own = tuple(sorted(config.initial_advertise_peer_urls))
+    if discovery.domain:
+        founders = await find_founders(config)
+        own = await keep_trying(lambda: _own_record(own, founders))
+    else:
+        # Not the whole URL: servers may ask different members of the service, and must compute the same ids.
+        config.initial_cluster_token = discovery.token or urlsplit(discovery.url).path.rstrip("/")
+        entry = f"{member_id(own, config.initial_cluster_token):x}", _listed(config.name, own)
+        founders = await find_founders(config, entry)
+    if own not in founders:
+        listed = ", ".join(urls[0] for urls in founders)
+        raise ClusterFull(f"discovery: cluster is full: {own[0]} is not among {listed}")
+    # The others publish their names when they start. Until then their URLs stand in, which are unique.
+    config.initial_cluster = ",".join(_listed(config.name if urls == own else urls[0], urls) for urls in founders)
+    config.initial_advertise_peer_urls = own
+    _log.info("found all needed peers", peers=[url for urls in founders for url in urls])
+
+
+async def find_founders(config: ServerConfig, entry: tuple[str, str] | None = None) -> list[PeerUrls]:
+    """Wait until all founders are known. `entry`, a member id and its ``name=url,…``, is registered if there is room.
+
+    Raises:
+        DiscoveryError: The token is unknown, or the discovery service refuses this server.
+    """
+    discovery = config.discovery
+    if discovery.domain:
+        return await keep_trying(lambda: _founders_in_dns(discovery))
+    service = _V2Service(discovery) if discovery.url else _V3Service(discovery)
+    return await keep_trying(lambda: _founders_in_service(service, entry))
+
+
+async def keep_trying(step: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a step while it raises `NotYet`. There is no time limit, because other machines may start much later."""
+    logged = ""
+    while True:
+        try:
+            return await step()
+        except NotYet as reason:
+            if str(reason) != logged:
+                logged = str(reason)
+                _log.warning("waiting for the cluster", reason=logged)
+        await asyncio.sleep(_RETRY_SECONDS)
+
+
+def _listed(name: str, urls: PeerUrls) -> str:
+    return ",".join(f"{name}={url}" for url in urls)
+
+
+# --- Discovery services
+
+
+async def _founders_in_service(service: _V2Service | _V3Service, entry: tuple[str, str] | None) -> list[PeerUrls]:
+    size = _parse_size(await service.size())
+    entries = await service.entries()
+    if entry is not None:
+        own_id, value = entry
+        if own_id not in entries and len(entries) < size:
+            await service.register(own_id, value)
+            entries = await service.entries()  # others may have been faster
+        if entries.get(own_id, value) != value:
+            raise DiscoveryError(f"discovery: found duplicate id: {entries[own_id]} has the same peer URLs")
+    if len(entries) < size:
+        raise NotYet(f"{len(entries)} of {size} members have registered")
+    return [tuple(sorted(urls)) for value in list(entries.values())[:size] for urls in parse_members(value).values()]
+
+
+def _parse_size(text: str | None) -> int:
+    if text is None:
+        raise DiscoveryError("discovery: size key not found; `coord discovery new` creates a token")
+    if not text.isdecimal() or not int(text):
+        raise DiscoveryError(f"discovery: size key is bad: {text!r}")
+    return int(text)
+
+
+class _V2Service:
+    """A token that is a directory of the v2 API."""
+
+    def __init__(self, discovery: Discovery) -> None:
+        self._discovery = discovery
+
+    async def size(self) -> str | None:
+        """Return the size of the cluster; None if the token does not exist."""
+        return (await request_v2(self._discovery, "GET", f"/{SIZE}", quorum="true")).get("value")
+
+    async def entries(self) -> dict[str, str]:
+        """Return ``name=url,…`` by member id, in the order of registration."""
+        nodes = (await request_v2(self._discovery, "GET", "", quorum="true")).get("nodes", [])
+        nodes.sort(key=lambda node: node["createdIndex"])
+        return {node["key"].rpartition("/")[2]: node["value"] for node in nodes if "value" in node}
+
+    async def register(self, member: str, value: str) -> None:
+        """Add an entry unless it exists."""
+        await request_v2(self._discovery, "PUT", f"/{member}", prevExist="false", value=value)
+
+
+async def request_v2(discovery: Discovery, method: str, path: str, **fields: str) -> dict[str, Any]:
+    """Send a request for a key below the discovery URL. Returns its node; empty if it is missing or a condition fails.
+
+    Raises:
+        NotYet: The service cannot be reached or has no leader.
+        DiscoveryError: It refuses the request, or does not speak the v2 API.
+    """
+    import httpx2
+
+    verify = Certificates(discovery.security).client_context()
+    try:
+        async with httpx2.AsyncClient(verify=verify, proxy=discovery.http_proxy or None, trust_env=False) as client:
+            url = discovery.url.rstrip("/") + path
+            response = await client.request(
+                method, url, params=fields, auth=discovery.login, timeout=discovery.timeout_s
+            )
+    except httpx2.TransportError as error:
+        raise NotYet(f"the discovery service does not answer: {str(error) or type(error).__name__}") from error
+    except (httpx2.InvalidURL, ValueError) as error:
+        raise DiscoveryError(f"discovery: invalid URL: {error}") from error
+    problem = f"the discovery service answers {response.status_code}: {response.text[:200].strip()}"
+    if response.is_server_error:
+        raise NotYet(problem)
+    try:
+        document = response.json()
+        return {} if response.status_code in (404, 412) else dict(document["node"])
+    except (ValueError, KeyError, TypeError):
+        raise DiscoveryError(problem) from None
+
+
+class _V3Service:
+    """A token that is a prefix of v3 keys. The methods are those of `_V2Service`."""
+
+    _REFUSALS: Final = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.PERMISSION_DENIED)
+
+    def __init__(self, discovery: Discovery) -> None:
+        self._discovery = discovery
+        self._prefix = f"{REGISTRY}/{discovery.token}/".encode()
+        self._dialer = Dialer(Certificates(discovery.security))
+        self._urls = cycle(discovery.endpoint_urls)
+        self._url = next(self._urls)
+        self._metadata: list[tuple[str, str]] = []
+
+    async def size(self) -> str | None:
+        found = await self._call(methods.KV_RANGE, key=self._prefix + SIZE.encode())
+        return found.kvs[0].value.decode(errors="replace") if found.kvs else None
+
+    async def entries(self) -> dict[str, str]:
+        found = await self._call(methods.KV_RANGE, key=self._prefix + b"members/", range_end=self._prefix + b"members0")
+        ordered = sorted(found.kvs, key=lambda pair: pair.create_revision)
+        return {pair.key.decode().rpartition("/")[2]: pair.value.decode() for pair in ordered}
+
+    async def register(self, member: str, value: str) -> None:
+        key = self._prefix + f"members/{member}".encode()
+        missing = rpc_pb2.Compare(key=key, target=rpc_pb2.Compare.VERSION, version=0)
+        put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value.encode()))
+        await self._call(methods.KV_TXN, compare=[missing], success=[put])
+
+    async def _call(self, method: methods.Method, **fields: Any) -> Any:
+        try:
+            if (login := self._discovery.login) and not self._metadata:
+                answer = await self._send(methods.AUTHENTICATE, name=login[0], password=login[1])
+                self._metadata = [("token", answer.token)]
+            return await self._send(method, **fields)
+        except grpc.aio.AioRpcError as error:
+            problem = f"the discovery service at {self._url}: {error.details()}"
+            self._url, self._metadata = next(self._urls), []
+            raise (DiscoveryError if error.code() in self._REFUSALS else NotYet)(problem) from error
+
+    async def _send(self, method: methods.Method, **fields: Any) -> Any:
+        async with self._dialer.open(self._url) as channel:
+            call = channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
+            return await call(method.request(**fields), timeout=self._discovery.timeout_s, metadata=self._metadata)
+
+
+# --- DNS
+
+
+async def _founders_in_dns(discovery: Discovery) -> list[PeerUrls]:
+    rest = f"-{discovery.suffix}._tcp.{discovery.domain}" if discovery.suffix else f"._tcp.{discovery.domain}"
+    names = {"https": f"_etcd-server-ssl{rest}", "http": f"_etcd-server{rest}"}
+    urls = [f"{scheme}://{target}" for scheme, name in names.items() for target in await _srv_targets(discovery, name)]
+    if not urls:
+        raise NotYet(f"there are no SRV records for {' or '.join(names.values())}")
+    return [(url,) for url in sorted(set(urls))]
+
+
+async def _srv_targets(discovery: Discovery, name: str) -> list[str]:
+    """Return host:port of the SRV records with this name."""
+    from dns.asyncresolver import Resolver
+    from dns.exception import DNSException
+    from dns.resolver import NXDOMAIN, NoAnswer
+
+    try:
+        resolver = Resolver(configure=not discovery.resolver)
+        if discovery.resolver:
+            server = parse_url(f"http://{discovery.resolver}")
+            resolver.port, resolver.nameservers = server.port, [server.host]
+        records: Any = await resolver.resolve(name, "SRV", search=True, lifetime=discovery.timeout_s)
+    except (NXDOMAIN, NoAnswer):
+        return []
+    except DNSException as error:
+        raise NotYet(f"cannot look up {name}: {error}") from error
+    return [f"{record.target.to_text(omit_final_dot=True)}:{record.port}" for record in records]
+
+
+async def _own_record(own: PeerUrls, founders: Sequence[PeerUrls]) -> PeerUrls:
+    """Return the founder that has an address of this server; `own` if there is none.
+
+    Records have host names, but a server may advertise its IP address.
+    """
+    own_addresses = {address for url in own for address in await _addresses(url)}
+    unresolved = None
+    for founder in founders:
+        try:
+            if own_addresses & await _addresses(founder[0]):
+                return founder
+        except NotYet as error:
+            unresolved = error
+    if unresolved is not None:
+        raise unresolved  # it may be the name of this server, which must not become a proxy then
+    return own
+
+
+async def _addresses(url: str) -> set[object]:
+    parsed = parse_url(url)
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(parsed.host, parsed.port, type=socket.SOCK_STREAM)
+    except OSError as error:
+        raise NotYet(f"cannot resolve {parsed.host}: {error}") from error
+    return {address for *_, address in found}

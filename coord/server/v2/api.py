@@ -1,0 +1,105 @@
+"""Requests below /v2/: whether the API is on, who may use it, and which part answers.
+
+The permissions of v3 roles are ranges of v3 keys and say nothing about v2 keys. So with authentication, every request
+needs a user with the role ``root``.
+"""
+
+from __future__ import annotations
+
+import html
+import posixpath
+from base64 import b64decode
+from functools import partial
+from urllib.parse import quote
+
+from coord.server.machine.auth import ROOT
+from coord.server.member.credentials import Passwords
+from coord.server.member.member import Member
+from coord.server.transport.handler_table import Table
+from coord.server.transport.http1 import Exchange, Handler
+from coord.server.transport.web import PLAIN, method_not_allowed, not_found
+from coord.server.v2.cluster import HttpError, MembersApi, StatsApi
+from coord.server.v2.keys import KeysApi, send_error
+from coord.server.v2.store import Code, V2Error
+from coord.statuses import STOPPED, Refused
+
+
+class V2Api:
+    """The v2 API of one server."""
+
+    def __init__(self, member: Member, table: Table) -> None:
+        config = member.config
+        self._table = table
+        self._users = member.state.auth
+        self._passwords = Passwords(config.bcrypt_cost)
+        self._enabled = {each: config.serves_v2(authentication=each) for each in (False, True)}
+        self._cluster_id = ("X-Etcd-Cluster-Id", f"{member.identity.cluster_id:x}")
+        self._keys, self._members, self._stats = KeysApi(member.replica), MembersApi(member), StatsApi(member)
+
+    async def handle(self, exchange: Exchange) -> None:
+        """Answer a request."""
+        if not self._enabled[self._users.enabled]:
+            await exchange.respond(404, "404 page not found: the v2 API is off; --enable-v2 turns it on\n", PLAIN)
+            return
+        try:
+            await self._route(exchange, await self._authenticate(exchange))
+        except HttpError as error:
+            await error.send(exchange)
+        except V2Error as error:
+            await send_error(exchange, error)
+        except Refused as refused:
+            await send_error(exchange, V2Error(Code.RAFT_INTERNAL, refused.status.text))
+
+    async def _route(self, exchange: Exchange, user: str) -> None:
+        if not self._table.serving:
+            raise Refused(STOPPED)
+        clean = posixpath.normpath(exchange.path).rstrip("/") + ("/" if exchange.path.endswith("/") else "")
+        if clean != exchange.path:
+            return await _redirect(exchange, clean or "/")
+        handler: Handler
+        match exchange.path.split("/")[2:]:
+            case ["keys", *_]:
+                allowed, handler = "HEAD,GET,PUT,POST,DELETE", partial(self._keys.handle, user=user)
+            case ["members", *_]:
+                allowed, handler = "GET,POST,DELETE,PUT", self._members.handle
+            case ["machines"]:
+                allowed, handler = "GET,HEAD", self._members.machines
+            case ["stats", "self" | "leader" | "store"]:
+                allowed, handler = "GET", self._stats.handle
+            case _:
+                return await not_found(exchange)
+        if exchange.method not in allowed.split(","):
+            return await method_not_allowed(exchange, allowed)
+        if exchange.path.startswith(("/v2/keys", "/v2/members")):
+            exchange.response_headers.append(self._cluster_id)
+        return await handler(exchange)
+
+    async def _authenticate(self, exchange: Exchange) -> str:
+        """Return the user of a request; empty without authentication."""
+        if not self._users.enabled:
+            return ""
+        user, password = _basic_credentials(exchange.header(b"authorization"))
+        hashed = self._users.user(user).password if self._users.has_role(user, ROOT) else b""
+        if not await self._passwords.check(password, hashed):
+            raise V2Error(Code.UNAUTHORIZED, "Insufficient credentials")
+        return user
+
+
+def _basic_credentials(authorization: str) -> tuple[str, str]:
+    """Return user and password of HTTP Basic authentication; empty if the header has none."""
+    try:
+        user, _, password = b64decode(authorization.removeprefix("Basic ")).decode().partition(":")
+    except ValueError:
+        return "", ""
+    return user, password
+
+
+async def _redirect(exchange: Exchange, path: str) -> None:
+    """Send the client to the path without ``//``, ``.`` and ``..``, as Go's HTTP server does."""
+    _, mark, query = exchange.target.partition("?")
+    location = quote(path) + mark + query
+    headers, body = [("Location", location)], ""
+    if exchange.method == "GET":
+        headers.append(("Content-Type", "text/html; charset=utf-8"))
+        body = f'<a href="{html.escape(location)}">Moved Permanently</a>.\n\n'
+    await exchange.respond(301, body, headers)

@@ -1,0 +1,279 @@
+"""/v2/keys: turns forms into commands, and nodes and events into JSON.
+
+The responses have the same bytes as those of etcd, because shell scripts read them with grep.
+
+Source: etcd 3.4 etcdserver/api/v2http/client.go, etcdserver/apply_v2.go.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+from coord.server.entry_pb2 import V2Command, V2Event, V2Node
+from coord.server.member.replica import Replica
+from coord.server.settings.flags import FALSE, TRUE
+from coord.server.transport.http1 import BodyTooLarge, Exchange, Headers
+from coord.server.v2.store import Code, Listing, V2Error, Watcher, is_hidden
+from coord.statuses import REQUEST_TOO_LARGE, Refused
+
+JSON: Final = ("Content-Type", "application/json")
+
+MAX_DEPTH: Final = 100
+"""Levels of a key. Each directory stores its whole path, so one URL of 64 KiB could otherwise take a gigabyte."""
+
+_SECOND: Final = 10**9
+_LATEST: Final = 2**63 - 1
+_MAX_FIELDS: Final = 1000
+_INLINE_BYTES: Final = 1 << 14  # a thread decodes larger forms
+_CHUNK_BYTES: Final = 2048  # Go sends larger responses in chunks
+
+
+class KeysApi:
+    """Serves /v2/keys."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._store = replica.state.v2
+
+    async def handle(self, exchange: Exchange, user: str) -> None:
+        """Answer a request of a user who may use the API.
+
+        Raises:
+            Refused: If the request is invalid or fails.
+        """
+        form = await _read_form(exchange, self._replica.limits.request_bytes)
+        request = _parse(exchange.method, exchange.path.removeprefix("/v2/keys").rstrip("/"), form)
+        if request.command.action != "get":
+            await self._write(exchange, request, user)
+        elif request.wait and not request.quorum:  # etcd ignores `wait` in a quorum read
+            await self._wait(exchange, request)
+        else:
+            await self._get(exchange, request)
+
+    async def _write(self, exchange: Exchange, request: _Request, user: str) -> None:
+        event: V2Event = await self._replica.propose(user=user, v2=request.command)
+        brief = request.no_value and exchange.method != "DELETE"
+        text = to_json({"action": event.action}) + "\n" if brief else _event_json(event)
+        status = 200 if event.HasField("prev_node") else 201
+        await _send(exchange, status, self._headers(event.node.modified_index), [text])
+
+    async def _get(self, exchange: Exchange, request: _Request) -> None:
+        if request.quorum and (barrier := self._replica.read_barrier()) is not None:
+            await barrier
+        node, listing = self._store.get(request.command.key, recursive=request.command.recursive)
+        await _send(exchange, 200, self._headers(self._store.index), _get_json(node, listing, time.time_ns()))
+
+    async def _wait(self, exchange: Exchange, request: _Request) -> None:
+        """Send the next event, or all of them for a stream.
+
+        A cancelled watcher leaves its response incomplete. That closes the connection, and clients try another member.
+        """
+        history, changed = self._store.history, asyncio.Event()
+        since = request.wait_index or history.last_index + 1
+        watcher = Watcher(request.command.key, request.command.recursive, since, changed.set)
+        history.watch(watcher)
+        try:
+            await exchange.start(200, self._headers(history.last_index))
+            while watcher.events or not watcher.cancelled:
+                if not watcher.events:
+                    changed.clear()
+                    await changed.wait()
+                    continue
+                await exchange.send(_event_json(watcher.events.popleft()).encode())
+                if not request.stream:
+                    await exchange.end()
+                    return
+        finally:
+            history.cancel(watcher)
+
+    def _headers(self, index: int) -> Headers:
+        numbers = {"X-Etcd-Index": index, "X-Raft-Index": self._replica.commit, "X-Raft-Term": self._replica.term}
+        return [JSON, *((name, str(number)) for name, number in numbers.items())]
+
+
+# --- Requests
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """A command, whose action is "get" for a read, and the options that do not go into the log."""
+
+    command: V2Command
+    wait: bool
+    wait_index: int
+    stream: bool
+    quorum: bool
+    no_value: bool
+
+
+class _Form(dict[str, str]):
+    """The fields of a request. Missing ones are 0 or false."""
+
+    def number(self, name: str, error: Code) -> int:
+        text = self.get(name, "0")
+        if not re.fullmatch("[0-9]{1,20}", text) or int(text) >= 2**64:
+            raise V2Error(error, f'invalid value for "{name}"')
+        return int(text)
+
+    def flag(self, name: str, quote: str = '"') -> bool:
+        text = self.get(name, "false")
+        if text not in TRUE and text not in FALSE:
+            raise V2Error(Code.INVALID_FIELD, f"invalid value for {quote}{name}{quote}")
+        return text in TRUE
+
+
+async def _read_form(exchange: Exchange, max_bytes: int) -> _Form:
+    """Read the fields of the body and of the URL. The first value of a field counts."""
+    text = exchange.target.partition("?")[2]
+    if exchange.method in ("PUT", "POST") and exchange.content_type == "application/x-www-form-urlencoded":
+        try:
+            body = await exchange.read_all(3 * max_bytes)  # an escaped byte has three characters
+        except BodyTooLarge:
+            raise Refused(REQUEST_TOO_LARGE) from None
+        text = f"{body.decode(errors='replace')}&{text}"
+    return _decode_form(text) if len(text) <= _INLINE_BYTES else await asyncio.to_thread(_decode_form, text)
+
+
+def _decode_form(text: str) -> _Form:
+    if ";" in text:
+        raise V2Error(Code.INVALID_FORM, "invalid semicolon separator in query")
+    if invalid := re.search("%(?![0-9a-fA-F]{2})[^&]{0,2}", text):
+        raise V2Error(Code.INVALID_FORM, f'invalid URL escape "{invalid[0]}"')
+    if text.count("&") > _MAX_FIELDS:
+        raise V2Error(Code.INVALID_FORM, "too many fields")
+    return _Form(reversed(parse_qsl(text, keep_blank_values=True)))
+
+
+def _parse(method: str, key: str, form: _Form) -> _Request:
+    """Check the fields in etcd's order, so that a request with several mistakes gets the same error."""
+    if key.count("/") > MAX_DEPTH:
+        raise V2Error(Code.INVALID_FIELD, f"a key may have at most {MAX_DEPTH} levels")
+    command = V2Command(time=time.time_ns(), key=key, value=form.get("value"), prev_value=form.get("prevValue"))
+    command.prev_index = form.number("prevIndex", Code.INVALID_INDEX)
+    wait_index = form.number("waitIndex", Code.INVALID_INDEX)
+    flags = {name: form.flag(name) for name in ("recursive", "sorted", "wait", "dir", "quorum", "stream")}
+    if flags["wait"] and method != "GET":
+        raise V2Error(Code.INVALID_FIELD, '"wait" can only be used with GET requests')
+    if form.get("prevValue") == "":
+        raise V2Error(Code.PREV_VALUE_REQUIRED, '"prevValue" cannot be empty')
+    no_value = form.flag("noValueOnSuccess")
+    if form.get("ttl"):
+        command.expiration = min(command.time + form.number("ttl", Code.INVALID_TTL) * _SECOND, _LATEST)
+    exists = form.flag("prevExist", quote="") if "prevExist" in form else None
+    command.refresh = form.flag("refresh", quote="")
+    if command.refresh and command.value:
+        raise V2Error(Code.REFRESH_WITH_VALUE, "A value was provided on a refresh")
+    if command.refresh and not command.expiration:
+        raise V2Error(Code.REFRESH_WITHOUT_TTL, "No TTL value set")
+    command.action = _action(method, exists, compares=bool(command.prev_index or command.prev_value))
+    command.dir, command.recursive, command.in_order = flags["dir"], flags["recursive"], method == "POST"
+    return _Request(command, flags["wait"], wait_index, flags["stream"], flags["quorum"], no_value)
+
+
+def _action(method: str, exists: bool | None, *, compares: bool) -> str:
+    if method in ("GET", "HEAD"):
+        return "get"
+    if method == "DELETE":
+        return "compareAndDelete" if compares else "delete"
+    if method == "POST" or exists is False:
+        return "create"
+    if compares:
+        return "compareAndSwap"
+    return "update" if exists else "set"
+
+
+# --- Responses
+
+
+async def send_error(exchange: Exchange, error: V2Error) -> None:
+    """Answer with an error."""
+    number, status, message = error.code.value
+    fields = _without_empty(errorCode=number, message=message, cause=error.cause) | {"index": error.index}
+    await _send(exchange, status, [JSON, ("X-Etcd-Index", str(error.index))], [to_json(fields), "\n"])
+
+
+async def _send(exchange: Exchange, status: int, headers: Headers, parts: Iterable[str]) -> None:
+    """Send a response. A long one is sent in chunks, and other requests are served between them."""
+    chunk = b""
+    for part in parts:
+        chunk += part.encode()
+        if len(chunk) > _CHUNK_BYTES:
+            if not exchange.started:
+                await exchange.start(status, headers)
+            await exchange.send(chunk)
+            await asyncio.sleep(0)
+            chunk = b""
+    if exchange.started:
+        await exchange.send(chunk)
+        await exchange.end()
+    else:
+        await exchange.respond(status, chunk, headers)
+
+
+def _event_json(event: V2Event) -> str:
+    node, previous = (_content(each, event.time) | _indexes(each) for each in (event.node, event.prev_node))
+    return to_json(_without_empty(action=event.action, node=node, prevNode=previous)) + "\n"
+
+
+def _get_json(node: V2Node, listing: Listing, now: int) -> Iterator[str]:
+    yield '{"action":"get","node":'
+    yield from _tree_json(node, listing, now)
+    yield "}\n"
+
+
+def _tree_json(node: V2Node, listing: Listing, now: int) -> Iterator[str]:
+    """Yield a node and its contents piece by piece. They are always sorted: etcd's order is random otherwise."""
+    content, indexes, key = _content(node, now), _indexes(node), node.key
+    children = [child for child in listing.get(key, ()) if not is_hidden(child.key, key)]
+    if not children:
+        yield to_json(content | indexes)
+        return
+    before, _, after = to_json(content | {"nodes": []} | indexes).rpartition("[]")
+    for position, child in enumerate(sorted(children, key=attrgetter("key"))):
+        yield "," if position else f"{before}["
+        yield from _tree_json(child, listing, now)
+    yield f"]{after}"
+
+
+def _content(node: V2Node, now: int) -> dict[str, Any]:
+    fields = _without_empty(key=node.key, dir=node.dir)
+    if node.HasField("value"):
+        fields["value"] = node.value
+    if node.expiration:
+        seconds_left = -((now - node.expiration) // _SECOND)  # rounded up
+        fields |= _without_empty(expiration=timestamp(node.expiration), ttl=seconds_left)
+    return fields
+
+
+def _indexes(node: V2Node) -> dict[str, Any]:
+    return _without_empty(modifiedIndex=node.modified_index, createdIndex=node.created_index)
+
+
+def _without_empty(**fields: Any) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value}
+
+
+def timestamp(nanoseconds: int) -> str:
+    """Format a Unix time like Go's RFC3339Nano."""
+    seconds, fraction = divmod(nanoseconds, _SECOND)
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + f".{fraction:09}".rstrip(".0") + "Z"
+
+
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
+_ESCAPES: Final = [(character, f"\\u{ord(character):04x}") for character in "<>&\u2028\u2029"]
+
+
+def to_json(document: object) -> str:
+    """Encode like Go, which escapes the characters that have a meaning in HTML."""
+    text = _ENCODER.encode(document)
+    for character, escaped in _ESCAPES:
+        text = text.replace(character, escaped)
+    return text

@@ -1,0 +1,250 @@
+"""``--proxy``: a server without data that forwards HTTP requests to the members of a cluster.
+
+`Cluster` follows the membership and the health of the members. `Proxy` forwards each request to one of them.
+
+Source: etcd 3.4 proxy/httpproxy. etcd repeats every request that fails, so a write can happen twice. This proxy repeats
+a write only if it could not connect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import random
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Final
+
+import grpc
+import httpx2
+
+from coord.server.http2 import KeepalivePolicy
+from coord.server.logs import logger
+from coord.server.peer_pb2 import MembersResponse
+from coord.server.peers.discovery import DiscoveryError, NotYet, find_founders, keep_trying
+from coord.server.peers.joining import request_members
+from coord.server.peers.links import Dialer
+from coord.server.settings.config import ServerConfig, parse_members, parse_url
+from coord.server.storage.files import RealFiles, make_directories
+from coord.server.transport.grpc_server import GrpcServer
+from coord.server.transport.handler_table import Table
+from coord.server.transport.http1 import BodyTooLarge, Exchange
+from coord.server.transport.listeners import Certificates
+from coord.server.transport.self_signed import add_certificates
+from coord.server.transport.web import Access
+from coord.server.v2.cluster import HttpError
+from coord.server.v2.keys import JSON, to_json
+
+_log = logger(__name__)
+
+_CHECK_SECONDS: Final = 2.0
+_STARTING_SECONDS: Final = 1.0
+"""The time between member lists while a member has not published its client URLs yet."""
+_STOP_SECONDS: Final = 1.0
+
+_HOP_HEADERS: Final = (b"connection", b"keep-alive", b"transfer-encoding", b"upgrade", b"expect", b"proxy-", b"date")
+_ACCESS_HEADERS: Final = (b"host", b"origin", b"access-control-")
+"""The proxy decides by its own settings which web pages may use it."""
+
+
+async def run_proxy(config: ServerConfig, on_ready: Callable[[], None]) -> None:
+    """Find the cluster, and forward requests to it until this is cancelled.
+
+    Raises:
+        CoordError: Discovery failed, or a certificate cannot be used.
+        OSError: An address is in use, or the data directory cannot be written.
+    """
+    add_certificates(config)
+    certificates = Certificates(config.client_security, config.tls)
+    limits = httpx2.Limits(max_connections=None, max_keepalive_connections=20)  # each watcher needs a connection
+    server = GrpcServer(Table([]), receive_bytes_max=0, keepalive=KeepalivePolicy())
+    async with httpx2.AsyncHTTPTransport(verify=certificates.client_context(), limits=limits) as http:
+        cluster = Cluster(config, http)
+        proxy = Proxy(config, cluster, http)
+        await cluster.connect()
+        try:
+            urls = [server.listen(parse_url(url), certificates, proxy.handle) for url in config.listen_client_urls]
+            await server.start()
+            _log.info("v2 proxy started listening on client requests", urls=[str(url) for url in urls])
+            on_ready()
+            await asyncio.gather(cluster.follow_members(), cluster.follow_health())
+        finally:
+            await server.stop(_STOP_SECONDS)
+
+
+class Cluster:
+    """The members, as a proxy knows them.
+
+    Attributes:
+        endpoints: The client URLs of the voters, in the order in which to try them. The first one gets all requests
+            until it fails, so that clients read their own writes.
+    """
+
+    def __init__(self, config: ServerConfig, http: httpx2.AsyncHTTPTransport) -> None:
+        self.endpoints: list[str] = []
+        self._config = config
+        self._http = http
+        self._dialer = Dialer(Certificates(config.peer_security))
+        self._id = 0
+        self._peer_urls: list[str] = []
+        self._all_started = False
+
+    async def connect(self) -> None:
+        """Wait until the client URL of a member is known.
+
+        Raises:
+            CoordError: Discovery failed, or the file of this proxy is damaged.
+        """
+        config = self._config
+        if config.proxy_file.exists():  # all founders may have been replaced by now
+            self._id, self._peer_urls = _load(config.proxy_file)
+            _log.info("proxy using peer URLs from cluster file", path=str(config.proxy_file))
+        elif config.discovery.enabled:
+            self._peer_urls = [url for urls in await find_founders(config) for url in urls]
+        else:
+            self._peer_urls = [url for urls in parse_members(config.initial_cluster).values() for url in urls]
+        await keep_trying(self._refresh)
+
+    async def follow_members(self) -> None:
+        """Ask for the members again and again."""
+        while True:
+            interval = self._config.proxy_refresh_interval_ms / 1000
+            await asyncio.sleep(interval if self._all_started else min(interval, _STARTING_SECONDS))
+            await keep_trying(self._refresh)
+
+    async def _refresh(self) -> None:
+        found = await self._ask_members()
+        voters = [member for member in found.members if not member.isLearner]
+        urls = {url for member in voters for url in member.clientURLs if url.startswith("http")}
+        if not urls:
+            raise NotYet("no member has published an HTTP URL for clients")
+        self._all_started = all(member.clientURLs for member in voters)
+        if urls != set(self.endpoints):
+            new = list(urls.difference(self.endpoints))
+            random.shuffle(new)  # so that proxies choose different members
+            self.endpoints = [url for url in self.endpoints if url in urls] + new
+            _log.info("httpproxy: endpoints found", endpoints=self.endpoints)
+        known = found.cluster_id, sorted(url for member in found.members for url in member.peerURLs)
+        if known != (self._id, self._peer_urls):
+            self._id, self._peer_urls = known
+            await asyncio.to_thread(_save, self._config.proxy_file, *known)
+
+    async def _ask_members(self) -> MembersResponse:
+        problems = []
+        # In random order, because a member that is cut off from the others keeps answering with an old list.
+        for url in random.sample(self._peer_urls, len(self._peer_urls)):
+            try:
+                found = await request_members(self._dialer, url, _CHECK_SECONDS)
+            except grpc.aio.AioRpcError as error:
+                problems.append(f"{url}: {error.details()}")
+                continue
+            if self._id in (0, found.cluster_id):
+                return found
+            problems.append(f"{url} belongs to another cluster than the one in {self._config.proxy_file}")
+        raise NotYet("; ".join(sorted(problems)))
+
+    async def follow_health(self) -> None:
+        """Check the members again and again. One that hangs or has no leader still accepts connections."""
+        while True:
+            await asyncio.gather(*map(self._check, self.endpoints))
+            await asyncio.sleep(self._config.proxy_failure_wait_ms / 1000)
+
+    async def _check(self, url: str) -> None:
+        try:
+            async with asyncio.timeout(_CHECK_SECONDS):
+                response = await self._http.handle_async_request(httpx2.Request("GET", f"{url}/health"))
+                await response.aread()
+        except (httpx2.TransportError, TimeoutError) as error:
+            self.failed(url, repr(error))
+        else:
+            if not response.is_success:
+                self.failed(url, response.text.strip())
+
+    def failed(self, url: str, reason: str) -> None:
+        """Try a member last from now on."""
+        if url in self.endpoints:
+            _log.warning("a member is unhealthy", endpoint=url, reason=reason)
+            self.endpoints = [*(other for other in self.endpoints if other != url), url]
+
+
+def _load(path: Path) -> tuple[int, list[str]]:
+    try:
+        document = json.loads(path.read_bytes())
+        return int(document["ClusterID"], 16), [str(parse_url(url)) for url in document["PeerURLs"]]
+    except (ValueError, KeyError, TypeError) as error:
+        raise DiscoveryError(f"{path} is damaged; delete it to find the cluster again") from error
+
+
+def _save(path: Path, cluster_id: int, peer_urls: list[str]) -> None:
+    files, new = RealFiles(), path.with_suffix(".new")
+    make_directories(files, path.parent)
+    new.unlink(missing_ok=True)
+    with contextlib.closing(files.create(new)) as file:
+        file.write([to_json({"ClusterID": f"{cluster_id:x}", "PeerURLs": peer_urls}).encode()])
+        file.sync()
+    files.rename(new, path)
+
+
+class Proxy:
+    """Forwards requests."""
+
+    def __init__(self, config: ServerConfig, cluster: Cluster, http: httpx2.AsyncHTTPTransport) -> None:
+        self._config = config
+        self._cluster = cluster
+        self._http = http
+        self._access = Access.of(config)
+
+    async def handle(self, exchange: Exchange) -> None:
+        """Answer a request."""
+        if await self._access.refuse(exchange):
+            return
+        if self._config.proxy == "readonly" and exchange.method != "GET":
+            await exchange.respond(501)
+        elif exchange.path == "/v2/config/local/proxy":
+            await exchange.respond(200, to_json({"endpoints": self._cluster.endpoints}) + "\n", [JSON])
+        else:
+            try:
+                body = await exchange.read_all(3 * self._config.max_request_bytes)  # as for a form in `keys.py`
+                await _relay(await self._forward(exchange, body), exchange)
+            except BodyTooLarge:
+                await HttpError(413, "httpproxy: request is too large").send(exchange)
+            except HttpError as error:
+                await error.send(exchange)
+
+    async def _forward(self, exchange: Exchange, body: bytes) -> httpx2.Response:
+        config, endpoints, headers = self._config, self._cluster.endpoints, _forwarded(exchange.headers)
+        options = {
+            "target": exchange.target.encode(),
+            "timeout": {"connect": config.proxy_dial_timeout_ms / 1000 or None},
+        }
+        for url in endpoints:
+            request = httpx2.Request(exchange.method, url, headers=headers, content=body, extensions=options)
+            try:
+                # This limits only the time until the headers, which a watcher gets at once.
+                async with asyncio.timeout(config.request_timeout_s + _CHECK_SECONDS):
+                    return await self._http.handle_async_request(request)
+            except (httpx2.TransportError, TimeoutError) as error:
+                self._cluster.failed(url, repr(error))
+                sent = not isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout)
+                if sent and exchange.method not in ("GET", "HEAD"):
+                    raise HttpError(502, f"httpproxy: {url} did not answer; the write may have happened") from error
+        raise HttpError(502, f"httpproxy: unable to get response from {len(endpoints)} endpoint(s)")
+
+
+async def _relay(response: httpx2.Response, exchange: Exchange) -> None:
+    """Pass a response on as it arrives. If it breaks off, so does the response to the client."""
+    headers = [(name.decode(), value.decode("latin-1")) for name, value in _forwarded(response.headers.raw)]
+    try:
+        await exchange.start(response.status_code, headers)
+        async for part in response.aiter_raw():
+            await exchange.send(part)
+        await exchange.end()
+    except httpx2.TransportError as error:
+        _log.info("the response of a member broke off", error=repr(error))
+    finally:
+        await response.aclose()
+
+
+def _forwarded(headers: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    return [(name, value) for name, value in headers if not name.lower().startswith(_HOP_HEADERS + _ACCESS_HEADERS)]

@@ -1,0 +1,100 @@
+"""What the comparison with etcd in tests/process/test_v2.py cannot show: restarts, exact times, limits and alarms."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from coord import statuses
+from coord.server.entry_pb2 import V2Command
+from coord.server.member.proposals import cost
+from coord.server.storage.backend import Bucket
+from coord.server.v2 import store
+from coord.server.v2.store import Code, V2Error, Watcher
+from coord.statuses import Refused
+from coord.wire import rpc_pb2 as pb
+from tests.unit.server.machine import Machine
+
+
+def apply(machine: Machine, action: str, key: str = "", **fields: Any) -> Any:
+    try:
+        return machine.apply(v2=V2Command(action=action, key=key, **fields))
+    except V2Error as error:
+        return error.code, error.cause, error.index
+
+
+def tree(machine: Machine) -> dict[str, Any]:
+    return {node.key: node for nodes in machine.sm.v2.get("", recursive=True)[1].values() for node in nodes}
+
+
+def watch(machine: Machine, since: int) -> Watcher:
+    watcher = Watcher("", True, since, lambda: None)
+    machine.sm.v2.history.watch(watcher)
+    return watcher
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_member_that_restarts_agrees_with_one_that_does_not(seed):
+    random, steady, restarting = Random(seed), Machine(), Machine()
+    for now in range(1, 400):
+        action = random.choice(("set", "set", "create", "update", "delete", "expire"))
+        key = "".join(random.choices(("/a", "/b", "/_c"), k=random.randint(1, 3)))
+        fields: dict[str, Any] = {name: random.random() < 0.3 for name in ("dir", "recursive", "refresh")}
+        fields |= {"time": now, "value": random.choice(("", str(now))), "expiration": random.choice((0, now + 20))}
+        assert apply(steady, action, key, **fields) == apply(restarting, action, key, **fields)
+        if now % 10 == 0:
+            restarting = restarting.restarted()
+        assert tree(steady) == tree(restarting)
+    assert watch(steady, 1).events == watch(restarting, 1).events
+
+
+def test_keys_expire_in_order_and_not_before_their_time():
+    machine = Machine()
+    apply(machine, "set", "/dir", dir=True, expiration=20)
+    for key, expiration in {"/dir/late": 25, "/first": 10, "/refreshed": 10, "/kept": 10}.items():
+        apply(machine, "set", key, expiration=expiration)
+    apply(machine, "update", "/refreshed", refresh=True, expiration=31)
+    apply(machine, "update", "/kept")
+    watcher = watch(machine, machine.sm.v2.index + 1)
+    apply(machine, "expire", time=30)
+    assert [event.node.key for event in watcher.events] == ["/first", "/dir"]
+    assert set(tree(machine)) == {"/refreshed", "/kept"}
+
+
+@pytest.mark.parametrize(("value", "kept"), [("", 1000), ("x" * 1000, 48)], ids=["by number", "by size"])
+def test_the_history_is_bounded_and_so_is_a_watcher_that_does_not_read(monkeypatch, value, kept):
+    monkeypatch.setattr(store, "HISTORY_BYTES", 100_000)
+    machine = Machine()
+    slow = watch(machine, 1)
+    for _ in range(1100):
+        apply(machine, "set", "/key", value=value)
+    assert slow.cancelled
+    assert not machine.sm.v2.history.watchers
+    assert len(list(machine.backend.scan(Bucket.V2))) == kept + 1
+    oldest = machine.sm.v2.index + 1 - kept
+    assert len(watch(machine.restarted(), oldest).events) == kept
+    with pytest.raises(V2Error) as refused:
+        watch(machine, oldest - 1)
+    assert refused.value.code is Code.HISTORY_CLEARED
+
+
+def test_a_full_database_accepts_only_refreshes_and_deletions():
+    machine = Machine()
+    apply(machine, "set", "/key")
+    machine.alarm(pb.AlarmRequest.ACTIVATE, pb.NOSPACE)
+    with pytest.raises(Refused, match=statuses.NO_SPACE.text):
+        apply(machine, "set", "/other")
+    assert apply(machine, "set", "/key", refresh=True, expiration=5).refresh
+    assert apply(machine, "delete", "/key").action == "delete"
+    assert cost({"v2": V2Command(action="set", value="x" * 5000)}) > 5000
+
+
+def test_a_write_that_was_proposed_before_authentication_was_enabled_is_refused():
+    machine = Machine()
+    machine.apply(user_add=pb.AuthUserAddRequest(name="root"))
+    machine.apply(user_grant_role=pb.AuthUserGrantRoleRequest(user="root", role="root"))
+    machine.apply(auth_enable=pb.AuthEnableRequest())
+    with pytest.raises(Refused, match=statuses.USER_EMPTY.text):
+        apply(machine, "set", "/key")
