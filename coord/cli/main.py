@@ -17,6 +17,7 @@ import typer
 from coord.cli import (
     cluster,
     config,
+    discovery,
     elect,
     env,
     kv,
@@ -29,6 +30,7 @@ from coord.cli import (
     services,
     snapshot,
     status,
+    v2,
 )
 from coord.cli.options import GLOBAL_WITH_VALUE, Format, Options
 from coord.cli.output import error_message, problem
@@ -53,6 +55,8 @@ app.add_typer(config.app, name="config")
 app.add_typer(snapshot.app, name="snapshot")
 app.add_typer(cluster.app, name="cluster")
 app.add_typer(cluster.members, name="member")
+app.add_typer(discovery.app, name="discovery")
+app.add_typer(v2.app, name="v2")
 app.command("move-leader")(cluster.move_leader)
 
 

@@ -1,0 +1,96 @@
+"""coord v2 migrate: copy the keys of the v2 API into v3."""
+
+from __future__ import annotations
+
+import math
+import tempfile
+import time
+from collections import Counter
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from coord import ops
+from coord.cli import output
+from coord.cli.options import options_of
+from coord.errors import LeaseNotFound, UsageError
+from coord.server.entry_pb2 import V2Node
+from coord.server.member.snapshots import open_snapshot
+from coord.server.storage.backend import Bucket
+from coord.server.v2.store import parents_of, stored_nodes
+
+if TYPE_CHECKING:
+    from coord import Client
+
+REPORT_KEYS = 5000
+
+app = typer.Typer(help="Work with the keys of etcd's v2 API.", no_args_is_help=True)
+
+
+@app.command()
+def migrate(
+    context: typer.Context,
+    prefix: Annotated[str, typer.Option(help="Put this before each key: /a becomes PREFIX/a.")] = "",
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace v3 keys that exist.")] = False,
+) -> None:
+    """Copy all v2 keys into v3. TTLs become leases.
+
+    The v2 keys stay as they are. Stop the programs that write them first, because later changes are not copied.
+    """
+    options = options_of(context)
+    results = Counter(copied=0, existed=0, expired=0)
+    with options.connect() as client:
+        nodes = _read_nodes(client)
+        keys = sorted(key for key, node in nodes.items() if not node.dir)
+        copier = _Copier(client, overwrite=overwrite)
+        for done, key in enumerate(keys, 1):
+            results[copier.copy(prefix + key, nodes[key].value, _expiration(key, nodes))] += 1
+            if done % REPORT_KEYS == 0:
+                output.problem(f"coord v2 migrate: {done} of {len(keys)} keys")
+    if options.json:
+        output.as_json(results)
+    else:
+        output.line(
+            "{copied} copied, {existed} left alone because they exist in v3, {expired} expired".format(**results)
+        )
+
+
+def _read_nodes(client: Client) -> dict[str, V2Node]:
+    """Read all nodes from a snapshot. The v2 API itself cannot list hidden keys."""
+    bucket = Bucket.V2.value.encode()
+    client.members()  # a linearizable read, after which the member has applied all acknowledged writes
+    with tempfile.TemporaryDirectory() as directory:
+        path = Path(directory, "snapshot")
+        client.maintenance.snapshot(path)
+        with open_snapshot(path) as database:
+            if bucket not in database.buckets:
+                raise UsageError("this server's snapshots have no v2 keys; for etcd 3.4, use `etcdctl migrate`")
+            return {node.key: node for node in stored_nodes(database.scan(bucket))}
+
+
+def _expiration(key: str, nodes: dict[str, V2Node]) -> int:
+    """Return when a key or a directory above it expires; 0 for never."""
+    return min(filter(None, (nodes[each].expiration for each in (key, *parents_of(key)) if each)), default=0)
+
+
+class _Copier:
+    """Writes v3 keys. Keys that expire together share a lease."""
+
+    def __init__(self, client: Client, *, overwrite: bool) -> None:
+        self._client = client
+        self._overwrite = overwrite
+        self._leases = {0: 0}  # by expiration
+
+    def copy(self, key: str, value: str, expiration: int) -> str:
+        """Write one key; returns "copied", "existed" or "expired"."""
+        if expiration not in self._leases:
+            seconds = math.ceil(expiration / 1e9 - time.time())
+            if seconds <= 0:
+                return "expired"
+            self._leases[expiration] = self._client.lease.grant(seconds).id
+        txn = self._client.txn() if self._overwrite else self._client.txn().when(ops.missing(key))
+        try:
+            return "copied" if txn.put(key, value, lease=self._leases[expiration]).commit() else "existed"
+        except LeaseNotFound:
+            return "expired"
