@@ -1,0 +1,197 @@
+"""Servers that find each other through a discovery service or DNS, and the v2 proxy that a surplus one becomes."""
+
+from __future__ import annotations
+
+import json
+import socketserver
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+
+import dns.message
+import dns.rcode
+import dns.rrset
+import pytest
+
+import coord
+from coord.server.__main__ import configure
+from coord.server.settings.config import ConfigError
+from tests.servers import ETCD, ServerProcess, leader_of, running, running_cluster
+from tests.v2 import Call, get, keys, run_coord
+from tests.waiting import PATIENCE, in_thread, until
+
+pytestmark = pytest.mark.process
+
+PROXY_READY = "v2 proxy started listening"
+
+
+@pytest.fixture
+def four() -> Iterator[list[ServerProcess]]:
+    with ExitStack() as stack:
+        yield [stack.enter_context(ServerProcess("bundled", probe=False)) for _ in range(4)]
+
+
+def start(*servers: ServerProcess, flags: Sequence[str]) -> None:
+    for server in servers:
+        server.log_path.unlink(missing_ok=True)
+        server.start(flags=flags)
+    until(lambda: all(PROXY_READY in each.log() or "ready to serve" in each.log() for each in servers), "ready", 60)
+
+
+def endpoints(proxy: ServerProcess) -> list[str]:
+    return get(proxy, "/v2/config/local/proxy").json["endpoints"]
+
+
+def check_three_members_and_a_proxy(servers: list[ServerProcess]) -> None:
+    [proxy] = [server for server in servers if PROXY_READY in server.log()]
+    members = {server.endpoint for server in servers if server is not proxy}
+    until(lambda: set(endpoints(proxy)) == members, "the proxy knows all members")
+    waiter = Call(proxy, "GET", "/v2/keys/greeting?wait=true")
+    assert Call(proxy, "PUT", "/v2/keys/greeting", "value=hello").answer().status == 201
+    assert waiter.answer().node["value"] == "hello"
+    for server in servers:
+        assert keys(server, "GET", "/greeting", quorum="true").node["value"] == "hello"
+        assert set(get(server, "/v2/machines").body.split(", ")) == members
+    assert keys(proxy, "DELETE", "/greeting").status == 200
+
+
+def check_fails(server: ServerProcess, message: str, *flags: str) -> None:
+    process = server.start(flags=flags).process
+    assert process is not None
+    assert process.wait(PATIENCE) == 1
+    assert message in server.log()
+
+
+def test_by_url(four):
+    with running("bundled") as service:
+        flags = ["--discovery", run_coord("discovery", "new", "--size=3", "--endpoints", service.endpoint)]
+        start(*four, flags=flags)
+    check_three_members_and_a_proxy(four)
+    for server in four:
+        server.kill()
+    start(*four, flags=flags)  # the service is gone
+    check_three_members_and_a_proxy(four)
+
+
+@pytest.mark.slow
+def test_by_token_in_etcd_with_authentication(four):
+    with running(ETCD) as service, coord.connect(service.endpoint) as client:
+        token = run_coord("discovery", "new", "--v3", "--endpoints", service.endpoint)
+        client.auth.add_user("root", "secret")
+        client.auth.grant_role("root", "root")
+        client.auth.enable()
+        flags = [f"--discovery-token={token}", f"--discovery-endpoints=127.0.0.1:1,{service.target}"]
+        check_fails(four[0], "authentication failed", *flags, "--discovery-user=root:wrong")
+        start(*four, flags=[*flags, "--discovery-user=root", "--discovery-password=secret"])
+    check_three_members_and_a_proxy(four)
+
+
+@contextmanager
+def dns_server(name: str, records: list[str]) -> Iterator[str]:
+    """Serve the SRV records of one name; yields the address."""
+
+    class Handler(socketserver.DatagramRequestHandler):
+        def handle(self) -> None:
+            response = dns.message.make_response(dns.message.from_wire(self.rfile.read()))
+            if str(response.question[0].name) == name:
+                response.answer.append(dns.rrset.from_text(name, 0, "IN", "SRV", *records))
+            else:
+                response.set_rcode(dns.rcode.NXDOMAIN)
+            self.wfile.write(response.to_wire())
+
+    with socketserver.UDPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield f"127.0.0.1:{server.server_address[1]}"
+        finally:
+            server.shutdown()
+
+
+def test_by_srv_records(four):
+    records = [f"0 0 {server.ports[1].number} localhost." for server in four[:3]]
+    with dns_server("_etcd-server-shop._tcp.example.com.", records) as resolver:
+        flags = ["--discovery-srv=example.com", "--discovery-srv-name=shop", f"--discovery-srv-resolver={resolver}"]
+        start(*four, flags=flags)
+    check_three_members_and_a_proxy(four)
+
+
+@pytest.mark.slow
+def test_mistakes_are_reported_and_take_no_place_in_the_cluster(four):
+    first, second, surplus, _ = four
+    with running("bundled") as service:
+        flag = "--discovery=" + run_coord("discovery", "new", "--size=2", "--endpoints", service.endpoint)
+        check_fails(first, "size key not found", f"{flag}x")
+        first.start(flags=[flag])
+        until(lambda: "1 of 2 members have registered" in first.log(), "it reports what it waits for")
+        first.stop()
+        check_fails(first, "found duplicate id", flag, "--name=other")
+        start(first, second, flags=[flag])
+        check_fails(surplus, "cluster is full", flag, "--discovery-fallback=exit")
+        second.kill()
+        check_fails(second, "belongs to a member", flag, "--proxy=on")
+        second.lose_data()
+        check_fails(second, "was started before", flag)
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--discovery=http://localhost:1", "must be a URL with a token"),
+        ("--discovery-token=t", "both --discovery-token and --discovery-endpoints"),
+        ("--discovery-srv=example.com --initial-cluster=a=http://a:1", "multiple discovery or bootstrap flags"),
+        ("--proxy=on", "a proxy must find its cluster"),
+    ],
+)
+def test_invalid_settings(flags, message):
+    with pytest.raises(ConfigError, match=message):
+        configure(flags.split(), {})
+
+
+# --- The proxy
+
+
+@pytest.mark.slow
+def test_the_proxy_follows_the_members_and_remembers_them(four):
+    proxy, new, *_ = four
+    with running("bundled", flags=["--strict-reconfig-check=false"]) as old:
+        initial = f"--initial-cluster=default={old.peer_url}"
+        start(proxy, flags=["--proxy=on", initial, "--proxy-refresh-interval=100"])
+        old_id = get(proxy, "/v2/stats/self").json["id"]
+        body, headers = json.dumps({"peerURLs": [new.peer_url]}), {"Content-Type": "application/json"}
+        assert Call(proxy, "POST", "/v2/members", body, headers).answer().status == 201
+        start(new, flags=["--name=new", f"{initial},new={new.peer_url}", "--initial-cluster-state=existing"])
+        until(lambda: new.endpoint in endpoints(proxy), "the proxy knows the new member")
+        assert Call(proxy, "DELETE", f"/v2/members/{old_id}").answer().status == 204
+        until(lambda: endpoints(proxy) == [new.endpoint], "the proxy forgets the old member")
+    proxy.stop()
+    start(proxy, flags=["--proxy=readonly", initial])
+    assert [keys(proxy, method, "/a").status for method in ("PUT", "GET")] == [501, 404]
+    assert Call(proxy, "GET", "/v2/keys", "", {"Host": "rebound.example"}).answer().status == 421
+    with closing(Call(proxy, "GET", "/v2/keys/a?wait=true")):
+        assert get(new, "/v2/stats/store").json["watchers"] == 1
+    until(lambda: not get(new, "/v2/stats/store").json["watchers"], "the watcher ends with its client")
+    new.kill()
+    assert keys(proxy, "GET", "/a").status == 502
+
+
+@pytest.mark.slow
+def test_the_proxy_avoids_failed_members_and_never_repeats_a_write(four):
+    proxy = four[0]
+
+    def chosen() -> ServerProcess:
+        return {member.endpoint: member for member in members}[endpoints(proxy)[0]]
+
+    with running_cluster("bundled") as members:
+        start(proxy, flags=["--proxy=on", f"--initial-cluster=m0={members[0].peer_url}"])
+        until(lambda: len(endpoints(proxy)) == 3, "the proxy knows all members")
+        hanging = chosen()
+        hanging.pause()
+        write = in_thread(lambda: keys(proxy, "POST", "/jobs"))
+        until(lambda: chosen() is not hanging, "the health check finds the member that hangs")
+        hanging.kill()
+        assert "may have happened" in write().body
+        hanging.start()
+        chosen().kill()
+        leader_of(members)
+        assert keys(proxy, "POST", "/jobs").status == 201
+        assert len(keys(proxy, "GET", "/jobs", quorum="true").node["nodes"]) == 1

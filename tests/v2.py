@@ -1,0 +1,235 @@
+"""A client of the v2 API, and random histories that compare this server with etcd 3.4.
+
+    python -m tests.v2 --histories 500
+
+Both servers get the same requests. Status, headers and the bytes of the body must be the same, except for Raft's
+index and term, the cluster id, and clock times. Listings that etcd sends in random order are compared after sorting.
+"""
+
+from __future__ import annotations
+
+import argparse
+import http.client
+import json
+import re
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import closing
+from random import Random
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+
+from tests.servers import ServerProcess, running
+from tests.waiting import PATIENCE, until
+
+FORM = {"Content-Type": "application/x-www-form-urlencoded"}
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: dict[str, str]
+    body: str
+
+    @property
+    def json(self) -> Any:
+        return json.loads(self.body)
+
+    @property
+    def node(self) -> Any:
+        return self.json["node"]
+
+    def normalised(self) -> Answer:
+        body = re.sub(r'"expiration":"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d*[1-9])?Z"', '"expiration":"…"', self.body)
+        # The remaining time depends on the clock. Long TTLs are multiples of 1000 s, so they are still compared.
+        body = re.sub(r',"ttl":(-?\d+)', lambda ttl: f',"ttl":{left}' if (left := round(int(ttl[1]), -3)) else "", body)
+        varying = ["Date", "X-Raft-Index", "X-Raft-Term", "X-Etcd-Cluster-Id"]
+        headers = {name: "…" if name in varying else value for name, value in self.headers.items()}
+        if body != self.body:  # times have varying lengths, and long bodies are sent in chunks
+            assert headers.pop("Content-Length", None) or headers.pop("Transfer-Encoding")
+        return Answer(self.status, headers, body)
+
+
+class Call:
+    """A request whose response has begun. By then, the server has registered a watcher."""
+
+    def __init__(
+        self, server: ServerProcess, method: str, path: str, body: str = "", headers: Mapping[str, str] = FORM
+    ) -> None:
+        self._connection = http.client.HTTPConnection(server.target, timeout=PATIENCE)
+        try:
+            self._connection.request(method, path, body.encode() or None, dict(headers))
+            self.response = self._connection.getresponse()
+        except BaseException:
+            self.close()
+            raise
+
+    def answer(self) -> Answer:
+        with closing(self):
+            return self._with(self.response.read())
+
+    def next_event(self) -> Answer:
+        return self._with(self.response.readline())
+
+    def _with(self, body: bytes) -> Answer:
+        return Answer(self.response.status, dict(self.response.getheaders()), body.decode())
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+def get(server: ServerProcess, path: str) -> Answer:
+    return Call(server, "GET", path).answer()
+
+
+def keys(server: ServerProcess, method: str, key: str, **fields: object) -> Answer:
+    return Call(server, method, f"/v2/keys{key}?{urlencode(fields)}").answer()
+
+
+def run_coord(*words: object) -> str:
+    """Run the `coord` command and return its output."""
+    return subprocess.check_output([sys.executable, "-m", "coord", *map(str, words)], text=True, timeout=60).strip()
+
+
+def _sorted(answer: Answer) -> Answer:
+    def sort(node: dict[str, Any]) -> dict[str, Any]:
+        node.get("nodes", []).sort(key=lambda child: child["key"])
+        return node
+
+    return answer._replace(body=json.dumps(json.loads(answer.body, object_hook=sort)))
+
+
+def same(ours: Answer, theirs: Answer, request: object) -> Answer:
+    """Assert that both servers have given the same answer, and return it."""
+    found, expected = ours.normalised(), theirs.normalised()
+    if '"nodes":' in expected.body and "sorted=true" not in str(request):
+        found, expected = _sorted(found), _sorted(expected)
+    assert found == expected, f"{request}\ncoord: {found}\netcd:  {expected}"
+    return theirs
+
+
+class Pair:
+    """coord and etcd, which have got the same requests since their start."""
+
+    def __init__(self, ours: ServerProcess, theirs: ServerProcess) -> None:
+        self.servers = ours, theirs
+        self.seen: Counter[str] = Counter()
+        # etcd stores its version a moment after its start, which takes an index.
+        until(lambda: "not_decided" not in get(theirs, "/version").body, "etcd knows its version")
+
+    def begin(self, *request: Any) -> tuple[Call, Call]:
+        self.seen["requests"] += 1
+        return Call(self.servers[0], *request), Call(self.servers[1], *request)
+
+    def ask(self, *request: Any) -> Answer:
+        ours, theirs = self.begin(*request)
+        answer = same(ours.answer(), theirs.answer(), request)
+        self.seen.update(re.findall(r'^\{"(?:action|errorCode)":"?(\w+)', answer.body))
+        return answer
+
+
+class History:
+    """Random requests below a directory of their own, while watchers wait."""
+
+    NAMES = ("a", "a", "ab", "b", "_h")
+    VALUES = ("1", "2", "", 'ü <&> "\\\n+;%[]')
+
+    def __init__(self, pair: Pair, seed: int) -> None:
+        self._pair = pair
+        self._random = Random(seed)
+        self._root = f"/v2/keys/history{seed}."
+        self._index = pair.ask("PUT", self._root, "dir=true").node["modifiedIndex"]
+        self._written: list[dict[str, Any]] = []
+        self._watchers: list[tuple[str, Call, Call]] = []
+
+    def run(self, requests: int = 60) -> None:
+        steps = self._random.choices((self._write, self._delete, self._get, self._watch), (6, 2, 2, 1), k=requests)
+        steps.insert(self._random.randrange(requests // 2, requests), self._expire)
+        for step in steps:
+            step()
+        self._pair.ask("GET", f"{self._root}?recursive=true&sorted=true")
+        self._end_watchers()
+
+    def _key(self) -> str:
+        return "/".join((self._root, *self._random.choices(self.NAMES, k=self._random.randint(1, 3))))
+
+    def _some(self, **options: tuple[float, tuple[object, ...]]) -> dict[str, object]:
+        """Choose fields by their probabilities, and one of the values for each. A few values are invalid."""
+        random = self._random
+        chosen = {name: random.choice(values) for name, (share, values) in options.items() if random.random() < share}
+        return {name: "-1" if random.random() < 0.02 else value for name, value in chosen.items()}
+
+    def _target(self) -> tuple[str, dict[str, object]]:
+        """Choose a key and conditions, often those of a recent write."""
+        node = self._random.choice(self._written[-4:]) if self._written and self._random.random() < 0.5 else {}
+        indexes = (node.get("modifiedIndex", 0), self._index)
+        conditions = self._some(prevIndex=(0.2, indexes), prevValue=(0.2, (node.get("value", "1"), "2")))
+        return f"/v2/keys{node['key']}" if node else self._key(), conditions
+
+    def _write(self) -> None:
+        key, fields = self._target()
+        fields |= self._some(refresh=(0.15, ("true",)), prevExist=(0.35, ("true", "true", "false")))
+        refresh = "refresh" in fields
+        fields |= self._some(
+            value=(0.1 if refresh else 0.8, self.VALUES), ttl=(0.9 if refresh else 0.3, (1000, 5000, ""))
+        )
+        fields |= self._some(dir=(0.2, ("true",)), noValueOnSuccess=(0.05, ("true",)))
+        answer = self._pair.ask("POST" if self._random.random() < 0.1 else "PUT", key, urlencode(fields))
+        if "node" in answer.json:
+            self._written.append(answer.node)
+            self._index = answer.node["modifiedIndex"]
+
+    def _delete(self) -> None:
+        key, fields = self._target()
+        fields |= self._some(dir=(0.4, ("true",)), recursive=(0.3, ("true",)))
+        self._pair.ask("DELETE", f"{key}?{urlencode(fields)}")
+
+    def _get(self) -> None:
+        fields = self._some(recursive=(0.5, ("true", "0")), sorted=(0.6, ("true",)), quorum=(0.3, ("true",)))
+        self._pair.ask("GET", f"{self._random.choice((self._root, self._key()))}?{urlencode(fields)}")
+
+    def _watch(self) -> None:
+        indexes = tuple(max(1, self._index + offset) for offset in (-1001, -1000, -999, -20, -5, -1, 0, 1, 2))
+        fields = self._some(waitIndex=(0.5, indexes)) or self._some(stream=(0.5, ("true",)))
+        fields |= self._some(recursive=(0.6, ("true",)))
+        path = f"{self._random.choice((self._root, self._key(), self._key()))}?wait=true&{urlencode(fields)}"
+        self._watchers.append((path, *self._pair.begin("GET", path)))
+
+    def _expire(self) -> None:
+        """Let a key or a directory expire. Nothing is written meanwhile: the servers check at different times."""
+        key = self._key()
+        while "node" not in (answer := self._pair.ask("PUT", key, "ttl=0&prevExist=true")).json:
+            key = self._key()
+            self._pair.ask("PUT", key)
+        for server in self._pair.servers:
+            get(server, f"{key}?wait=true&waitIndex={answer.node['modifiedIndex'] + 1}")
+        self._pair.ask("GET", f"{key}?wait=true&waitIndex={answer.node['modifiedIndex'] + 1}")
+
+    def _end_watchers(self) -> None:
+        """Create each watched key and delete everything, so that all watchers get a last event."""
+        self._pair.ask("DELETE", f"{self._root}?recursive=true")
+        for key in (self._root, *(path.partition("?")[0] for path, _, _ in self._watchers)):
+            self._pair.ask("PUT", key, "dir=true")
+        last = self._pair.ask("DELETE", f"{self._root}?recursive=true").body
+        for path, ours, theirs in self._watchers:
+            with closing(ours), closing(theirs):
+                while same(ours.next_event(), theirs.next_event(), path).body not in (last, ""):
+                    self._pair.seen["events"] += 1
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--histories", type=int, default=500)
+    parser.add_argument("--seed", type=int, default=0, help="of the first history")
+    options = parser.parse_args()
+    with running("bundled") as ours, running("etcd34", flags=["--enable-v2"]) as theirs:
+        pair = Pair(ours, theirs)
+        for seed in range(options.seed, options.seed + options.histories):
+            print(f"seed {seed}", end="\r", flush=True)
+            History(pair, seed).run()
+    print(f"{options.histories} histories with the same answers: {dict(sorted(pair.seen.items()))}")
+
+
+if __name__ == "__main__":
+    main()
