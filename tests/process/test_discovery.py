@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import socketserver
 import threading
@@ -15,6 +16,7 @@ import pytest
 
 import coord
 from coord.server.__main__ import configure
+from coord.server.peers.discovery import find_founders
 from coord.server.settings.config import ConfigError
 from tests.servers import ETCD, ServerProcess, leader_of, running, running_cluster
 from tests.v2 import Call, get, keys, run_coord
@@ -84,6 +86,18 @@ def test_by_token_in_etcd_with_authentication(four):
         check_fails(four[0], "authentication failed", *flags, "--discovery-user=root:wrong")
         start(*four, flags=[*flags, "--discovery-user=root", "--discovery-password=secret"])
     check_three_members_and_a_proxy(four)
+
+
+def test_those_who_registered_first_are_the_founders():
+    """Several servers can see the last free place at the same time, and all of them register."""
+    with running("bundled") as service, coord.connect(service.endpoint) as client:
+        url = run_coord("discovery", "new", "--size=2", "--endpoints", service.endpoint)
+        client.put("/_etcd/registry/t/_config/size", "2")
+        for member in "cba":
+            keys(service, "PUT", f"{url.partition('/v2/keys')[2]}/{member}", value=f"m=http://{member}:1")
+            client.put(f"/_etcd/registry/t/members/{member}", f"m=http://{member}:1")
+        for flags in (["--discovery", url], ["--discovery-token=t", "--discovery-endpoints", service.endpoint]):
+            assert asyncio.run(find_founders(configure(flags, {}))) == [("http://c:1",), ("http://b:1",)]
 
 
 @contextmanager
