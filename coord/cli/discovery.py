@@ -47,6 +47,8 @@ def _v2_service(options: Options, endpoints: str, token: str) -> Discovery:
     address, secure = target.endpoints[0]
     if address.startswith("unix:"):
         raise UsageError("a discovery URL needs an endpoint with a host and a port")
+    if "://" not in endpoints and (options.cacert or options.cert):  # as in `Options.connect`
+        secure = True
     return Discovery(
         url=f"{'https' if secure else 'http'}://{address}/v2/keys{REGISTRY}/{token}",
         cacert=options.cacert or "",

@@ -8,6 +8,7 @@ import socketserver
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
+from http.client import IncompleteRead
 
 import dns.message
 import dns.rcode
@@ -97,7 +98,10 @@ def test_those_who_registered_first_are_the_founders():
             keys(service, "PUT", f"{url.partition('/v2/keys')[2]}/{member}", value=f"m=http://{member}:1")
             client.put(f"/_etcd/registry/t/members/{member}", f"m=http://{member}:1")
         for flags in (["--discovery", url], ["--discovery-token=t", "--discovery-endpoints", service.endpoint]):
-            assert asyncio.run(find_founders(configure(flags, {}))) == [("http://c:1",), ("http://b:1",)]
+            assert asyncio.run(find_founders(configure([*flags, "--proxy=on"], {}))) == [
+                ("http://c:1",),
+                ("http://b:1",),
+            ]
 
 
 @contextmanager
@@ -125,6 +129,8 @@ def test_by_srv_records(four):
     records = [f"0 0 {server.ports[1].number} localhost." for server in four[:3]]
     with dns_server("_etcd-server-shop._tcp.example.com.", records) as resolver:
         flags = ["--discovery-srv=example.com", "--discovery-srv-name=shop", f"--discovery-srv-resolver={resolver}"]
+        secure = four[0].peer_url.replace("http", "https")
+        check_fails(four[0], "has another scheme", *flags, f"--initial-advertise-peer-urls={secure}")
         start(*four, flags=flags)
     check_three_members_and_a_proxy(four)
 
@@ -153,6 +159,7 @@ def test_mistakes_are_reported_and_take_no_place_in_the_cluster(four):
         ("--discovery=http://localhost:1", "must be a URL with a token"),
         ("--discovery-token=t", "both --discovery-token and --discovery-endpoints"),
         ("--discovery-srv=example.com --initial-cluster=a=http://a:1", "multiple discovery or bootstrap flags"),
+        ("--discovery-srv=example.com", "requires --initial-advertise-peer-urls"),
         ("--proxy=on", "a proxy must find its cluster"),
     ],
 )
@@ -170,6 +177,7 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
     with running("bundled", flags=["--strict-reconfig-check=false"]) as old:
         initial = f"--initial-cluster=default={old.peer_url}"
         start(proxy, flags=["--proxy=on", initial, "--proxy-refresh-interval=100"])
+        assert Call(proxy, "POST", "/v3/maintenance/status", "{}").answer().status == 404
         old_id = get(proxy, "/v2/stats/self").json["id"]
         body, headers = json.dumps({"peerURLs": [new.peer_url]}), {"Content-Type": "application/json"}
         assert Call(proxy, "POST", "/v2/members", body, headers).answer().status == 201
@@ -178,7 +186,7 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
         assert Call(proxy, "DELETE", f"/v2/members/{old_id}").answer().status == 204
         until(lambda: endpoints(proxy) == [new.endpoint], "the proxy forgets the old member")
     proxy.stop()
-    start(proxy, flags=["--proxy=readonly", initial])
+    start(proxy, flags=["--proxy=readonly", initial, "--proxy-refresh-interval=100"])
     assert [keys(proxy, method, "/a").status for method in ("PUT", "GET")] == [501, 404]
     assert Call(proxy, "GET", "/v2/keys", "", {"Host": "rebound.example"}).answer().status == 421
     with closing(Call(proxy, "GET", "/v2/keys/a?wait=true")):
@@ -186,6 +194,8 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
     until(lambda: not get(new, "/v2/stats/store").json["watchers"], "the watcher ends with its client")
     new.kill()
     assert keys(proxy, "GET", "/a").status == 502
+    start(new, flags=[*new.flags, f"--advertise-client-urls={proxy.endpoint}"])
+    until(lambda: keys(proxy, "GET", "/a").status == 508, "the proxy refuses its own request")
 
 
 @pytest.mark.slow
@@ -199,9 +209,12 @@ def test_the_proxy_avoids_failed_members_and_never_repeats_a_write(four):
         start(proxy, flags=["--proxy=on", f"--initial-cluster=m0={members[0].peer_url}"])
         until(lambda: len(endpoints(proxy)) == 3, "the proxy knows all members")
         hanging = chosen()
+        waiter = Call(proxy, "GET", "/v2/keys/a?wait=true")
         hanging.pause()
         write = in_thread(lambda: keys(proxy, "POST", "/jobs"))
         until(lambda: chosen() is not hanging, "the health check finds the member that hangs")
+        with pytest.raises((IncompleteRead, ConnectionError)):
+            waiter.answer()
         hanging.kill()
         assert "may have happened" in write().body
         hanging.start()

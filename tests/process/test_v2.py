@@ -198,7 +198,7 @@ def test_a_stream_continues_after_past_events_and_breaks_when_the_server_stops(a
         assert [stream.next_event().node["value"] for _ in range(3)] == ["1", "2", "3"]
         Call(alone, "GET", "/v2/keys/a?wait=true").close()
         until(lambda: get(alone, "/v2/stats/store").json["watchers"] == 1, "the closed watcher is removed")
-        assert keys(alone, "PUT", "/deep" * 101).json["errorCode"] == 209
+        assert {keys(alone, "PUT", key).json["errorCode"] for key in ("/deep" * 101, "/" + "k" * 5000)} == {209}
         alone.stop()
         with pytest.raises(IncompleteRead):
             stream.answer()

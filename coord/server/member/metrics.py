@@ -64,6 +64,11 @@ class Appends:
         self.sent += 1
         self._waiting_since = self._waiting_since or now
 
+    def on_loss(self) -> None:
+        """Count a lost message. The time until the follower is back is no round trip."""
+        self.lost += 1
+        self._waiting_since = 0.0
+
     def on_response(self, now: float) -> None:
         """End the round trip that is being measured."""
         if self._waiting_since:

@@ -205,7 +205,7 @@ class Network:
 
     def _message_lost(self, message: Message) -> None:
         if message.kind is Kind.APP:
-            self._replica.metrics.appends[message.to].lost += 1
+            self._replica.metrics.appends[message.to].on_loss()
         if message.kind is Kind.SNAP:
             self._fetch_deadlines.pop(message.to, None)
             self._raft.report_snapshot(message.to, ok=False)

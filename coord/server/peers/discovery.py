@@ -67,6 +67,8 @@ async def discover_cluster(config: ServerConfig) -> None:
     if discovery.domain:
         founders = await find_founders(config)
         own = await keep_trying(lambda: _own_record(own, founders))
+        if own not in founders and config.initial_cluster_state == "existing":
+            raise DiscoveryError(f"cannot find {own[0]} in the SRV records; add its record first")
     else:
         # Not the whole URL: servers may ask different members of the service, and must compute the same ids.
         config.initial_cluster_token = discovery.token or urlsplit(discovery.url).path.rstrip("/")
@@ -242,6 +244,8 @@ async def _founders_in_dns(discovery: Discovery) -> list[PeerUrls]:
     urls = [f"{scheme}://{target}" for scheme, name in names.items() for target in await _srv_targets(discovery, name)]
     if not urls:
         raise NotYet(f"there are no SRV records for {' or '.join(names.values())}")
+    if len({urlsplit(url).netloc for url in urls}) < len(set(urls)):
+        raise DiscoveryError(f"the same address is in both {' and '.join(names.values())}")
     return [(url,) for url in sorted(set(urls))]
 
 
@@ -269,11 +273,15 @@ async def _own_record(own: PeerUrls, founders: Sequence[PeerUrls]) -> PeerUrls:
 
     Records have host names, but a server may advertise its IP address.
     """
-    own_addresses = {address for url in own for address in await _addresses(url)}
+    own_addresses = {address: url for url in own for address in await _addresses(url)}
     unresolved = None
     for founder in founders:
         try:
-            if own_addresses & await _addresses(founder[0]):
+            for address in own_addresses.keys() & await _addresses(founder[0]):
+                if parse_url(own_addresses[address]).secure != parse_url(founder[0]).secure:
+                    raise DiscoveryError(
+                        f"the SRV record {founder[0]} has another scheme than {own_addresses[address]}"
+                    )
                 return founder
         except NotYet as error:
             unresolved = error

@@ -147,6 +147,9 @@ def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfi
     config.warnings.extend(warnings)
     _warn_of_defaults(config, given)
     config.validate()
+    if config.discovery.enabled and not config.is_proxy and "initial-advertise-peer-urls" not in given:
+        # With the default, all servers would register as localhost, and each would take that entry for its own.
+        raise ConfigError("discovery requires --initial-advertise-peer-urls, at which the others reach this server")
     return config
 
 

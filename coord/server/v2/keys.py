@@ -26,8 +26,11 @@ from coord.statuses import REQUEST_TOO_LARGE, Refused
 
 JSON: Final = ("Content-Type", "application/json")
 
-MAX_DEPTH: Final = 100
-"""Levels of a key. Each directory stores its whole path, so one URL of 64 KiB could otherwise take a gigabyte."""
+FORM_GROWTH: Final = 3
+"""A form may be this many times as large as its contents, because an escaped byte has three characters."""
+
+MAX_DEPTH, MAX_KEY_LENGTH = 100, 4096
+"""Limits of a key. Each directory stores its whole path, so one URL of 64 KiB could otherwise take a gigabyte."""
 
 _SECOND: Final = 10**9
 _LATEST: Final = 2**63 - 1
@@ -135,7 +138,7 @@ async def _read_form(exchange: Exchange, max_bytes: int) -> _Form:
     text = exchange.target.partition("?")[2]
     if exchange.method in ("PUT", "POST") and exchange.content_type == "application/x-www-form-urlencoded":
         try:
-            body = await exchange.read_all(3 * max_bytes)  # an escaped byte has three characters
+            body = await exchange.read_all(FORM_GROWTH * max_bytes)
         except BodyTooLarge:
             raise Refused(REQUEST_TOO_LARGE) from None
         text = f"{body.decode(errors='replace')}&{text}"
@@ -154,8 +157,8 @@ def _decode_form(text: str) -> _Form:
 
 def _parse(method: str, key: str, form: _Form) -> _Request:
     """Check the fields in etcd's order, so that a request with several mistakes gets the same error."""
-    if key.count("/") > MAX_DEPTH:
-        raise V2Error(Code.INVALID_FIELD, f"a key may have at most {MAX_DEPTH} levels")
+    if key.count("/") > MAX_DEPTH or len(key) > MAX_KEY_LENGTH:
+        raise V2Error(Code.INVALID_FIELD, f"a key may have at most {MAX_DEPTH} levels and {MAX_KEY_LENGTH} characters")
     command = V2Command(time=time.time_ns(), key=key, value=form.get("value"), prev_value=form.get("prevValue"))
     command.prev_index = form.number("prevIndex", Code.INVALID_INDEX)
     wait_index = form.number("waitIndex", Code.INVALID_INDEX)

@@ -1,4 +1,4 @@
-"""``--proxy``: a server without data that forwards HTTP requests to the members of a cluster.
+"""``--proxy``: a server without data that forwards requests of the v2 API to the members of a cluster.
 
 `Cluster` follows the membership and the health of the members. `Proxy` forwards each request to one of them.
 
@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import json
 import random
+import secrets
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
@@ -32,9 +33,9 @@ from coord.server.transport.handler_table import Table
 from coord.server.transport.http1 import BodyTooLarge, Exchange
 from coord.server.transport.listeners import Certificates
 from coord.server.transport.self_signed import add_certificates
-from coord.server.transport.web import Access
+from coord.server.transport.web import Access, not_found
 from coord.server.v2.cluster import HttpError
-from coord.server.v2.keys import JSON, to_json
+from coord.server.v2.keys import FORM_GROWTH, JSON, to_json
 
 _log = logger(__name__)
 
@@ -42,6 +43,10 @@ _CHECK_SECONDS: Final = 2.0
 _STARTING_SECONDS: Final = 1.0
 """The time between member lists while a member has not published its client URLs yet."""
 _STOP_SECONDS: Final = 1.0
+
+_PATHS: Final = ("/v2/", "/version", "/health")
+_VIA: Final = (b"via", f"1.1 coord-{secrets.token_hex(8)}".encode())
+"""Marks the requests of this process. If a member advertises localhost, they may come back to it."""
 
 _HOP_HEADERS: Final = (b"connection", b"keep-alive", b"transfer-encoding", b"upgrade", b"expect", b"proxy-", b"date")
 _ACCESS_HEADERS: Final = (b"host", b"origin", b"access-control-")
@@ -79,10 +84,12 @@ class Cluster:
     Attributes:
         endpoints: The client URLs of the voters, in the order in which to try them. The first one gets all requests
             until it fails, so that clients read their own writes.
+        relays: The requests whose responses are being passed on, and the endpoint of each.
     """
 
     def __init__(self, config: ServerConfig, http: httpx2.AsyncHTTPTransport) -> None:
         self.endpoints: list[str] = []
+        self.relays: dict[Exchange, str] = {}
         self._config = config
         self._http = http
         self._dialer = Dialer(Certificates(config.peer_security))
@@ -99,7 +106,7 @@ class Cluster:
         config = self._config
         if config.proxy_file.exists():  # all founders may have been replaced by now
             self._id, self._peer_urls = _load(config.proxy_file)
-            _log.info("proxy using peer URLs from cluster file", path=str(config.proxy_file))
+            _log.info("this server is a proxy; delete its file to find a cluster anew", path=str(config.proxy_file))
         elif config.discovery.enabled:
             self._peer_urls = [url for urls in await find_founders(config) for url in urls]
         else:
@@ -151,15 +158,19 @@ class Cluster:
             await asyncio.sleep(self._config.proxy_failure_wait_ms / 1000)
 
     async def _check(self, url: str) -> None:
+        request = httpx2.Request("GET", f"{url}/health?exclude=NOSPACE", headers=[_VIA])
         try:
             async with asyncio.timeout(_CHECK_SECONDS):
-                response = await self._http.handle_async_request(httpx2.Request("GET", f"{url}/health"))
+                response = await self._http.handle_async_request(request)
                 await response.aread()
         except (httpx2.TransportError, TimeoutError) as error:
             self.failed(url, repr(error))
         else:
-            if not response.is_success:
-                self.failed(url, response.text.strip())
+            if response.is_success:
+                return
+            self.failed(url, response.text.strip())
+        for exchange in [exchange for exchange, endpoint in self.relays.items() if endpoint == url]:
+            exchange.transport.abort()  # watchers would wait there while the other members go on
 
     def failed(self, url: str, reason: str) -> None:
         """Try a member last from now on."""
@@ -199,21 +210,29 @@ class Proxy:
         """Answer a request."""
         if await self._access.refuse(exchange):
             return
-        if self._config.proxy == "readonly" and exchange.method != "GET":
+        if not exchange.path.startswith(_PATHS):
+            await not_found(exchange)
+        elif _VIA in exchange.headers:
+            await HttpError(508, "httpproxy: a member advertises the address of this proxy").send(exchange)
+        elif self._config.proxy == "readonly" and exchange.method != "GET":
             await exchange.respond(501)
         elif exchange.path == "/v2/config/local/proxy":
             await exchange.respond(200, to_json({"endpoints": self._cluster.endpoints}) + "\n", [JSON])
         else:
             try:
-                body = await exchange.read_all(3 * self._config.max_request_bytes)  # as for a form in `keys.py`
-                await _relay(await self._forward(exchange, body), exchange)
+                body = await exchange.read_all(FORM_GROWTH * self._config.max_request_bytes)
+                response, self._cluster.relays[exchange] = await self._forward(exchange, body)
+                await _relay(response, exchange)
             except BodyTooLarge:
                 await HttpError(413, "httpproxy: request is too large").send(exchange)
             except HttpError as error:
                 await error.send(exchange)
+            finally:
+                self._cluster.relays.pop(exchange, None)
 
-    async def _forward(self, exchange: Exchange, body: bytes) -> httpx2.Response:
-        config, endpoints, headers = self._config, self._cluster.endpoints, _forwarded(exchange.headers)
+    async def _forward(self, exchange: Exchange, body: bytes) -> tuple[httpx2.Response, str]:
+        """Return the response of the first member that answers, and its endpoint."""
+        config, endpoints, headers = self._config, self._cluster.endpoints, [*_forwarded(exchange.headers), _VIA]
         options = {
             "target": exchange.target.encode(),
             "timeout": {"connect": config.proxy_dial_timeout_ms / 1000 or None},
@@ -223,7 +242,7 @@ class Proxy:
             try:
                 # This limits only the time until the headers, which a watcher gets at once.
                 async with asyncio.timeout(config.request_timeout_s + _CHECK_SECONDS):
-                    return await self._http.handle_async_request(request)
+                    return await self._http.handle_async_request(request), url
             except (httpx2.TransportError, TimeoutError) as error:
                 self._cluster.failed(url, repr(error))
                 sent = not isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout)
