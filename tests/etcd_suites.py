@@ -40,6 +40,7 @@ SELECTION = (
     *("TestCurlV3ClusterOperations", "TestCurlV3ElectionLeader", "TestCurlV3KVTxn", "TestCurlV3LockOperations"),
     *("TestCurlV3MaintenanceStatus", "TestCurlV3Watch", "TestEtcdMultiPeer", "TestForceNewCluster"),
     *("TestMemberReplace", "TestServerJsonLogging", "TestV3MetricsSecure", "TestWatchWithLowPermissionUser"),
+    *("TestGateway", "TestGrpcProxyAutoSync", "TestGrpcProxyTLSVersions"),
 )
 """Quick tests, at least one for each part of the server."""
 

@@ -46,6 +46,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
+_OWN_FLAGS = {"ignore_unknown_options": True, "allow_extra_args": True, "help_option_names": []}
 _LOCK_ARGUMENTS = 2  # "lock" and the name; the next argument begins the command
 
 for group in (kv, lock, locks, elect, services, env, render, mirror, status):
@@ -105,15 +106,29 @@ def options(
     )
 
 
-@app.command(
-    context_settings={"ignore_unknown_options": True, "allow_extra_args": True, "help_option_names": []},
-)
+@app.command(context_settings=_OWN_FLAGS)
 def server(context: typer.Context) -> None:
     """Run the bundled server.
 
     It has the flags, environment variables and configuration file of etcd. `coord server --help` lists the flags.
     """
     raise typer.Exit(_serve(context.args))
+
+
+@app.command("gateway", context_settings=_OWN_FLAGS, help="Forward TCP connections to healthy members.")
+@app.command("grpc-proxy", context_settings=_OWN_FLAGS, help="Run a proxy that merges watches and caches reads.")
+def proxy(context: typer.Context) -> None:
+    """Run a proxy with its flags, including those that `reorder` took for global options.
+
+    Variables do not count: COORD_ENDPOINTS often names the proxy itself.
+    """
+    root = context.find_root()
+    moved = [
+        f"--{name.replace('_', '-')}={value}"
+        for name, value in root.params.items()
+        if (source := root.get_parameter_source(name)) is not None and source.name == "COMMANDLINE"
+    ]
+    raise typer.Exit(_serve([str(context.info_name), *moved, *context.args]))
 
 
 def _serve(words: Sequence[str]) -> int:

@@ -15,4 +15,6 @@ packages:
     storage            the write-ahead log and the database on disk
     peers              messages and snapshots between members, and how they find each other
     settings           command line, environment and configuration file
+
+`proxy` has the gateway and the gRPC proxy, which run in front of a cluster.
 """

@@ -11,7 +11,7 @@ import platform
 import sys
 from collections.abc import Mapping, Sequence
 
-from coord.server import logs
+from coord.server import logs, proxy
 from coord.server.settings import flags
 from coord.server.settings.config import ConfigError, ServerConfig
 from coord.server.version import ETCD_VERSION, coord_version
@@ -25,6 +25,10 @@ def run(argv: Sequence[str] | None = None) -> int:
     After a signal this does not return, see `coord.server.process.serve`.
     """
     words = list(sys.argv[1:] if argv is None else argv)
+    if words and words[0] in proxy.COMMANDS:
+        from coord.server.proxy import command
+
+        return command.run(words[0], words[1:])
     if {"-h", "--help", "-help"} & set(words):
         sys.stdout.write(flags.usage())
         return 0

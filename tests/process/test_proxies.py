@@ -1,4 +1,4 @@
-"""The client behind proxies: etcd's own, nginx, HAProxy and Envoy.
+"""The client behind proxies: coord's, etcd's, nginx, HAProxy and Envoy.
 
 Their settings are those of "Behind a proxy" in docs/client.md.
 """
@@ -117,8 +117,10 @@ def proxy_command(proxy: str, server: str, port: str, home: Path) -> list[str]:
     Raises:
         ServerMissing: it is not installed.
     """
+    addresses = [f"--endpoints=127.0.0.1:{server}", f"--listen-addr=127.0.0.1:{port}"]
+    if proxy in ("gateway", "grpc-proxy"):
+        return [*command("bundled"), proxy, "start", *addresses]
     if proxy == "etcd":
-        addresses = [f"--endpoints=127.0.0.1:{server}", f"--listen-addr=127.0.0.1:{port}"]
         return [*command(newest_etcd()), "grpc-proxy", "start", *addresses]
     folders = [str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"]
     program = shutil.which(proxy, path=os.pathsep.join(folders))
@@ -177,7 +179,7 @@ async def use(stage: Stage, name: str, direct: coord.Client) -> None:
 
 @pytest.mark.parametrize(
     ("proxy", "kind"),
-    [("etcd", "bundled"), ("etcd", ETCD), ("nginx", "bundled"), ("haproxy", "bundled"), ("envoy", "bundled")],
+    [("etcd", ETCD), ("grpc-proxy", ETCD), *((each, "bundled") for each in ("etcd", "gateway", *CONFIGURED))],
 )
 def test_leases_and_watches_work_through_a_proxy(proxy: str, kind: str, tmp_path: Path) -> None:
     with make_server(kind) as server, proxied(proxy, server.start(), tmp_path) as url:

@@ -12,6 +12,7 @@ import typer.main
 from coord import errors
 from coord.cli.main import app
 from coord.errors import CoordError
+from coord.server.proxy.command import FLAGS as PROXY_FLAGS
 from coord.server.settings.flags import FLAGS
 from coord.wire.methods import METHODS
 from tests import compatibility
@@ -65,6 +66,11 @@ def test_page_on_compatibility_is_complete() -> None:
     for each in DIFFERENCES:
         assert set(each.about) <= set(METHODS) | set(compatibility.PATHS)
         assert bool(each.about) == (each.answer("bundled") != each.answer("etcd37")), f"what is {each.case} about?"
+
+
+def test_all_flags_of_the_proxies_are_documented() -> None:
+    documented = re.findall(r"^\| `--([\w-]+)` \| `?([^`|]*)", text("docs/proxies.md"), re.M)
+    assert {(name, default) for name, _, default, _ in PROXY_FLAGS["grpc-proxy"]} <= set(documented)
 
 
 def test_all_commands_and_options_are_documented() -> None:

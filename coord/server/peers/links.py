@@ -411,13 +411,15 @@ _OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
     # Also the time limit of one attempt: with half a second, five members on one busy machine never connected.
     ("grpc.min_reconnect_backoff_ms", 2000),
     ("grpc.max_reconnect_backoff_ms", 500),
+    # A restarted container has a new address. By default, the others would find it up to 30 seconds later.
+    ("grpc.dns_min_time_between_resolutions_ms", 1000),
 )
 
 
 class Dialer:
     """Opens channels to other members."""
 
-    def __init__(self, certificates: Certificates) -> None:
+    def __init__(self, certificates: Certificates, options: tuple[tuple[str, Any], ...] = _OPTIONS) -> None:
         """Load the certificates once, to report unusable files early.
 
         Raises:
@@ -425,18 +427,19 @@ class Dialer:
         """
         certificates.channel_credentials()
         self._certificates = certificates
+        self._options = options
 
     def open(self, url: str) -> Any:
         """Open a channel to a member, with TLS and the current certificates if the URL is https."""
         parsed = parse_url(url)
         if not parsed.secure:
-            return grpc.aio.insecure_channel(parsed.grpc_address, options=_OPTIONS)
+            return grpc.aio.insecure_channel(parsed.grpc_address, options=self._options)
         # A Unix socket has no host name that a certificate could contain.
         names = [("grpc.default_authority", "localhost")] if parsed.is_unix else []
         if self._certificates.server_name:
             names = [("grpc.ssl_target_name_override", self._certificates.server_name)]
         return grpc.aio.secure_channel(
-            parsed.grpc_address, self._certificates.channel_credentials(), options=[*_OPTIONS, *names]
+            parsed.grpc_address, self._certificates.channel_credentials(), options=[*self._options, *names]
         )
 
 

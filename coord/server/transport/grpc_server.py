@@ -702,12 +702,17 @@ class Sliced(Pending[Any]):
 class _TaskResult(Pending[Any]):
     """The result of a coroutine, which runs as a task."""
 
-    __slots__ = ("_task",)
+    __slots__ = ("_cancellable", "_task")
 
-    def __init__(self, work: Coroutine[Any, Any, Any]) -> None:
+    def __init__(self, work: Coroutine[Any, Any, Any], cancellable: bool) -> None:
         super().__init__()
+        self._cancellable = cancellable
         self._task = asyncio.ensure_future(work)
         self._task.add_done_callback(self._task_done)
+
+    def cancel(self) -> None:
+        if self._cancellable:
+            self._task.cancel()
 
     def _task_done(self, task: asyncio.Task[Any]) -> None:
         if task.cancelled():
@@ -718,9 +723,12 @@ class _TaskResult(Pending[Any]):
             self.resolve(task.result())
 
 
-def pending_for(work: Coroutine[Any, Any, Any]) -> Pending[Any]:
-    """Run a coroutine as a task and return a pending for its result. For rare calls, such as those to other members."""
-    return _TaskResult(work)
+def pending_for(work: Coroutine[Any, Any, Any], *, cancellable: bool = False) -> Pending[Any]:
+    """Run a coroutine as a task and return a pending for its result. For calls that wait for other members.
+
+    The task goes on when the client gives up, unless it is `cancellable`.
+    """
+    return _TaskResult(work, cancellable)
 
 
 def after(first: Pending[Any] | None, start: Callable[[], Any]) -> Any:

@@ -1,0 +1,87 @@
+"""The cache for serializable reads.
+
+A write through the proxy removes the responses that it may have changed. The proxy does not see other writes, expired
+leases or revoked permissions, so every response also expires after a short time.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import dataclass
+from typing import Any
+
+from coord.keys import EVERYTHING
+from coord.server.proxy.namespace import parts
+from coord.wire import methods, rpc_pb2
+from coord.wire.methods import Method
+
+ENTRIES_MAX = 1024
+RESPONSE_BYTES_MAX = 128 * 1024
+
+_WRITES = (methods.KV_PUT, methods.KV_DELETE_RANGE, methods.KV_TXN)
+_UNKNOWN_EFFECT = (
+    *(methods.KV_COMPACT, methods.LEASE_REVOKE),
+    *(methods.LOCK, methods.UNLOCK, methods.CAMPAIGN, methods.PROCLAIM, methods.RESIGN),
+    *(methods.AUTH_ENABLE, methods.USER_DELETE, methods.USER_CHANGE_PASSWORD, methods.USER_REVOKE_ROLE),
+    *(methods.ROLE_DELETE, methods.ROLE_GRANT_PERMISSION, methods.ROLE_REVOKE_PERMISSION),
+)
+
+
+@dataclass(slots=True)
+class _Entry:
+    start: bytes
+    end: bytes | None
+    expires: float
+    response: bytes | None = None
+
+
+class ReadCache:
+    """Encoded responses by caller and request."""
+
+    def __init__(self, ttl_s: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._ttl_s = ttl_s
+        self._clock = clock
+        self._entries: OrderedDict[Hashable, _Entry] = OrderedDict()  # the oldest first
+
+    async def read(
+        self, caller: Hashable, request: rpc_pb2.RangeRequest, fetch: Callable[[], Awaitable[bytes]]
+    ) -> bytes:
+        """Return the response that this caller got a moment ago, or else that of `fetch`."""
+        self._expire()
+        # The entry exists before the response. If a write removes it meanwhile, the outdated response is not kept.
+        new = _Entry(*_interval(request), self._clock() + self._ttl_s)
+        entry = self._entries.setdefault((caller, request.SerializeToString()), new)
+        if entry.response is not None:
+            return entry.response
+        response = await fetch()
+        if len(response) <= RESPONSE_BYTES_MAX:
+            entry.response = response
+        return response
+
+    def invalidate(self, method: Method, request: Any) -> None:
+        """Remove the responses that a call may have changed."""
+        self._expire()
+        if method in _UNKNOWN_EFFECT:
+            self._entries.clear()
+        elif method in _WRITES and self._entries:
+            for part in parts(request):
+                if isinstance(part, rpc_pb2.PutRequest | rpc_pb2.DeleteRangeRequest):
+                    self._remove(*_interval(part))
+
+    def _remove(self, start: bytes, end: bytes | None) -> None:
+        for name, entry in tuple(self._entries.items()):
+            if (end is None or entry.start < end) and (entry.end is None or start < entry.end):
+                del self._entries[name]
+
+    def _expire(self) -> None:
+        entries, now = self._entries, self._clock()
+        while entries and (len(entries) > ENTRIES_MAX or next(iter(entries.values())).expires <= now):
+            entries.popitem(last=False)
+
+
+def _interval(request: Any) -> tuple[bytes, bytes | None]:
+    """Return the first key of a request and the end of its range, None if it has no end."""
+    end = getattr(request, "range_end", b"") or request.key + b"\0"
+    return request.key, None if end == EVERYTHING else end

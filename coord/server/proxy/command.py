@@ -1,0 +1,182 @@
+"""The command lines of ``coord gateway start`` and ``coord grpc-proxy start``, with the flag names of etcd.
+
+Exit codes: 0 after a signal, 1 for a failed start, 2 for invalid flags.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import signal
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+from coord.errors import CoordError
+from coord.server import logs
+from coord.server.process import notify_systemd, raise_file_limit
+from coord.server.proxy.grpc_proxy import GrpcProxy
+from coord.server.proxy.members import Members
+from coord.server.proxy.tcp import TcpGateway
+from coord.server.settings.config import Security, ServerConfig, TlsLimits, Url, parse_duration, parse_url
+from coord.server.transport.listeners import CertificateError, Certificates
+
+_log = logs.logger(__name__)
+
+# Name, kind of value, default, help.
+_COMMON_FLAGS = (
+    ("endpoints", "LIST", "127.0.0.1:2379", "client addresses of the members, separated by commas"),
+    ("listen-addr", "ADDRESS", "127.0.0.1:23790", "address for clients"),
+    ("retry-delay", "DURATION", "1s", "pause between health checks"),
+    ("endpoints-auto-sync-interval", "DURATION", "0", "how often to read the member list; 0 for never"),
+    ("cacert", "FILE", "", "CA certificates that verify the members"),
+    ("cert", "FILE", "", "certificate that is shown to the members"),
+    ("key", "FILE", "", "private key of --cert"),
+)
+_GRPC_FLAGS = (
+    ("namespace", "TEXT", "", "prefix for all keys"),
+    ("cache-ttl", "DURATION", "1s", "how long serializable reads are cached; 0 for no cache"),
+    ("advertise-client-url", "ADDRESS", "", "address that replaces those of the members in member lists"),
+    ("max-send-bytes", "NUMBER", str(ServerConfig().max_request_bytes), "the members' --max-request-bytes"),
+    ("cert-file", "FILE", "", "certificate that is shown to clients; turns TLS on"),
+    ("key-file", "FILE", "", "private key of --cert-file"),
+    ("trusted-ca-file", "FILE", "", "require client certificates, and verify them with these CA certificates"),
+    ("client-crl-file", "FILE", "", "list of revoked client certificates"),
+    ("listen-cipher-suites", "LIST", "", "cipher suites for clients, separated by commas"),
+    ("tls-min-version", "VERSION", "TLS1.2", "TLS1.2 or TLS1.3"),
+    ("tls-max-version", "VERSION", "", "TLS1.2 or TLS1.3"),
+)
+FLAGS = {"gateway": _COMMON_FLAGS, "grpc-proxy": _COMMON_FLAGS + _GRPC_FLAGS}
+
+_DESCRIPTIONS = {
+    "gateway": "Forward TCP connections to healthy members. The certificates are only used for health checks.",
+    "grpc-proxy": "Forward calls to a healthy member, merge identical watches, and cache serializable reads.",
+}
+
+
+def run(command: str, words: Sequence[str]) -> int:
+    """Run "gateway" or "grpc-proxy" until a signal arrives; returns the exit code."""
+    flags = _parse(command, words)
+    handlers = logs.configure("debug" if flags.debug else "info", "json", ("default",))
+    raise_file_limit()
+    try:
+        asyncio.run(_serve(command, flags))
+    except (CoordError, OSError, ValueError) as error:
+        _log.fatal(f"failed to start the {command}", error=str(error))
+        return 1
+    finally:
+        logs.release(handlers)
+    return 0
+
+
+def _parse(command: str, words: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        f"coord {command}", "%(prog)s start [flags]", _DESCRIPTIONS[command], allow_abbrev=False
+    )
+    parser.add_argument("start", choices=["start"], help=argparse.SUPPRESS)
+    types: dict[str, Callable[[str], object]] = {"DURATION": _duration, "NUMBER": int, "LIST": _list}
+    for name, kind, default, text in FLAGS[command]:
+        shown = f"{text} (default: {default})" if default else text
+        parser.add_argument(f"--{name}", metavar=kind, type=types.get(kind, str), default=default, help=shown)
+    parser.add_argument("--debug", action="store_true", help="log more")
+    flags = parser.parse_args(words)
+    if not flags.endpoints:
+        parser.error("--endpoints is empty")
+    if flags.retry_delay <= 0:
+        parser.error("--retry-delay must be more than 0")
+    return flags
+
+
+def _list(text: str) -> list[str]:
+    return text.replace(",", " ").split()
+
+
+def _duration(text: str) -> float:
+    try:
+        return parse_duration(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(f"{error}; examples are 500ms and 1m") from error
+
+
+def _url(text: str, *, secure: bool) -> Url:
+    """Parse an address. `secure` decides about TLS if it has no scheme."""
+    return parse_url(text if "://" in text else f"{'https' if secure else 'http'}://{text}")
+
+
+async def _serve(command: str, flags: argparse.Namespace) -> None:
+    stopping = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+    url = _url(flags.listen_addr, secure=command == "grpc-proxy" and bool(flags.cert_file))
+    members = _members(flags, url)
+    try:
+        proxy = TcpGateway(members) if command == "gateway" else _grpc_proxy(members, flags, url)
+        await members.check()
+        await proxy.start(url)
+        notify_systemd("READY=1")
+        await _maintain(members, flags, stopping)
+        _log.info("received signal; shutting down")
+        notify_systemd("STOPPING=1")
+        await proxy.stop()
+    finally:
+        await members.close()
+
+
+async def _maintain(members: Members, flags: argparse.Namespace, stopping: asyncio.Event) -> None:
+    """Check the members and follow their list until the proxy stops."""
+    lock = asyncio.Lock()  # a check must not use a member that was just removed
+
+    async def repeat(work: Callable[[], Awaitable[None]], pause_s: float) -> None:
+        while pause_s > 0:
+            await asyncio.sleep(pause_s)
+            async with lock:
+                await work()
+
+    async with asyncio.TaskGroup() as group:
+        checking = group.create_task(repeat(members.check, flags.retry_delay))
+        syncing = group.create_task(repeat(members.sync, flags.endpoints_auto_sync_interval))
+        await stopping.wait()
+        checking.cancel()
+        syncing.cancel()
+
+
+def _members(flags: argparse.Namespace, own: Url) -> Members:
+    security = Security(client_cert_file=flags.cert, client_key_file=flags.key, server_ca_file=flags.cacert)
+    security.validate()
+    urls = [_url(each, secure=bool(flags.cacert or flags.cert)) for each in flags.endpoints]
+    if own.grpc_address in (url.grpc_address for url in urls):
+        raise ValueError(f"--endpoints contains --listen-addr, {own.grpc_address}")
+    return Members(urls, Certificates(security))
+
+
+def _grpc_proxy(members: Members, flags: argparse.Namespace, url: Url) -> GrpcProxy:
+    security = Security(
+        flags.cert_file, flags.key_file, trusted_ca_file=flags.trusted_ca_file, crl_file=flags.client_crl_file
+    )
+    security.validate()
+    if url.secure != security.has_certificate or (security.verifies_clients and not url.secure):
+        raise ValueError("TLS for clients needs --cert-file, --key-file, and a --listen-addr with no scheme or https")
+    limits = TlsLimits(flags.tls_min_version, flags.tls_max_version, flags.listen_cipher_suites)
+    limits.validate()
+    if flags.cert:
+        _refuse_common_name(flags.cert)
+    advertised = _url(flags.advertise_client_url, secure=url.secure) if flags.advertise_client_url else None
+    return GrpcProxy(
+        members,
+        Certificates(security, limits),
+        namespace=os.fsencode(flags.namespace),
+        cache_ttl_s=flags.cache_ttl,
+        request_bytes_max=flags.max_send_bytes,
+        # A client that follows the member list must not leave its namespace.
+        advertised=advertised or (url if flags.namespace else None),
+    )
+
+
+def _refuse_common_name(path: str) -> None:
+    try:
+        from cryptography import x509
+    except ImportError as error:
+        raise CertificateError("--cert needs the package cryptography: coord[tls]") from error
+    subject = x509.load_pem_x509_certificate(Path(path).read_bytes()).subject
+    if any(name.value for name in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)):
+        raise CertificateError(f"{path}: cert has non empty Common Name; every client could act as that user")

@@ -1,0 +1,157 @@
+"""The gRPC proxy: serves etcd's v3 API by calling a member.
+
+Watches go through `watches`, serializable reads through `cache`. All other calls are just forwarded. The proxy knows
+no users: it passes the client's token on, and only clients with the same token share anything.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from typing import Any
+
+from coord import statuses
+from coord.server.http2 import KeepalivePolicy
+from coord.server.logs import logger
+from coord.server.proxy.cache import ReadCache
+from coord.server.proxy.members import Members, Metadata
+from coord.server.proxy.namespace import add_prefix, remove_prefix
+from coord.server.proxy.watches import Watches
+from coord.server.settings.config import GRPC_OVERHEAD_BYTES, Url
+from coord.server.transport.grpc_server import GrpcServer, pending_for
+from coord.server.transport.handler_table import Context, Health, Row, Stream, Table
+from coord.server.transport.listeners import Certificates
+from coord.server.transport.web import Access, Page, PageMaker, Query, web_handler
+from coord.wire import methods
+from coord.wire.methods import METHODS, Kind, Method
+
+_log = logger(__name__)
+
+_STOP_GRACE_S = 5.0
+_FORWARDED_METADATA = ("token", "authorization", "hasleader")
+_WITHOUT_NAMESPACE = ("/etcdserverpb.Auth/", "/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/")
+
+
+class GrpcProxy:
+    """One gRPC proxy. Must be created, started and stopped on the loop that it runs on."""
+
+    def __init__(
+        self,
+        members: Members,
+        certificates: Certificates,
+        *,
+        namespace: bytes,
+        cache_ttl_s: float,
+        request_bytes_max: int,
+        advertised: Url | None,
+    ) -> None:
+        """Prepare the proxy.
+
+        Args:
+            members: Where calls go.
+            certificates: TLS for clients.
+            namespace: Prefix for all keys.
+            cache_ttl_s: How long the response to a serializable read is used.
+            request_bytes_max: Maximum size of a request.
+            advertised: Replaces the client URLs in member lists.
+        """
+        self._members = members
+        self._certificates = certificates
+        self._namespace = namespace
+        self._advertised = advertised
+        self._cache = ReadCache(cache_ttl_s)
+        self._watches = Watches(partial(self._open_stream, methods.WATCH))
+        self._health = Health()
+        # The members log slow calls. Here every wait for a lock would be one.
+        self._table = Table([*map(self._row, METHODS.values()), *self._health.rows()], slow_seconds=math.inf)
+        self._server = GrpcServer(
+            self._table, receive_bytes_max=request_bytes_max + GRPC_OVERHEAD_BYTES, keepalive=KeepalivePolicy()
+        )
+        pages: dict[str, PageMaker] = {"/health": self._cluster_health, "/proxy/health": self._own_health}
+        self._server.http = web_handler(Access((), (), ()), pages.get)
+
+    async def start(self, url: Url) -> None:
+        """Serve clients.
+
+        Raises:
+            ListenError: The address cannot be listened on.
+            CertificateError: A certificate or key file cannot be used.
+        """
+        url = self._server.listen(url, self._certificates)
+        await self._server.start()
+        self._health.set_serving(True)
+        _log.info("started gRPC proxy", address=url.grpc_address)
+
+    async def stop(self) -> None:
+        """End all streams, and give other calls a moment to finish."""
+        self._health.set_serving(False)
+        self._table.serving = False
+        self._table.end_streams(statuses.STOPPED)
+        await self._server.stop(_STOP_GRACE_S)
+
+    def _row(self, method: Method) -> Row:
+        if method is methods.WATCH:
+            return Row(method, lambda ctx, stream: self._watches.serve(stream, _caller(ctx)))
+        if method.kind is Kind.UNARY:
+            # Cancellable, or a client that gave up waiting for a lock would still get it.
+            return Row(method, lambda ctx, request: pending_for(self._unary(method, ctx, request), cancellable=True))
+        return Row(method, partial(self._stream, method))
+
+    def _prefix(self, method: Method) -> bytes:
+        return b"" if method.path.startswith(_WITHOUT_NAMESPACE) else self._namespace
+
+    async def _unary(self, method: Method, ctx: Context, request: Any) -> bytes:
+        add_prefix(self._prefix(method), request)
+        forward = partial(self._forward, method, ctx, request)
+        if method is methods.KV_RANGE and request.serializable:
+            return await self._cache.read(_caller(ctx), request, forward)
+        try:
+            return await forward()
+        finally:
+            self._cache.invalidate(method, request)  # a write that failed may have happened too
+
+    async def _forward(self, method: Method, ctx: Context, request: Any) -> bytes:
+        response = await self._members.call(method, request, _caller(ctx), ctx.remaining)
+        remove_prefix(self._prefix(method), response)
+        if method is methods.MEMBER_LIST and self._advertised is not None:
+            for member in response.members:
+                member.clientURLs[:] = [str(self._advertised)]
+        return bytes(response.SerializeToString())
+
+    async def _stream(self, method: Method, ctx: Context, stream: Stream) -> None:
+        async with aclosing(self._open_stream(method, stream.receive, _caller(ctx))) as responses:
+            async for response in responses:
+                await stream.send(response)
+
+    async def _open_stream(
+        self, method: Method, receive: Callable[[], Awaitable[Any]], caller: Metadata
+    ) -> AsyncGenerator[Any, None]:
+        async def next_request() -> Any:
+            if (request := await receive()) is not None:
+                add_prefix(self._prefix(method), request)
+            return request
+
+        async with aclosing(self._members.stream(method, next_request, caller)) as responses:
+            async for response in responses:
+                remove_prefix(self._prefix(method), response)
+                yield response
+
+    async def _cluster_health(self, query: Query) -> Page:
+        return _health_page("" if self._members.healthy else "no member is healthy")
+
+    async def _own_health(self, query: Query) -> Page:
+        return _health_page("")
+
+
+def _caller(ctx: Context) -> Metadata:
+    """Return all that a member learns about the client."""
+    metadata = ctx.metadata
+    return tuple((key, metadata[key]) for key in _FORWARDED_METADATA if key in metadata)
+
+
+def _health_page(problem: str) -> Page:
+    text = json.dumps({"health": "false" if problem else "true", "reason": problem}, separators=(",", ":"))
+    return 503 if problem else 200, "application/json", text

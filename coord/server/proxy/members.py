@@ -1,0 +1,226 @@
+"""The members behind a proxy: their health, and calls to them.
+
+A member is healthy if it answers a linearizable read. An open port proves too little: a frozen member and one that is
+cut off from its cluster still accept connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from typing import Any
+
+import grpc
+
+from coord import statuses
+from coord.server.logs import logger
+from coord.server.peers.links import Dialer
+from coord.server.settings.config import Url, parse_url
+from coord.server.transport.listeners import Certificates
+from coord.statuses import Refused, Status
+from coord.wire import methods, rpc_pb2
+from coord.wire.methods import Method
+
+_log = logger(__name__)
+
+Metadata = tuple[tuple[str, str | bytes], ...]
+
+MEMBER_LOST = Status(statuses.UNAVAILABLE, "grpc-proxy: the connection to the member was lost")
+
+_TIMEOUT_S = 2.0
+_POLL_S = 0.05
+
+_FAILURES_MAX = 2
+"""After an election one member knows the leader before another. One failed check must not end connections."""
+
+_LOGIN_NEEDED = (statuses.USER_EMPTY, statuses.PERMISSION_DENIED_STATUS)
+
+# No keepalive pings: servers disconnect clients that ping often, and the checks find dead members.
+_CHANNEL_OPTIONS = (
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.max_receive_message_length", -1),
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 500),
+)
+
+
+class Member:
+    """One member.
+
+    Attributes:
+        url: its address for clients.
+        healthy: the result of the last check; None before the first one.
+        failures: how many checks in a row it failed while another member was healthy.
+        channel: the gRPC channel to it.
+        connections: the tasks that forward TCP connections to it.
+    """
+
+    def __init__(self, url: Url, dialer: Dialer) -> None:
+        self.url = url
+        self.healthy: bool | None = None
+        self.failures = 0
+        self.channel = dialer.open(str(url))
+        self.connections: set[asyncio.Task[Any]] = set()
+        self._dialer = dialer
+
+    @property
+    def connected(self) -> bool:
+        """True if a call can be sent now."""
+        return self.channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY
+
+    async def call(self, method: Method, request: Any, metadata: Metadata, timeout: float | None) -> Any:
+        """Make a unary call.
+
+        Raises:
+            Refused: The call failed.
+        """
+        call = self.channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
+        with _as_refusal():
+            return await call(request, metadata=metadata, timeout=timeout)
+
+    async def check(self) -> None:
+        """Update `healthy`."""
+        if self.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            await self._reopen()  # with the present address of its name, and with renewed certificates
+        problem = ""
+        try:
+            read = rpc_pb2.RangeRequest(key=b"health", count_only=True)
+            await self.call(methods.KV_RANGE, read, (("hasleader", "true"),), _TIMEOUT_S)
+        except Refused as refused:
+            problem = "" if refused.status in _LOGIN_NEEDED else refused.status.text
+        if problem and self.healthy is not False:
+            _log.warning("member is unhealthy", endpoint=str(self.url), error=problem)
+        elif not problem and not self.healthy:
+            _log.info("member is healthy", endpoint=str(self.url))
+        self.healthy = not problem
+
+    async def disconnect(self) -> None:
+        """End its connections and calls, so that their clients move to another member."""
+        for connection in self.connections:
+            connection.cancel()
+        await self._reopen()
+
+    async def _reopen(self) -> None:
+        old, self.channel = self.channel, self._dialer.open(str(self.url))
+        await old.close()
+
+
+class Members:
+    """All members that a proxy knows."""
+
+    def __init__(self, urls: Sequence[Url], certificates: Certificates) -> None:
+        """Prepare the channels.
+
+        Raises:
+            CertificateError: A certificate or key file cannot be used.
+        """
+        self._dialer = Dialer(certificates, _CHANNEL_OPTIONS)
+        self._given = urls
+        # Shuffled, so that proxies with the same flags prefer different members.
+        self._members = [Member(url, self._dialer) for url in random.sample(urls, len(urls))]
+
+    def __iter__(self) -> Iterator[Member]:
+        return iter(self._members)
+
+    @property
+    def healthy(self) -> bool:
+        """True if any member is healthy."""
+        return any(member.healthy for member in self)
+
+    async def check(self) -> None:
+        """Check all members. Disconnect those that keep failing, unless no other one is better."""
+        await asyncio.gather(*(member.check() for member in self))
+        for member in tuple(self):
+            member.failures = member.failures + 1 if self.healthy and not member.healthy else 0
+            if member.failures == _FAILURES_MAX:
+                await member.disconnect()
+
+    async def sync(self) -> None:
+        """Follow the member list of the cluster. The given endpoints stay: the listed ones may be out of reach."""
+        try:
+            found = await self.call(methods.MEMBER_LIST, rpc_pb2.MemberListRequest(), (), _TIMEOUT_S)
+            listed = {parse_url(url) for each in found.members if not each.isLearner for url in each.clientURLs}
+        except (Refused, ValueError) as error:
+            _log.warning("cannot read the member list", error=str(error))
+            return
+        needs_tls = any(url.secure for url in self._given)
+        wanted = {*self._given, *(url for url in listed if url.secure or not needs_tls)}
+        self._members += [Member(url, self._dialer) for url in wanted - {member.url for member in self}]
+        for member in [member for member in self if member.url not in wanted]:
+            self._members.remove(member)
+            await member.channel.close()
+
+    async def close(self) -> None:
+        """Close all channels."""
+        await asyncio.gather(*(member.channel.close() for member in self))
+
+    async def call(self, method: Method, request: Any, metadata: Metadata, timeout: float | None) -> Any:
+        """Make a unary call. It is never repeated, because a write may have happened.
+
+        Raises:
+            Refused: The call failed.
+        """
+        member = await self._choose(statuses.NO_LEADER)  # tells the client that nothing was executed
+        return await member.call(method, request, metadata, timeout)
+
+    async def stream(
+        self, method: Method, receive: Callable[[], Awaitable[Any]], metadata: Metadata
+    ) -> AsyncGenerator[Any, None]:
+        """Yield the responses of a stream. `receive` returns its requests, and None after the last one.
+
+        Raises:
+            Refused: The stream failed.
+        """
+        member = await self._choose(MEMBER_LOST)  # after NO_LEADER, etcd's Go client would give up its watches
+        start = member.channel.stream_stream(method.path, method.request.SerializeToString, method.response.FromString)
+        call = start(metadata=metadata)
+        sender = asyncio.create_task(_send_requests(call, receive))
+        try:
+            with _as_refusal():
+                while isinstance(response := await call.read(), method.response):
+                    yield response
+        finally:
+            call.cancel()
+            if not sender.cancel() and not sender.cancelled():
+                sender.result()
+
+    async def _choose(self, refusal: Status) -> Member:
+        """Return the same member as long as it works, so that serializable reads do not go back in time."""
+        for _ in range(round(_TIMEOUT_S / _POLL_S)):
+            self._members.sort(key=lambda member: (not member.connected, not member.healthy))
+            if self._members[0].connected:
+                return self._members[0]
+            await asyncio.sleep(_POLL_S)
+        raise Refused(refusal)
+
+
+async def _send_requests(call: Any, receive: Callable[[], Awaitable[Any]]) -> None:
+    try:
+        # These errors say that the call has ended. Its reader reports why.
+        with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+            while (request := await receive()) is not None:
+                await call.write(request)
+            await call.done_writing()
+    except Refused:
+        call.cancel()
+        raise
+
+
+@contextlib.contextmanager
+def _as_refusal() -> Iterator[None]:
+    """Turn the errors of grpcio into the status for the client."""
+    try:
+        yield
+    except grpc.aio.AioRpcError as error:
+        status = Status(error.code().value[0], error.details() or "")
+        # Clients only reconnect after UNAVAILABLE, but grpcio also has these names for a broken connection.
+        lost = status.code == statuses.CANCELLED or status.text.startswith(("Stream removed", "Internal error from"))
+        raise Refused(MEMBER_LOST if lost else status) from error
+    except asyncio.CancelledError:
+        task = asyncio.current_task()
+        if task is None or task.cancelling():
+            raise
+        raise Refused(MEMBER_LOST) from None  # the channel was closed

@@ -1,0 +1,98 @@
+"""The gateway: forwards TCP connections to healthy members. It does not read them, so TLS passes through."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from asyncio import StreamReader, StreamWriter
+
+from coord.server.logs import logger
+from coord.server.proxy.members import Member, Members
+from coord.server.settings.config import Url
+from coord.server.transport import listeners
+
+_log = logger(__name__)
+
+_CONNECT_S = 2.0
+_CHUNK_BYTES = 64 * 1024
+
+
+class TcpGateway:
+    """Gives each new connection to the healthy member that has the fewest."""
+
+    def __init__(self, members: Members) -> None:
+        self._members = members
+        self._servers: list[asyncio.Server] = []
+        self._connections: set[asyncio.Task[None]] = set()
+
+    async def start(self, url: Url) -> None:
+        """Accept connections.
+
+        Raises:
+            ListenError: The address cannot be listened on.
+        """
+        url, sockets = listeners.listen(url)
+        for each in sockets:
+            # Connections inherit these options. Keepalive ends those of clients that have vanished.
+            each.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            if not url.is_unix:
+                each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            self._servers.append(await asyncio.start_server(self._accept, sock=each, backlog=socket.SOMAXCONN))
+        _log.info("ready to proxy client requests", address=url.grpc_address)
+
+    async def stop(self) -> None:
+        """Close all connections."""
+        for server in self._servers:
+            server.close()
+        for connection in self._connections:
+            connection.cancel()
+        await asyncio.gather(*self._connections, return_exceptions=True)
+
+    def _accept(self, reader: StreamReader, writer: StreamWriter) -> None:
+        task = asyncio.create_task(self._serve(reader, writer))
+        self._connections.add(task)
+        task.add_done_callback(self._connections.discard)
+        task.add_done_callback(lambda _: writer.close())
+
+    async def _serve(self, reader: StreamReader, writer: StreamWriter) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        # Unhealthy members are the last resort: they may still answer serializable reads, and say what is wrong.
+        for member in sorted(self._members, key=lambda member: (not member.healthy, len(member.connections))):
+            member.connections.add(task)
+            try:
+                if await _forward(reader, writer, member):
+                    return
+            finally:
+                member.connections.discard(task)
+        _log.warning("no member accepts connections")
+
+
+async def _forward(from_client: StreamReader, to_client: StreamWriter, member: Member) -> bool:
+    """Forward a connection until it ends. Returns False if the member does not accept it."""
+    url = member.url
+    opening = asyncio.open_unix_connection(url.path) if url.is_unix else asyncio.open_connection(url.host, url.port)
+    try:
+        async with asyncio.timeout(_CONNECT_S):
+            from_member, to_member = await opening
+    except OSError as error:
+        _log.debug("cannot connect", endpoint=str(url), error=repr(error))
+        return False
+    with contextlib.closing(to_member):
+        sending = asyncio.create_task(_copy(from_client, to_member))
+        try:
+            await _copy(from_member, to_client)
+        finally:
+            sending.cancel()
+    return True
+
+
+async def _copy(reader: StreamReader, writer: StreamWriter) -> None:
+    try:
+        while data := await reader.read(_CHUNK_BYTES):
+            writer.write(data)
+            await writer.drain()
+        writer.write_eof()
+    except OSError:
+        writer.transport.abort()

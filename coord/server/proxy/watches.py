@@ -1,0 +1,263 @@
+"""Merges identical watches, so that a member sends each event once.
+
+Every watcher starts with a watch of its own at a member: its *feed*. So the member checks its range and its permission,
+and sends its history. When a feed has reached the present, it merges with the feed of the same caller and options.
+The one that is further behind stays, so no event is lost. Each watcher skips the revisions that it has, so none is
+repeated.
+
+If a feed breaks, the streams of its watchers end, and their clients resume as after any lost connection. The proxy does
+not resume for them: they could not notice that the cluster was restored from a backup meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Any
+
+from coord import statuses
+from coord.server.mvcc.watchers import INVALID_ID
+from coord.server.proxy.members import MEMBER_LOST, Metadata
+from coord.server.transport.handler_table import Stream
+from coord.statuses import Refused, Status
+from coord.wire.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse
+
+OpenStream = Callable[[Callable[[], Awaitable[Any]], Metadata], AsyncGenerator[WatchResponse, None]]
+"""Opens a watch stream to a member; see `coord.server.proxy.members.Members.stream`."""
+
+QUEUE_BYTES = 16 * 1024 * 1024
+"""The stream of a client ends if more than this waits for it. A feed cannot wait, because it serves others too."""
+
+TOO_SLOW = Status(statuses.UNAVAILABLE, "grpc-proxy: the client reads its watches too slowly")
+
+
+class Watches:
+    """The Watch service of a proxy.
+
+    Attributes:
+        open_stream: opens the stream of a feed.
+        shared: the feeds that have reached the present, by caller and options.
+    """
+
+    def __init__(self, open_stream: OpenStream) -> None:
+        self.open_stream = open_stream
+        self.shared: dict[Hashable, _Feed] = {}
+
+    async def serve(self, stream: Stream, caller: Metadata) -> None:
+        """Serve the stream of one client until it disconnects.
+
+        Raises:
+            Refused: A feed broke, the client is too slow, or a request cannot be decoded.
+        """
+        await _Session(self, stream, caller).run()
+
+
+@dataclass(eq=False, slots=True)
+class _Watcher:
+    session: _Session
+    id: int
+    feed: _Feed
+    first_revision: int  # it has earlier events already, or does not want them
+    wants_progress: bool = False
+
+
+class _Session:
+    """The stream of one client: a task reads requests, and `run` sends the queued responses."""
+
+    def __init__(self, watches: Watches, stream: Stream, caller: Metadata) -> None:
+        self._watches = watches
+        self._stream = stream
+        self._caller = caller
+        self._watchers: dict[int, _Watcher] = {}
+        self._ids = itertools.count()
+        self._queue: asyncio.Queue[tuple[int, bytes] | Exception] = asyncio.Queue()
+        self._queued_bytes = 0
+        self._reader = asyncio.create_task(self._read())
+
+    async def run(self) -> None:
+        try:
+            while not isinstance(item := await self._queue.get(), Exception):
+                watch_id, response = item
+                self._queued_bytes -= len(response)
+                # Protobuf merges concatenated messages, so all watchers can share one encoding of the events.
+                await self._stream.send(response + WatchResponse(watch_id=watch_id).SerializeToString())
+            raise item
+        finally:
+            self._close()
+
+    def send(self, watch_id: int, *responses: bytes) -> None:
+        if self._queued_bytes > QUEUE_BYTES:
+            self.fail(Refused(TOO_SLOW))
+            return
+        for response in responses:
+            self._queued_bytes += len(response)
+            self._queue.put_nowait((watch_id, response))
+
+    def fail(self, error: Exception) -> None:
+        """End the stream after the responses that are queued."""
+        self._queue.put_nowait(error)
+        self._close()
+
+    def remove(self, watcher: _Watcher) -> None:
+        self._watchers.pop(watcher.id, None)
+        watcher.feed.remove(watcher)
+
+    def _close(self) -> None:
+        self._reader.cancel()
+        for watcher in tuple(self._watchers.values()):
+            self.remove(watcher)
+
+    async def _read(self) -> None:
+        try:
+            while (request := await self._stream.receive()) is not None:
+                if request.HasField("create_request"):
+                    await self._create(request.create_request)
+                elif request.HasField("cancel_request"):
+                    self._cancel(request.cancel_request.watch_id)
+                elif request.HasField("progress_request"):
+                    for watcher in self._watchers.values():
+                        watcher.wants_progress = True
+                        watcher.feed.request_progress()
+        except Exception as error:  # noqa: BLE001 - `run` raises it
+            self.fail(error)
+
+    async def _create(self, request: WatchCreateRequest) -> None:
+        watch_id, request.watch_id = request.watch_id, 0
+        request.key = request.key or b"\0"  # as members read it; an empty key would get no namespace
+        feed = _Feed(self._watches, request, self._caller)
+        response = await feed.create()
+        if watch_id and watch_id in self._watchers and not response.canceled:
+            response.canceled, response.cancel_reason = True, statuses.WATCH_DUPLICATE_ID
+        if response.canceled:
+            await feed.responses.aclose()
+            self.send(INVALID_ID, response.SerializeToString())
+            return
+        if watch_id in (0, INVALID_ID):
+            watch_id = next(each for each in self._ids if each not in self._watchers)
+        self._watchers[watch_id] = _Watcher(self, watch_id, feed, feed.next_revision)
+        feed.start(self._watchers[watch_id])
+        self.send(watch_id, response.SerializeToString())
+
+    def _cancel(self, watch_id: int) -> None:
+        if (watcher := self._watchers.get(watch_id)) is not None:
+            self.remove(watcher)
+            self.send(watch_id, WatchResponse(header=watcher.feed.header, canceled=True).SerializeToString())
+
+
+class _Feed:
+    """One watch at a member, on a stream of its own. It has yet to deliver all events from `next_revision` on."""
+
+    def __init__(self, watches: Watches, request: WatchCreateRequest, caller: Metadata) -> None:
+        self._requests: asyncio.Queue[WatchRequest] = asyncio.Queue()
+        self._requests.put_nowait(WatchRequest(create_request=request))
+        self._start_revision, request.start_revision = request.start_revision, 0
+        self._name = (caller, request.SerializeToString())
+        self._shared = watches.shared
+        self._watchers: set[_Watcher] = set()
+        self._task: asyncio.Task[None]
+        self.responses = watches.open_stream(self._requests.get, caller)
+        self.header = ResponseHeader()
+        self.next_revision = 0
+
+    async def create(self) -> WatchResponse:
+        response = await self._receive()
+        self.next_revision = self._start_revision or response.header.revision + 1
+        return response
+
+    def start(self, watcher: _Watcher) -> None:
+        self._watchers.add(watcher)
+        self._task = asyncio.create_task(self._run())
+
+    def remove(self, watcher: _Watcher) -> None:
+        self._watchers.discard(watcher)
+        if not self._watchers:
+            if self._shared.get(self._name) is self:
+                del self._shared[self._name]
+            # Not at once: a task that is cancelled before its first step would not close the stream.
+            asyncio.get_running_loop().call_soon(self._task.cancel)
+
+    def request_progress(self) -> None:
+        if self._requests.empty():
+            self._requests.put_nowait(WatchRequest(progress_request=WatchProgressRequest()))
+
+    async def _receive(self) -> WatchResponse:
+        response = await anext(self.responses, None)
+        if response is None:
+            raise Refused(MEMBER_LOST)
+        self.header.CopyFrom(response.header)
+        return response
+
+    async def _run(self) -> None:
+        try:
+            async with aclosing(self.responses):
+                while self._watchers:
+                    if self.next_revision > self.header.revision:
+                        self._merge()
+                    await self._deliver_next()
+        except Exception as error:  # noqa: BLE001 - the sessions raise it
+            for session in {watcher.session for watcher in self._watchers}:
+                session.fail(error)
+
+    def _merge(self) -> None:
+        other = self._shared.setdefault(self._name, self)
+        if other is self:
+            return
+        # The start revision decides a tie, because members report no progress before it.
+        stays, ends = sorted((other, self), key=lambda feed: (feed.next_revision, feed._start_revision))
+        self._shared[self._name] = stays
+        for watcher in tuple(ends._watchers):
+            ends.remove(watcher)
+            watcher.feed, watcher.first_revision = stays, max(watcher.first_revision, ends.next_revision)
+            stays._watchers.add(watcher)
+            if watcher.wants_progress:
+                stays.request_progress()
+
+    async def _deliver_next(self) -> None:
+        response = await self._receive()
+        if response.canceled:
+            self._deliver_end(response)
+        elif not response.events:
+            self._deliver_progress(response)
+        else:
+            fragments = [response]  # collected, so that feeds never merge in the middle of a revision
+            while fragments[-1].fragment:
+                fragments.append(await self._receive())
+            self._deliver_events(fragments)
+
+    def _deliver_events(self, fragments: list[WatchResponse]) -> None:
+        first = fragments[0].events[0].kv.mod_revision
+        self.next_revision = fragments[-1].events[-1].kv.mod_revision + 1
+        encoded = [fragment.SerializeToString() for fragment in fragments]
+        for watcher in tuple(self._watchers):
+            wanted = encoded if watcher.first_revision <= first else _since(watcher.first_revision, fragments)
+            watcher.session.send(watcher.id, *wanted)
+
+    def _deliver_progress(self, response: WatchResponse) -> None:
+        """Report progress for each watcher, never for a whole stream: its other feeds may be behind or ahead."""
+        periodic = response.watch_id != INVALID_ID
+        encoded = WatchResponse(header=response.header).SerializeToString()
+        for watcher in tuple(self._watchers):
+            # A client resumes after this revision, so it must not be lower than one that the client has seen.
+            if (periodic or watcher.wants_progress) and response.header.revision >= watcher.first_revision - 1:
+                watcher.wants_progress = False
+                watcher.session.send(watcher.id, encoded)
+
+    def _deliver_end(self, response: WatchResponse) -> None:
+        for watcher in tuple(self._watchers):
+            if 0 < response.compact_revision <= watcher.first_revision:
+                watcher.session.fail(Refused(MEMBER_LOST))  # only the feed was behind; this client can resume
+            else:
+                watcher.session.remove(watcher)
+                watcher.session.send(watcher.id, response.SerializeToString())
+
+
+def _since(revision: int, fragments: list[WatchResponse]) -> list[bytes]:
+    """Encode the fragments without the events before `revision`."""
+    return [
+        WatchResponse(header=each.header, fragment=each.fragment, events=events).SerializeToString()
+        for each in fragments
+        if (events := [event for event in each.events if event.kv.mod_revision >= revision])
+    ]

@@ -1,0 +1,162 @@
+"""`coord gateway start` and `coord grpc-proxy start` in front of real members. Recipes are in test_proxies.py."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import urllib.request
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
+from pathlib import Path
+
+import grpc
+import pytest
+
+import coord
+from coord.client.address import Tls
+from coord.errors import CoordError, PermissionDenied, RequestRefused
+from coord.wire import lock_pb2, methods
+from tests.authority import Authority
+from tests.etcdctl import Etcdctl, etcdctl
+from tests.process import actors
+from tests.servers import Port, ServerProcess, running, running_cluster
+from tests.waiting import sooner_or_later, until
+
+pytestmark = pytest.mark.process
+
+PATIENCE = 60
+READY = {"gateway": "ready to proxy client requests", "grpc-proxy": "started gRPC proxy"}
+connect = partial(coord.connect, timeout=PATIENCE)
+
+
+@contextmanager
+def proxy(kind: str, endpoints: str, *flags: str) -> Iterator[str]:
+    """The address of a running proxy, which must stop cleanly in the end."""
+    with closing(Port()) as port:
+        address = f"127.0.0.1:{port.number}"
+        with actors.coord(kind, "start", "--endpoints", endpoints, "--listen-addr", address, *flags) as actor:
+            actor.wait_for(READY[kind], PATIENCE)
+            yield address
+            actor.signal(signal.SIGTERM)
+            assert actor.end() == 0, actor.text
+            assert not actor.said("Traceback"), actor.text
+
+
+def watchers(server: ServerProcess) -> int:
+    with urllib.request.urlopen(f"{server.endpoint}/metrics") as page:
+        return int(re.findall(rb"^etcd_debugging_mvcc_watcher_total (\d+)", page.read(), re.M)[0])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", READY)
+def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> None:
+    with (
+        running_cluster("bundled") as members,
+        proxy(kind, ",".join(each.target for each in members), "--retry-delay=200ms") as address,
+        ExitStack() as stack,
+    ):
+        ctl = stack.enter_context(closing(Etcdctl(etcdctl(), address)))
+        watch = stack.enter_context(stack.enter_context(connect(address)).watch("key"))
+        # Without pings of its own, only the proxy can free it from a frozen member.
+        printing = ctl.start("watch", "key", "--rev=1", "--keepalive-time=1h")
+        versions: list[int] = []
+        for failure in (signal.SIGSTOP, signal.SIGKILL):
+            until(lambda: sum(map(watchers, members)) == 2, "both watch")
+            victim = max(members, key=watchers)
+            victim.signal(failure)
+            with connect(next(each for each in members if each is not victim).endpoint) as direct:
+                revision = sooner_or_later(partial(direct.put, "key", failure.name, timeout=2)).revision
+            while len(versions) < revision - 1:
+                versions += [event.item.version for event in watch.next(timeout=PATIENCE).events]
+            printing.wait_lines(3 * len(versions))
+            victim.resume()
+        assert versions == list(range(1, len(versions) + 1))
+        assert printing.lines.count("PUT") == len(versions)
+        assert printing.lines[-1] == "SIGKILL"
+
+
+def test_a_namespace_contains_keys_watches_leases_and_locks() -> None:
+    with (
+        running("bundled") as server,
+        proxy("grpc-proxy", server.endpoint, "--namespace", "in/") as address,
+        connect(server.endpoint) as direct,
+        closing(Etcdctl(etcdctl(), address)) as ctl,
+        grpc.insecure_channel(address) as channel,
+    ):
+        lease = ctl.grant(600)
+        direct.put("out", lease=int(lease, 16))
+        ctl("put", "a", "1", f"--lease={lease}")
+        assert ctl("txn", stdin='value("a") = "1"\n\nget a\n\n\n').split() == ["SUCCESS", "a", "1"]
+        assert ctl("get", "", "--from-key").split() == ["a", "1"]
+        assert ctl.start("watch", "", "--prefix", "--rev=1").wait_lines(3) == ["PUT", "a", "1"]
+        assert "attached keys([a])" in ctl("lease", "timetolive", lease, "--keys")
+        assert json.loads(ctl("member", "list", "-w=json"))["members"][0]["clientURLs"] == [f"http://{address}"]
+
+        lock = channel.unary_unary(methods.LOCK.path, methods.LOCK.request.SerializeToString)
+        with direct.lock("in/lock", ttl=600):
+            waiting = lock.future(lock_pb2.LockRequest(name=b"lock", lease=int(lease, 16)))
+            key = f"in/lock/{int(lease, 16):x}"
+            until(lambda: direct.get(key), "it waits")
+            waiting.cancel()
+            until(lambda: not direct.get(key), "it has given up")
+
+        assert ctl("del", "", "--from-key") == "1\n"
+        assert direct.get("out")
+
+
+def test_only_the_same_user_shares_watches_and_cached_reads() -> None:
+    with (
+        running("bundled", flags=["--bcrypt-cost=4"]) as server,
+        proxy("grpc-proxy", server.endpoint, "--cache-ttl=1h") as address,
+        ExitStack() as stack,
+    ):
+        enter = stack.enter_context
+        direct, one, two = (enter(connect(each)) for each in (server.endpoint, address, address))
+        watches = [enter(client.watch("key")) for client in (one, two)]
+        until(lambda: watchers(server) == 1, "the watches are merged")
+        assert one.get("key", serializable=True) is None
+        revision = direct.put("key").revision
+        assert [watch.next(timeout=PATIENCE).revision for watch in watches] == [revision, revision]
+        assert two.get("key", serializable=True) is None
+        assert two.get("key")
+        one.put("key")
+        assert two.get("key", serializable=True)
+
+        for user in ("root", "guest"):
+            one.auth.add_user(user, "secret")
+        one.auth.grant_role("root", "root")
+        one.auth.enable()
+        root, guest = (enter(connect(address, user=user, password="secret")) for user in ("root", "guest"))
+        assert root.get("key", serializable=True)
+        watch = enter(root.watch("key"))
+        with pytest.raises(PermissionDenied):
+            guest.get("key", serializable=True)
+        with pytest.raises(RequestRefused, match="user name is empty"):
+            two.get("key", serializable=True)
+        with pytest.raises(PermissionDenied):
+            enter(guest.watch("key"))
+        assert root.put("key").revision == watch.next(timeout=PATIENCE).revision
+        assert watchers(server) == 2
+
+
+def test_tls_passes_the_gateway_and_is_used_on_both_sides_of_the_grpc_proxy(tmp_path: Path) -> None:
+    authority = Authority(tmp_path / "ca")
+    cert, key = authority.issue("server")
+    serving = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}"]
+    nameless = authority.issue("proxy", subject="O")
+    calling = [f"--cacert={authority.ca}", f"--cert={nameless[0]}", f"--key={nameless[1]}"]
+    with (
+        closing(Port()) as port,
+        running("bundled", flags=serving, client_url=f"https://127.0.0.1:{port.number}", probe=False) as server,
+        proxy("gateway", server.endpoint, *calling) as gateway,
+        proxy("grpc-proxy", gateway, *calling, *serving) as address,
+    ):
+        with connect(f"https://{address}", tls=authority.tls()) as client:
+            assert client.get("key") is None
+        with connect(f"https://{address}", tls=Tls(ca=authority.ca)) as stranger, pytest.raises(CoordError):
+            stranger.get("key", timeout=1)
+    with actors.coord("grpc-proxy", "start", f"--cert={cert}", f"--key={key}") as named:
+        assert named.end(PATIENCE) == 1
+        assert named.said("cert has non empty Common Name")

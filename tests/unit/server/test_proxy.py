@@ -1,0 +1,199 @@
+"""The gRPC proxy's merging of watches and its cache, with a member whose responses the test releases."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncGenerator
+from typing import Any
+
+import pytest
+
+from coord.server.proxy import cache, watches
+from coord.server.proxy.members import MEMBER_LOST, Metadata
+from coord.statuses import Refused
+from coord.wire import methods
+from coord.wire import rpc_pb2 as pb
+from coord.wire.mvcc_pb2 import Event, KeyValue
+
+
+async def settle() -> None:
+    for _ in range(10):
+        await asyncio.sleep(0)
+
+
+class Member:
+    """Each revision has two events. `feeds` has the next revision of each open stream."""
+
+    def __init__(self) -> None:
+        self.revision = 5
+        self.feeds: dict[asyncio.Queue[Any], int] = {}
+        self.proxy = watches.Watches(self._open)
+
+    async def _open(self, receive: Any, caller: Metadata) -> AsyncGenerator[pb.WatchResponse, None]:
+        feed: asyncio.Queue[Any] = asyncio.Queue()
+        self.feeds[feed] = (await receive()).create_request.start_revision or self.revision + 1
+        try:
+            yield self.response(created=True)
+            while (response := await feed.get()) is not None:
+                yield response
+        finally:
+            del self.feeds[feed]
+
+    def response(self, **fields: Any) -> pb.WatchResponse:
+        return pb.WatchResponse(header=pb.ResponseHeader(revision=self.revision), **fields)
+
+    def release(self, feed: asyncio.Queue[Any], count: int = 1000) -> None:
+        revisions = range(self.feeds[feed], self.revision + 1)[:count]
+        if events := [Event(kv=KeyValue(mod_revision=each)) for each in revisions for _ in range(2)]:
+            feed.put_nowait(self.response(events=events[:1], fragment=True))
+            feed.put_nowait(self.response(events=events[1:]))
+            self.feeds[feed] = revisions[-1] + 1
+
+
+class Client:
+    """A stream with one watcher."""
+
+    def __init__(self, member: Member, start: int = 0, *, reads: bool = True) -> None:
+        self.start = start
+        self.responses: list[pb.WatchResponse] = []
+        self.requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
+        self.requests.put_nowait(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k", start_revision=start)))
+        self.reading = asyncio.Event()
+        if reads:
+            self.reading.set()
+        self.task = asyncio.create_task(member.proxy.serve(self, ()))
+
+    async def receive(self) -> Any:
+        return await self.requests.get()
+
+    async def send(self, message: Any) -> None:
+        await self.reading.wait()
+        self.responses.append(pb.WatchResponse.FromString(message))
+
+    @property
+    def revisions(self) -> list[int]:
+        return [event.kv.mod_revision for response in self.responses for event in response.events]
+
+    def has_all_up_to(self, last: int) -> bool:
+        first = self.start or self.responses[0].header.revision + 1
+        return self.revisions == sorted(2 * list(range(first, last + 1)))
+
+
+def test_watchers_end_up_on_one_feed_and_get_each_event_once_in_any_schedule() -> None:
+    async def schedule(seed: int) -> None:
+        chance, member = random.Random(seed), Member()
+        clients = [Client(member)]
+        for _ in range(60):
+            step = chance.randrange(10)
+            if step < 2:
+                clients.append(Client(member, chance.choice([0, member.revision + chance.randint(-4, 4)])))
+            elif step < 4:
+                member.revision += 1
+            elif step == 4 and len(clients) > 1:
+                clients.pop(chance.randrange(len(clients))).task.cancel()
+            elif member.feeds:
+                member.release(chance.choice(list(member.feeds)), chance.randint(1, 3))
+            await asyncio.sleep(0)
+        await settle()
+        for feed in member.feeds:
+            member.release(feed)
+        await settle()
+        assert len(member.feeds) == 1, seed
+        for client in clients:
+            assert client.has_all_up_to(member.revision), seed
+            client.task.cancel()
+        await settle()
+        assert (member.feeds, member.proxy.shared) == ({}, {}), seed
+
+    for seed in range(100):
+        asyncio.run(schedule(seed))
+
+
+def test_a_slow_client_is_disconnected_without_a_gap_and_delays_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story() -> None:
+        member = Member()
+        slow, fast = Client(member, reads=False), Client(member)
+        await settle()
+        [feed] = member.feeds
+        for _ in range(20):
+            member.revision += 1
+            member.release(feed)
+            await settle()
+        assert fast.has_all_up_to(member.revision)
+        slow.reading.set()
+        await settle()
+        assert str(slow.task.exception()) == watches.TOO_SLOW.text
+        assert slow.has_all_up_to(slow.revisions[-1])
+
+    monkeypatch.setattr(watches, "QUEUE_BYTES", 100)
+    asyncio.run(story())
+
+
+def test_progress_and_compaction_of_a_feed_do_not_reach_a_watcher_that_is_ahead() -> None:
+    async def story() -> None:
+        member = Member()
+        behind, ahead = Client(member), Client(member, 20)
+        for client in (behind, ahead):
+            client.requests.put_nowait(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
+        await settle()
+        [feed] = member.feeds
+        feed.put_nowait(member.response(watch_id=-1))
+        feed.put_nowait(compacted := member.response(canceled=True, compact_revision=10))
+        await settle()
+        assert behind.responses[1:] == [member.response(), compacted]
+        assert ahead.responses[1:] == []
+        with pytest.raises(Refused, match=MEMBER_LOST.text):
+            ahead.task.result()
+
+    asyncio.run(story())
+
+
+class Reader:
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.cache = cache.ReadCache(1.0, lambda: self.now)
+
+    def is_cached(self, key: bytes = b"b", meanwhile: pb.PutRequest | None = None) -> bool:
+        fetched = []
+
+        async def fetch() -> bytes:
+            fetched.append(key)
+            if meanwhile is not None:
+                self.cache.invalidate(methods.KV_PUT, meanwhile)
+            return b"response"
+
+        assert asyncio.run(self.cache.read((), pb.RangeRequest(key=key, range_end=b"d"), fetch)) == b"response"
+        return not fetched
+
+
+@pytest.mark.parametrize(
+    ("method", "call", "kept"),
+    [
+        (methods.KV_PUT, pb.PutRequest(key=b"b"), False),
+        (methods.KV_PUT, pb.PutRequest(key=b"d"), True),
+        (methods.KV_DELETE_RANGE, pb.DeleteRangeRequest(key=b"a", range_end=b"b"), True),
+        (methods.KV_DELETE_RANGE, pb.DeleteRangeRequest(key=b"a", range_end=b"\0"), False),
+        (methods.KV_TXN, pb.TxnRequest(failure=[pb.RequestOp(request_put=pb.PutRequest(key=b"c"))]), False),
+        (methods.LEASE_REVOKE, pb.LeaseRevokeRequest(), False),
+    ],
+)
+def test_a_write_removes_the_responses_that_it_may_change(method: methods.Method, call: Any, kept: bool) -> None:
+    reader = Reader()
+    assert not reader.is_cached()
+    reader.cache.invalidate(method, call)
+    assert reader.is_cached() == kept
+
+
+def test_a_response_that_a_write_overtook_is_not_kept() -> None:
+    reader = Reader()
+    assert not reader.is_cached(meanwhile=pb.PutRequest(key=b"c"))
+    assert not reader.is_cached()
+
+
+def test_responses_expire_and_make_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cache, "ENTRIES_MAX", 2)
+    reader = Reader()
+    assert [reader.is_cached(key) for key in b"a a b c a a".split()] == [False, True, False, False, False, True]
+    reader.now = 1.0
+    assert not reader.is_cached(b"a")
