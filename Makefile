@@ -12,7 +12,7 @@ export RECIPES ?=
 MORE ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-all prepare format lint types style unit conformance releases process integrations slow cluster matrix sim schedules pythons etcd-tests bench kubernetes demo shop protos clean
+.PHONY: help test test-all prepare format lint types style unit conformance releases process integrations slow cluster matrix sim schedules pythons etcd-tests bench kubernetes deployment demo shop protos clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -80,6 +80,9 @@ bench: prepare ## benchmarks; takes minutes, wants an idle machine
 
 kubernetes: prepare ## an unmodified Kubernetes API server on coord and on etcd: works, speed, leader killed
 	@$(BIN)/python -m tests.kubernetes
+
+deployment: prepare ## lint the files in deploy/, and run their commands
+	@$(BIN)/python -m pytest -q tests/process/test_deployment.py
 
 demo: ## a tour: what coord does, on a server of its own
 	@PYTHON="$(PYTHON)" tools/prepare.sh library && $(BIN)/python tools/demo.py

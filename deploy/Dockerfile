@@ -1,0 +1,33 @@
+# From the root of the repository: docker build -f deploy/Dockerfile -t coord:0.1.0 .
+
+FROM python:3.13-slim-bookworm AS build
+WORKDIR /src
+COPY pyproject.toml README.md LICENSE ./
+COPY coord coord
+COPY recipes recipes
+COPY integrations integrations
+RUN python -m venv --without-pip /usr/local/coord \
+    && python -m pip --python /usr/local/coord/bin/python install --no-cache-dir ".[speed,tls,jwt]"
+
+FROM python:3.13-slim-bookworm
+COPY --from=build /usr/local/coord /usr/local/coord
+ENV PATH=/usr/local/coord/bin:$PATH
+# The imports compile the standard library. On a read-only file system, every start would do that again.
+RUN python -c "import coord.cli.main, coord.server.process, http.client" \
+    && install -d -o 65532 -g 65532 /var/lib/coord
+
+# The health check has a port of its own, so that it also works if clients need TLS.
+ENV ETCD_DATA_DIR=/var/lib/coord/data \
+    ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
+    ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379 \
+    ETCD_LISTEN_METRICS_URLS=http://0.0.0.0:2381 \
+    ETCD_AUTO_COMPACTION_RETENTION=1h \
+    COORD_ENDPOINTS=http://127.0.0.1:2379
+USER 65532:65532
+VOLUME /var/lib/coord
+EXPOSE 2379 2380 2381
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["python", "-c", \
+    "import http.client; c = http.client.HTTPConnection('127.0.0.1', 2381, timeout=4); \
+    c.request('GET', '/readyz'); raise SystemExit(c.getresponse().status != 200)"]
+ENTRYPOINT ["coord"]
+CMD ["server"]

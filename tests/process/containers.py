@@ -1,0 +1,108 @@
+"""Containers without an engine: plain processes in Linux namespaces.
+
+Each has its own address, is process 1, has no privileges, and can only write to its volumes. Their network has no way
+out. The Python environment of the tests stands in for the image.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.process.actors import Actor
+from tests.servers import ROOT
+
+_PATH = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
+_DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
+_UNSHARE = ("unshare", "--user", "--map-root-user", "--net", "--mount")
+
+_NETWORK = """
+mount -t tmpfs none /run
+ip link add name switch up type bridge
+ip address add 192.0.2.254/24 dev switch
+"""
+_CABLE = """
+ip netns add n{0}
+ip link add name v{0} master switch up type veth peer name eth0 netns n{0}
+ip -n n{0} address add 192.0.2.{0}/24 dev eth0
+ip -n n{0} link set eth0 up
+ip -n n{0} link set lo up
+"""
+_READ_ONLY = """
+for folder in / /tmp /var/tmp /dev/shm /run /var/lib /srv; do
+    if mountpoint -q $folder; then mount -o remount,bind,ro $folder; fi
+done
+"""
+
+
+class Container(Actor):
+    """A running container. `enter` is the command that enters its network."""
+
+    def __init__(self, words: Sequence[str], address: str, enter: Sequence[str]) -> None:
+        super().__init__(*words)
+        self.address = address
+        self.enter = enter
+
+    def run(self, *words: str) -> subprocess.CompletedProcess[str]:
+        """Run a command with its network and variables."""
+        return subprocess.run([*self.enter, *words], capture_output=True, text=True, timeout=90, check=False)
+
+    def stop(self) -> int:
+        """Send SIGTERM to its first process, as engines do; returns the exit code."""
+        os.kill(int(Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text()), signal.SIGTERM)
+        return self.end()
+
+
+class Host(ExitStack):
+    """A network of containers, which end with it. The test is skipped where namespaces cannot be made."""
+
+    def __init__(self, home: Path) -> None:
+        super().__init__()
+        trial = ["env", f"PATH={_PATH}", *_UNSHARE, "sh", "-ec", _NETWORK + _CABLE.format(1)]
+        tried = subprocess.run(trial, capture_output=True, text=True, check=False)
+        if tried.returncode:
+            pytest.skip(f"needs user namespaces, bridges and the command ip: {tried.stderr}")
+        self.home = home
+        self._addresses = {"localhost": "127.0.0.1"}
+        self._count = 0
+        (home / "hosts").touch()
+        script = f"{_NETWORK}mount --bind {home}/hosts /etc/hosts; echo ready; exec sleep infinity"
+        holder = self.enter_context(Actor("env", f"PATH={_PATH}", *_UNSHARE, *_DIE_WITH_PARENT, "sh", "-ec", script))
+        holder.wait_for("ready")
+        self._enter = ["nsenter", f"--target={holder.pid}", "--user", "--net", "--mount", "--preserve-credentials"]
+        self._enter += ["env", "-i", f"PATH={_PATH}", f"PYTHONPATH={ROOT}"]
+
+    def succeeds(self, *words: str) -> bool:
+        """Run a command outside of the containers."""
+        return subprocess.run([*self._enter, *words], stdout=subprocess.DEVNULL, check=False).returncode == 0
+
+    def volume(self, name: str) -> Path:
+        """A folder that outlives containers."""
+        (self.home / name).mkdir(exist_ok=True)
+        return self.home / name
+
+    def start(
+        self, name: str, command: Sequence[str], variables: Mapping[str, str], mounts: Mapping[str, Path], user: int
+    ) -> Container:
+        """Start a container. Its name gets a new address each time. Mounts must be in /var/lib or /srv."""
+        self._count += 1
+        assert self.succeeds("sh", "-ec", _CABLE.format(self._count))
+        self._addresses[name] = f"192.0.2.{self._count}"
+        (self.home / "hosts").write_text("".join(f"{address} {each}\n" for each, address in self._addresses.items()))
+        script = "".join(f"mount -t tmpfs none {folder}\n" for folder in {Path(target).parent for target in mounts})
+        for target, source in mounts.items():
+            script += f"{'mkdir' if source.is_dir() else 'touch'} {target}; mount --bind {source} {target}\n"
+        script += f"{_READ_ONLY}exec unshare --map-user={user} --map-group={user} {shlex.join(command)}"
+        enter = [*self._enter, *map("=".join, variables.items()), "nsenter", f"--net=/run/netns/n{self._count}"]
+        words = [*enter, *_DIE_WITH_PARENT, "unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", script]
+        container = self.enter_context(Container(words, self._addresses[name], enter))
+        self.callback(lambda: print(f"--- {name}\n{container.text[-3000:]}"))
+        return container

@@ -1,0 +1,202 @@
+"""The files in deploy/: their commands, variables, health checks and probes are read from them and run."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.process.containers import Container, Host
+from tests.servers import ROOT
+from tests.waiting import until
+
+pytestmark = [pytest.mark.process, pytest.mark.slow]
+
+DEPLOY = ROOT / "deploy"
+PATIENCE = 90
+SERVING = "ready to serve client requests"
+
+
+def instructions(name: str) -> list[str]:
+    """The arguments of an instruction in the last stage of the Dockerfile."""
+    stage = (DEPLOY / "Dockerfile").read_text().replace("\\\n", "").rpartition("\nFROM ")[2]
+    return re.findall(rf"^{name} (.*)", stage, re.M)
+
+
+def assignments(lines: list[str]) -> dict[str, str]:
+    return dict(word.split("=", 1) for line in lines for word in shlex.split(line))
+
+
+COMMAND = json.loads(*instructions("ENTRYPOINT")) + json.loads(*instructions("CMD"))
+VARIABLES = {name: value for name, value in assignments(instructions("ENV")).items() if name != "PATH"}
+HEALTH_CHECK = json.loads(instructions("HEALTHCHECK")[0].partition(" CMD ")[2])
+USER = int(instructions("USER")[0].partition(":")[0])
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[Host]:
+    with Host(tmp_path) as made:
+        yield made
+
+
+def is_healthy(container: Container) -> bool:
+    return container.run(*HEALTH_CHECK).returncode == 0
+
+
+def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
+    mounts = {path: host.volume("data") for path in instructions("VOLUME")}
+    look = "echo process $$; id -u; grep CapEff /proc/self/status; test ! -w / -a ! -w /tmp"
+    shell = host.start("shell", ["sh", "-c", look], {}, mounts, USER)
+    assert shell.end() == 0
+    assert shell.text.split() == ["process", "1", str(USER), "CapEff:", "0" * 16]
+
+    server = host.start("coord", COMMAND, VARIABLES, mounts, USER)
+    server.wait_for(SERVING, PATIENCE)
+    until(partial(is_healthy, server), "it is healthy", PATIENCE)
+    assert server.run("coord", "put", "key", "value", "--command-timeout=60").stdout == "OK\n"
+    assert server.stop() == 0
+    assert server.said("closed etcd server")
+    assert not is_healthy(server)
+
+
+def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: Host) -> None:
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+
+    def start(name: str) -> Container:
+        service = services[name]
+        mounts = {
+            target: DEPLOY / source if source.startswith(".") else host.volume(source)
+            for source, target, *_ in (volume.split(":") for volume in service["volumes"])
+        }
+        return host.start(name, service.get("entrypoint", COMMAND), VARIABLES | service["environment"], mounts, USER)
+
+    members = [start(name) for name in services["app"]["depends_on"]]
+    for member in members:
+        member.wait_for(SERVING, PATIENCE)
+        until(partial(is_healthy, member), "it is healthy", PATIENCE)
+    first = start("app")
+    first.wait_for("leads and counts", PATIENCE)
+    second = start("app")
+    assert members[0].stop() == 0
+    assert first.stop() == 143
+    second.wait_for("leads and counts", PATIENCE)
+    members[1].kill()
+    assert not is_healthy(members[2])
+
+
+class StatefulSet:
+    """Does with kubernetes.yaml what Kubernetes would."""
+
+    def __init__(self, host: Host) -> None:
+        documents = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+        self.specs = {(each["kind"], each["metadata"]["name"]): each["spec"] for each in documents}
+        self.spec = self.specs["StatefulSet", "coord"]
+        self.pod = self.spec["template"]["spec"]
+        [self.container] = self.pod["containers"]
+        self.host = host
+
+    def start(self, number: int) -> Container:
+        name, variables = f"coord-{number}", dict[str, str]()
+        fields = {"metadata.name": name, "metadata.namespace": "shop"}
+        for each in self.container["env"]:
+            value = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+            variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], value)
+        mounts = {each["mountPath"]: self.host.volume(each["name"] + name) for each in self.container["volumeMounts"]}
+        domain = f"{name}.{self.spec['serviceName']}.shop.svc.cluster.local"
+        return self.host.start(domain, COMMAND, VARIABLES | variables, mounts, self.pod["securityContext"]["runAsUser"])
+
+    def passes(self, pod: Container, kind: str) -> bool:
+        probe = self.container[f"{kind}Probe"]
+        [port] = (each["containerPort"] for each in self.container["ports"] if each["name"] == probe["httpGet"]["port"])
+        url = f"http://{pod.address}:{port}{probe['httpGet']['path']}"
+        return self.host.succeeds("curl", "--silent", "--fail", "--max-time", str(probe["timeoutSeconds"]), url)
+
+    def wait_until_ready(self, pod: Container) -> None:
+        pod.wait_for(SERVING, PATIENCE)
+        until(lambda: self.passes(pod, "startup") and self.passes(pod, "readiness"), "it is ready", PATIENCE)
+
+
+def test_pods_are_alive_without_a_majority_and_return_with_new_addresses(host: Host) -> None:
+    members = StatefulSet(host)
+    headless = members.specs["Service", members.spec["serviceName"]]
+    budget = members.specs["PodDisruptionBudget", "coord"]
+    assert (headless["clusterIP"], headless["publishNotReadyAddresses"]) == ("None", True)
+    assert headless["selector"] == budget["selector"]["matchLabels"] == members.spec["template"]["metadata"]["labels"]
+    assert budget["maxUnavailable"] < members.spec["replicas"] / 2
+    assert members.spec["podManagementPolicy"] == "Parallel"
+
+    pods = [members.start(number) for number in range(members.spec["replicas"])]
+    for pod in pods:
+        members.wait_until_ready(pod)
+    assert pods[2].stop() == 0
+    pods[1].kill()
+    assert not members.passes(pods[0], "readiness")
+    assert members.passes(pods[0], "liveness")
+    members.wait_until_ready(members.start(1))
+
+
+@pytest.mark.parametrize(
+    ("unit", "instance"), [("coord", ""), ("coord-proxy@", "gateway"), ("coord-proxy@", "grpc-proxy")]
+)
+def test_a_unit_tells_systemd_that_it_is_ready(host: Host, unit: str, instance: str) -> None:
+    text = (DEPLOY / f"systemd/{unit}.service").read_text()
+    for placeholder, value in {"%i": instance, "%H": "machine", "$FLAGS": "", "/usr/local/coord/bin/": ""}.items():
+        text = text.replace(placeholder, value)
+
+    def values(name: str) -> list[str]:
+        return re.findall(rf"^{name}=(.*)", text, re.M)
+
+    mounts = {f"/var/lib/{name}": host.volume(name) for name in values("StateDirectory")}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(str(host.home / "notify"))
+        systemd.settimeout(PATIENCE)
+        variables = assignments(values("Environment")) | {"NOTIFY_SOCKET": systemd.getsockname()}
+        service = host.start("machine", shlex.split(values("ExecStart")[0]), variables, mounts, USER)
+        assert systemd.recv(100) == b"READY=1"
+        assert service.stop() == 0
+        assert systemd.recv(100) == b"STOPPING=1"
+
+
+UNITS = "systemd/coord.service systemd/coord-proxy@.service"
+LINTERS = {
+    "dockerfile": "hadolint Dockerfile",
+    "compose": "check-jsonschema --builtin-schema vendor.compose-spec compose.yaml",
+    "kubernetes": "kubernetes-validate --strict kubernetes.yaml",
+    "units": f"systemd-analyze verify --recursive-errors=no {UNITS}",
+    "hardening": f"systemd-analyze security --offline=yes --threshold=15 {UNITS}",
+}
+
+
+@pytest.mark.parametrize("subject", LINTERS)
+def test_a_linter_accepts_the_files(subject: str, tmp_path: Path) -> None:
+    name, *arguments = LINTERS[subject].split()
+    program = shutil.which(name, path=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    if program is None:
+        pytest.skip(f"{name} is not installed")
+    shutil.copytree(DEPLOY, tmp_path, dirs_exist_ok=True)
+    for unit in tmp_path.glob("systemd/*"):  # systemd checks that the program exists
+        unit.write_text(unit.read_text().replace("/usr/local/coord/bin", str(Path(sys.executable).parent)))
+    subprocess.run([program, *arguments], cwd=tmp_path, check=True)
+
+
+@pytest.mark.timeout(900)
+def test_an_engine_builds_and_starts_the_compose_file() -> None:
+    if subprocess.run(["sh", "-c", "docker compose ls"], capture_output=True, check=False).returncode:
+        pytest.skip("needs a container engine: `docker compose ls` fails")
+    compose = ["docker", "compose", f"--project-name=coord-test-{os.getpid()}", f"--file={DEPLOY}/compose.yaml"]
+    try:
+        subprocess.run([*compose, "up", "--build", "--detach"], check=True)
+        until(lambda: b"leads and counts" in subprocess.check_output([*compose, "logs", "app"]), "it counts", PATIENCE)
+    finally:
+        subprocess.run([*compose, "down", "--volumes", "--rmi=local"], check=True)
