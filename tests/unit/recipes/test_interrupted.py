@@ -78,6 +78,9 @@ class Handler:
         self.left = number
 
     def __enter__(self) -> None:
+        # A collection would run finalizers of other tests' garbage. pytest keeps what is raised in those, and with it
+        # all frames of the recipe, whose keys then still have an owner.
+        gc.disable()
         sys.setprofile(self)  # not a bound method, which Python frees while it is still calling it
 
     def __exit__(self, *_: object) -> None:
@@ -133,6 +136,7 @@ def test_a_signal_handler_raises(recipe: str) -> None:
         handler = Handler(number)
         with contextlib.suppress(Raised), handler, RECIPES[recipe](client):
             pass
+        gc.enable()  # not in `Handler.__exit__`, which is interrupted, too
         client.stopped.clear()
         while client.programs:  # threads that nobody stopped must come to their end
             with contextlib.suppress(ClosedError):
