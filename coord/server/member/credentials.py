@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeVar
 
 from coord.server.settings.config import ConfigError, parse_duration
-from coord.statuses import PASSWORD_TOO_LONG, UNKNOWN, Refused, Status
+from coord.statuses import PASSWORD_TOO_LONG, TOO_MANY_REQUESTS, UNKNOWN, Refused, Status
 
 T = TypeVar("T")
 
@@ -26,6 +26,9 @@ _PASSWORD_BYTES_MAX: Final = 72
 """bcrypt ignores everything after that."""
 
 _KNOWN_MAX: Final = 10_000
+
+_CHECKS_MAX: Final = 4
+"""Different passwords of one user that may wait for the thread. Logins of other users wait behind them."""
 
 
 class Passwords:
@@ -43,6 +46,7 @@ class Passwords:
         self._thread = ThreadPoolExecutor(1, "coord-passwords")
         self._secret = os.urandom(32)
         self._known: dict[bytes, bytes] = {}  # stored hash -> faster hash
+        self._checks: dict[bytes, dict[bytes, asyncio.Task[bool]]] = {}  # by stored hash and faster hash
 
     async def hash(self, password: str) -> str:
         """Return the hash of a new password, in the form in which requests contain it.
@@ -58,25 +62,38 @@ class Passwords:
         return b64encode(await self._run(lambda: bcrypt.hashpw(raw, bcrypt.gensalt(self._cost)))).decode()
 
     async def check(self, password: str, hashed: bytes) -> bool:
-        """Return whether a password is right."""
+        """Return whether a password is right.
+
+        Raises:
+            Refused: If too many other passwords of this user are being checked. Clients try again.
+        """
         raw = password.encode()[:_PASSWORD_BYTES_MAX]
         fast = hashlib.blake2b(raw, key=self._secret).digest()
-        return self._is_known(hashed, fast) or await self._run(lambda: self._check(raw, hashed, fast))
+        if not hashed:
+            return False
+        if hmac.compare_digest(self._known.get(hashed, b""), fast):
+            return True
+        checks = self._checks.setdefault(hashed, {})
+        if fast not in checks:
+            if len(checks) >= _CHECKS_MAX:
+                raise Refused(TOO_MANY_REQUESTS)
+            checks[fast] = asyncio.create_task(self._check(raw, hashed, fast))
+        return await asyncio.shield(checks[fast])
 
-    def _is_known(self, hashed: bytes, fast: bytes) -> bool:
-        return hmac.compare_digest(self._known.get(hashed, b""), fast)
-
-    def _check(self, raw: bytes, hashed: bytes, fast: bytes) -> bool:
+    async def _check(self, raw: bytes, hashed: bytes, fast: bytes) -> bool:
         import bcrypt
 
-        if self._is_known(hashed, fast):  # since this call waits for the thread
-            return True
-        if not hashed or not bcrypt.checkpw(raw, hashed):
-            return False
-        if len(self._known) >= _KNOWN_MAX:
-            self._known.clear()
-        self._known[hashed] = fast
-        return True
+        try:
+            right = await self._run(lambda: bcrypt.checkpw(raw, hashed))
+        finally:
+            del self._checks[hashed][fast]
+            if not self._checks[hashed]:
+                del self._checks[hashed]
+        if right:
+            if len(self._known) >= _KNOWN_MAX:
+                self._known.clear()
+            self._known[hashed] = fast
+        return right
 
     async def _run(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)

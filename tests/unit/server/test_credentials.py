@@ -14,7 +14,7 @@ from coord.server.api.lease import LeaseApi
 from coord.server.member.credentials import Passwords
 from coord.server.member.pending import Pending
 from coord.server.transport.handler_table import Context, Identity
-from coord.statuses import Refused
+from coord.statuses import TOO_MANY_REQUESTS, Refused
 from coord.wire import lock_pb2, methods
 from coord.wire import rpc_pb2 as pb
 from tests.unit.server.test_handlers import Bench, run
@@ -40,6 +40,21 @@ def test_a_right_password_is_hashed_once_for_all_clients(monkeypatch: pytest.Mon
         assert not await passwords.check("right", new)
         assert not await passwords.check("", b"")
         assert checked == [b"right", b"wrong", b"right"]
+
+    asyncio.run(main())
+
+
+def test_few_wrong_passwords_wait_in_front_of_another_user() -> None:
+    ann, bob = (bcrypt.hashpw(b"right", bcrypt.gensalt(4)) for _ in range(2))
+
+    async def main() -> None:
+        passwords = Passwords(4)
+        guesses = [passwords.check(f"guess {number}", ann) for number in range(100)]
+        *answers, other = await asyncio.gather(*guesses, passwords.check("right", bob), return_exceptions=True)
+        assert other is True
+        assert answers[:4] == [False] * 4
+        assert all(isinstance(each, Refused) and each.status is TOO_MANY_REQUESTS for each in answers[4:])
+        assert await passwords.check("right", ann)
 
     asyncio.run(main())
 
