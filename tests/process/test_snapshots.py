@@ -1,26 +1,29 @@
-"""Snapshots go from coord to etcd and back, with all revisions."""
+"""Snapshots go from coord to etcd and back, with all revisions, leases and users.
+
+SNAPSHOT_KEYS=100000 python -m pytest tests/process/test_snapshots.py -k back -s      # with more keys
+"""
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 import coord
-from coord.errors import Compacted
-from coord.server.member.snapshots import open_snapshot, restore
+from coord.errors import Compacted, PermissionDenied
+from coord.server.member.snapshots import restore
 from coord.server.settings.config import ServerConfig
 from tests import golang
 from tests.conftest import make_server
+from tests.servers import ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.real_etcd]
 
 COORD = (sys.executable, "-m", "coord")
-KEYS = 5000
+KEYS = int(os.environ.get("SNAPSHOT_KEYS", "5000"))
 
 
 def run(*words: object) -> str:
@@ -37,53 +40,69 @@ def go(name: str) -> Path:
         pytest.skip(str(missing))
 
 
-def facts(client: coord.Client) -> tuple[int, int, int, object]:
+def fill(client: coord.Client) -> None:
+    """Write keys with a history, a lease for every hundred of them, and a user for every thousand."""
+    for start in range(0, KEYS, 100):
+        txn, lease = client.txn(), client.lease.grant(3600).id
+        for number in range(start, start + 100):
+            txn.put(f"k/{number:05}", "x" * 100, lease=lease if number % 10 == 0 else 0)
+        txn.commit()
+    client.put("large", "x" * 1_000_000)
+    client.delete("k/001", prefix=True)
+    client.compact(20)
+    client.put("k/00000", "new")
+    for number in range(KEYS // 1000):
+        client.auth.add_role(f"role{number}")
+        client.auth.grant(f"role{number}", f"k/{number:02}", prefix=True)
+        client.auth.add_user(f"user{number}", "secret")
+        client.auth.grant_role(f"user{number}", f"role{number}")
+    client.auth.add_user("root", "secret")
+    client.auth.grant_role("root", "root")
+    client.auth.enable()
+
+
+def facts(server: ServerProcess) -> tuple[object, ...]:
     """What must be the same on every server with the same data."""
-    found = client.maintenance.hash_kv()
-    leases = [client.lease.time_to_live(lease, keys=True) for lease in client.lease.list()]
-    shown = [(lease.id, lease.granted, sorted(lease.keys)) for lease in leases]
-    return client.status().header.revision, found.hash, found.compact_revision, shown
+    with login(server, "root") as client:
+        revision, found = client.status().header.revision, client.maintenance.hash_kv()
+        leases = [client.lease.time_to_live(lease, keys=True) for lease in sorted(client.lease.list())]
+        users = {name: client.auth.user_roles(name) for name in client.auth.users()}
+        roles = {name: client.auth.permissions(name) for name in client.auth.roles()}
+    with login(server, "user0") as client:
+        assert client.range("k/00000", revision=revision - 1).items[0].text == "x" * 100
+        with pytest.raises(PermissionDenied):
+            client.get("large")
+    print(f"{server.kind}: revision {revision}, HashKV {found.hash}, {len(leases)} leases, {len(users)} users")
+    attached = [(lease.id, lease.granted, sorted(lease.keys)) for lease in leases]
+    return revision, found.hash, found.compact_revision, attached, users, roles
 
 
-@contextmanager
-def restored(kind: str, directory: Path) -> Iterator[coord.Client]:
-    with make_server(kind, data_dir=directory) as server, coord.connect(server.start().endpoint) as client:
-        yield client
+def login(server: ServerProcess, user: str) -> coord.Client:
+    return coord.connect(server.endpoint, user=user, password="secret", timeout=60)
 
 
 def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
     etcdctl, etcdutl = go("etcdctl"), go("etcdutl")
-    with make_server("bundled") as server, coord.connect(server.start().endpoint) as client:
-        lease = client.lease.grant(600).id
-        for start in range(0, KEYS, 100):
-            txn = client.txn()
-            for number in range(start, start + 100):
-                txn.put(f"k/{number:05}", "x" * 100, lease=lease if number % 1000 == 0 else 0)
-            txn.commit()
-        client.put("large", "x" * 1_000_000)
-        client.delete("k/001", prefix=True)
-        client.compact(20)
-        old = client.put("k/00000", "new").revision - 1
-        expected = facts(client)
-        run(etcdctl, "--endpoints", server.endpoint, "snapshot", "save", tmp_path / "1")
+    with make_server("bundled") as server, coord.connect(server.start().endpoint, timeout=60) as client:
+        fill(client)
+        expected = facts(server)
+        run(etcdctl, "--endpoints", server.endpoint, "--user=root:secret", "snapshot", "save", tmp_path / "1")
     status = "snapshot", "status", tmp_path / "1", "-w", "json"
     assert run(*COORD, *status) == run(etcdutl, *status)  # etcdutl also checks each page of the file
 
     run(etcdutl, "snapshot", "restore", tmp_path / "1", "--data-dir", tmp_path / "etcd")
-    with restored("etcd37", tmp_path / "etcd") as client:
-        assert facts(client) == expected
-        assert client.range("k/00000", revision=old).items[0].text == "x" * 100
-        client.auth.add_user("ann", "secret")
-        client.maintenance.snapshot(tmp_path / "2")
+    with make_server("etcd37", data_dir=tmp_path / "etcd", probe=False) as server:
+        assert facts(server.start()) == expected
+        with login(server, "root") as client:
+            client.auth.add_user("ann", "secret")
+        expected = facts(server)
+        run(*COORD, "--endpoints", server.endpoint, "--user=root:secret", "snapshot", "save", tmp_path / "2")
 
     run(*COORD, "snapshot", "restore", tmp_path / "2", "--data-dir", tmp_path / "coord")
-    with restored("bundled", tmp_path / "coord") as client:
-        assert facts(client) == expected
-        assert client.range("k/00000", revision=old).items[0].text == "x" * 100
-        assert client.put("k/00000", "newer").revision == expected[0] + 1
-        run(*COORD, "--endpoints", client.endpoints[0], "snapshot", "save", tmp_path / "3")
-    with open_snapshot(tmp_path / "3") as database:
-        assert [name for name, _ in database.scan(b"authUsers")] == [b"ann"]
+    with make_server("bundled", data_dir=tmp_path / "coord", probe=False) as server:
+        assert facts(server.start()) == expected
+        with login(server, "user0") as client:
+            assert client.put("k/00000", "newer").revision - 1 == expected[0]
 
 
 def test_cluster_begins_with_a_snapshot(tmp_path: Path) -> None:
