@@ -166,6 +166,11 @@ def _open_on_disk(
     joining: RunningCluster | None,
     end: Callable[[BaseException], None],
 ) -> Member:
+    if Path(config.directory, "member", "snap", "db").exists():
+        raise BootRefused(
+            f"{config.directory} is a data directory of etcd, which coord cannot use. "
+            "Save the data with `etcdctl snapshot save`, and make a new directory with `coord snapshot restore`."
+        )
     directory = DataDir(files, Path(config.directory))
     backend: LmdbBackend | None = None
     wal: Wal | None = None

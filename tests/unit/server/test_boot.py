@@ -340,6 +340,20 @@ def test_an_interrupted_first_start_is_repeated(fault: str, tmp_path: Path, monk
     run(check)
 
 
+def test_a_directory_of_etcd_is_refused_and_left_alone(tmp_path: Path) -> None:
+    database = Path(config(tmp_path).directory, "member", "snap", "db")
+    database.parent.mkdir(parents=True)
+    database.touch()
+    before = set(tmp_path.rglob("*"))
+
+    async def check() -> None:
+        with pytest.raises(BootRefused, match="coord snapshot restore"):
+            open_member(config(tmp_path), asyncio.get_running_loop())
+
+    run(check)
+    assert set(tmp_path.rglob("*")) == before
+
+
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
     async def check() -> None:
         member = await started(config(tmp_path))
