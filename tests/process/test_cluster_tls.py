@@ -198,7 +198,7 @@ def test_a_common_name_may_be_asked_for(tmp_path: Path) -> None:
         initial = f"--initial-cluster=first={first.peer_url}"
         first.start(flags=["--name=first", initial, *only("member", authority, "first")])
         joiner(stack, first, authority, "stranger")
-        reason = "is not allowed here: common name stranger"
+        reason = "authentication failed: common name stranger"
         until(lambda: reason in first.log(), "the stranger to be refused", PATIENCE)
 
 

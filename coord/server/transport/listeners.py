@@ -264,9 +264,9 @@ class Certificates:
         common = [name.decode() for name in names.get("x509_common_name", ())]
         hosts = [name.decode() for name in names.get("x509_subject_alternative_name", ())]
         if security.allowed_cns and not set(common) & set(security.allowed_cns):
-            return f"the certificate is not allowed here: common name {', '.join(common) or '(none)'}"
+            return f"client certificate authentication failed: common name {', '.join(common) or '(none)'}"
         if security.allowed_hostnames and not any(matches_host(hosts, name) for name in security.allowed_hostnames):
-            return f"the certificate is not allowed here: host names {', '.join(hosts) or '(none)'}"
+            return f"client certificate authentication failed: host names {', '.join(hosts) or '(none)'}"
         try:
             revoked = security.crl_file and is_revoked(security.crl_file, int(certificate["serialNumber"], 16))
         except CertificateError as error:
