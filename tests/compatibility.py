@@ -11,6 +11,7 @@ from pathlib import Path
 from coord.server.settings.flags import FLAGS, Support
 from coord.wire.methods import METHODS
 from tests.conformance.differences import BY_CASE, CRASH, DIFFERENCES, Difference
+from tests.etcd_suites import FAILING, NOT_APPLICABLE
 
 PAGE = Path(__file__).parents[1] / "docs" / "compatibility.md"
 
@@ -49,6 +50,21 @@ Where releases of etcd differ, the server behaves like the newest one.
 | case | coord | other releases of etcd | reason |
 |---|---|---|---|
 {differences}
+
+## etcd's own tests
+
+`python -m tests.etcd_suites --all` runs the suites `common` and `e2e` of etcd 3.7 with this server, and prints how many
+tests of each pass. Some have tight time limits and need an idle machine. These fail:
+
+| tests | reason |
+|---|---|
+{failing}
+
+Tests that skip themselves are not counted. Neither are these, which only etcd can pass:
+
+| tests | reason |
+|---|---|
+{not_applicable}
 """
 
 PATHS = {
@@ -80,6 +96,8 @@ def document() -> str:
         paths="\n".join(_paths()),
         flags="\n\n".join(_flags()),
         differences="\n".join(_difference(each) for each in DIFFERENCES),
+        failing=_tests(FAILING),
+        not_applicable=_tests(NOT_APPLICABLE),
     )
 
 
@@ -120,6 +138,10 @@ def _difference(each: Difference) -> str:
 
     others = ", ".join(f"{kind[4]}.{kind[5]} {shown(answer)}" for kind, answer in each.others.items())
     return _row(each.case, shown(each.bundled), others, each.why)
+
+
+def _tests(table: dict[str, str]) -> str:
+    return "\n".join(_row(", ".join(f"`{name}`" for name in names.split()), why) for why, names in table.items())
 
 
 def _row(*cells: str) -> str:

@@ -5,7 +5,8 @@
     python -m tests.etcd_suites TestWatch TestCurlV3Auth
 
 Each test has a process, a time limit, a folder and a network of its own: all use the same ports, and a test that
-hangs would end the others. What a test printed is in `.etcd/suites/TEST/output`.
+hangs would end the others. What a test printed is in `.etcd/suites/TEST/output`. The exit code is 1 if a test
+fails that `FAILING` does not name.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import sys
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from fnmatch import fnmatch
 from pathlib import Path
 
 from coord.server.version import ETCD_VERSION
@@ -28,6 +30,8 @@ from tests.golang import BUILT, MODULES, NEWEST, GoMissing, program
 HOME = BUILT / "suites"
 SUITES = ("common", "e2e")
 LIMIT_S = 150
+REPEATED_MAX = 4
+"""A busy machine can make a test fail, so it gets a second run. More failures than this are no accident."""
 
 SELECTION = (
     *("TestAlarm", "TestAuthGracefulDisable", "TestAuthLeaseKeepAlive", "TestAuthTxn", "TestCompact"),
@@ -45,18 +49,41 @@ SELECTION = (
 """Quick tests, at least one for each part of the server."""
 
 NOT_APPLICABLE = {
-    "need other releases of etcd": r"TestDowngradeUpgrade\w+ TestDowngradeCancellation\w+ TestMixVersions\w+ "
-    r"TestReleaseUpgrade\w* TestClusterUpgradeAfterPromotingMembers",
-    "need failures that are built into etcd": "TestDefragNoSpace TestFailoverOnDefrag "
-    r"TestHTTPLivezReadyzHandler TestRecoverSnapshotBackend TestReproduce17780 TestReproduce19406 TestIssue20271 "
-    r"TestSnapDB\w+ TestLeaseRevoke_\w+ TestLeaseRevokeDuringRenew TestResumeCompactionOnTombstone",
-    "open etcd's files": r"TestEtcdCorruptHash TestPeriodicCheckDetectsCorruption TestCompactHashCheck\w+ "
-    r"TestCtlV3DefragOffline TestRestoreCompactionRevBump TestBreakConsistentIndexNewerThanSnapshot "
-    r"TestForceNewCluster_(Mem|Back)\w+ TestEtctlutlMigrate TestV2DeprecationSnapshot\w+",
-    "look for messages and metrics of Go": "TestAuthority TestEtcdPeer((Multi)?CNAuth|LocalAddr) TestNoMetricsMissing",
-    "need a file that the module does not contain": "TestEtcdExampleConfig",
+    "They downgrade a cluster, or mix releases of etcd.": "TestDowngradeUpgrade* TestDowngradeCancellation* "
+    "TestMixVersions* TestReleaseUpgrade* TestClusterUpgradeAfterPromotingMembers TestV2DeprecationSnapshot*",
+    "They need failures that gofail builds into etcd.": "TestDefragNoSpace TestFailoverOnDefrag TestHTTPHealthHandler "
+    "TestHTTPLivezReadyzHandler TestRecoverSnapshotBackend TestReproduce17780 TestReproduce19406 TestIssue20271 "
+    "TestSnapDB* TestLeaseRevoke_* TestLeaseRevokeDuringRenew TestResumeCompactionOnTombstone",
+    "They open etcd's file `member/snap/db`.": "TestEtcdCorruptHash TestPeriodicCheckDetectsCorruption "
+    "TestCompactHashCheckDetectCorruption TestCompactHashCheckDetectCorruptionWithFeatureGate TestCtlV3DefragOffline "
+    "TestBreakConsistentIndexNewerThanSnapshot TestForceNewCluster_MemberCount TestForceNewCluster_Backend* "
+    "TestEtctlutlMigrate",
+    "It reads the debug log of Go's HTTP/2 library.": "TestAuthority",
 }
-"""Tests that no other implementation can pass: why, and patterns of their names."""
+"""Tests that only etcd can pass, and that are not counted: why, and patterns of their names."""
+
+FAILING = {
+    "coord does not keep the hashes of compactions, and has no corruption check that compares them.": (
+        "TestVerifyHashKVAfterCompactAndDefrag TestCompactHashCheckDetectCorruptionInterrupt*"
+    ),
+    "One address cannot be both `http://` and `https://`.": "TestConnectionMultiplexing",
+    "It starts the server on a directory that `etcdutl` restored. Use `coord snapshot restore`.": (
+        "TestRestoreCompactionRevBump"
+    ),
+    "`/metrics` has only what this server measures.": "TestNoMetricsMissing",
+    "They allow a watch to be 50 ms late while its connection carries ten reads of 5 MB.": "TestWatchDelayFor*",
+    "They wait for log messages about flags that have no effect here.": (
+        "TestBootstrapDefragFlag TestEtcdDeprecatedFlags TestV2DeprecationEnforceDefaultValue TestV2DeprecationNotYet"
+    ),
+    "They wait for a message of Go's TLS library. coord refuses the certificate after the handshake.": (
+        "TestEtcdPeerCNAuth TestEtcdPeerMultiCNAuth"
+    ),
+    "It needs a route to the internet, and a comparison of a member's certificate with its address.": (
+        "TestEtcdPeerLocalAddr"
+    ),
+    "It reads a file that the Go module of the tests does not contain.": "TestEtcdExampleConfig",
+}
+"""Tests that fail, and are counted as failures: why, and patterns of their names."""
 
 _ETCD = """#!/bin/sh
 [ "$1" = --version ] && exec echo "etcd Version: {version}"  # asked for each member; Python would take a second
@@ -68,26 +95,71 @@ _ALONE = (
 )
 
 
+class NoNamespaces(Exception):
+    """This machine cannot give a test a network of its own."""
+
+
 def main() -> int:
     """Run the tests and print a line for each, then the numbers. Returns the exit code."""
-    parser = argparse.ArgumentParser()
-    parser.add_argument("names", nargs="*")
-    parser.add_argument("--all", action="store_true")
-    parser.add_argument("--jobs", type=int, default=int(os.environ.get("JOBS", "2")))
-    options = parser.parse_args()
+    options = _options()
     try:
+        _check_namespaces()
         sources = _prepare()
-    except GoMissing as missing:
-        print(f"skipped: {missing}")
+    except NoNamespaces as missing:
+        print(f"skipped, NO TEST RAN: {missing}")
         return 0
-    known = {name: suite for suite in SUITES for name in _names(suite, sources)}
-    chosen = options.names or (known if options.all else SELECTION)
-    excluded = re.compile("|".join(" ".join(NOT_APPLICABLE.values()).split()))
-    todo = [name for name in chosen if options.names or not excluded.fullmatch(name)]
+    except GoMissing as missing:
+        print(f"skipped, NO TEST RAN: {missing}")
+        return int(os.environ.get("CI") == "true")
+    if options.build:
+        return 0
+    suites = {name: suite for suite in SUITES for name in _names(suite, sources)}
+    if unknown := set(options.names) - set(suites):
+        sys.exit(f"no such test: {', '.join(sorted(unknown))}")
+    applicable = [name for name in suites if not _reason(NOT_APPLICABLE, name)]
+    names = options.names or (applicable if options.all else SELECTION)
     with ThreadPoolExecutor(options.jobs) as pool:
-        results = Counter(pool.map(lambda name: _run(known[name], name, sources), todo))
-    print(", ".join(f"{count} {word}" for word, count in results.items()))
-    return int(results["failed"] > 0)
+        results = dict(zip(names, pool.map(lambda name: _run(suites[name], name, sources), names), strict=True))
+    if not options.names and len(failed := _unexpected(results)) <= REPEATED_MAX:
+        for name in failed:
+            print(f"=== {name}: the end of its output, then once more, alone ===\n{_output(name)[-2000:]}")
+            results[name] = _run(suites[name], name, sources)
+            if results[name] == "passed":
+                with open(options.unsteady, "a") as file:
+                    print(f"{suites[name]}/{name}", file=file)
+    counts = {suite: Counter(word for name, word in results.items() if suites[name] == suite) for suite in SUITES}
+    print("; ".join(f"{suite}: {_rate(count)}" for suite, count in counts.items() if count))
+    return int(bool(_unexpected(results)))
+
+
+def _options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", help="tests to run instead of the selection")
+    parser.add_argument("--all", action="store_true", help="run every test that applies")
+    parser.add_argument("--build", action="store_true", help="only build the tests")
+    parser.add_argument("--jobs", type=int, default=int(os.environ.get("JOBS", "2")), help="tests at once")
+    parser.add_argument("--unsteady", default=os.devnull, metavar="FILE", help="add tests that needed a second run")
+    return parser.parse_args()
+
+
+def _reason(table: dict[str, str], name: str) -> str:
+    """Why a test is in the table; empty if it is not."""
+    return next((why for why, patterns in table.items() if any(fnmatch(name, each) for each in patterns.split())), "")
+
+
+def _unexpected(results: dict[str, str]) -> list[str]:
+    return [name for name, word in results.items() if word == "failed" and not _reason(FAILING, name)]
+
+
+def _rate(count: Counter[str]) -> str:
+    passed, ran = count["passed"], count["passed"] + count["failed"]
+    return f"{passed} of {ran} passed ({passed / max(ran, 1):.1%}), {count['skipped']} more skipped themselves"
+
+
+def _check_namespaces() -> None:
+    tried = subprocess.run(["env", *_ALONE, "true"], capture_output=True, text=True, check=False)
+    if tried.returncode:
+        raise NoNamespaces(f"these tests need `unshare`, `ip`, and user and network namespaces: {tried.stderr.strip()}")
 
 
 def _prepare() -> Path:
@@ -130,10 +202,14 @@ def _run(suite: str, name: str, sources: Path) -> str:
             timeout=LIMIT_S,
             check=False,
         )
-    found = re.search(rf"^--- (PASS|SKIP): {name} ", (home / "output").read_text(errors="replace"), re.MULTILINE)
+    found = re.search(rf"^--- (PASS|SKIP): {name} ", _output(name), re.MULTILINE)
     word = {"PASS": "passed", "SKIP": "skipped"}[found[1]] if found else "failed"
-    print(f"{word:8} {time.monotonic() - began:4.0f}s  {suite}/{name}", flush=True)
+    print(f"{word:8} {time.monotonic() - began:4.0f}s  {suite}/{name}  {_reason(FAILING, name)}".rstrip(), flush=True)
     return word
+
+
+def _output(name: str) -> str:
+    return (HOME / name / "output").read_text(errors="replace")
 
 
 if __name__ == "__main__":

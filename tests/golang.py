@@ -52,7 +52,7 @@ def program(name: str, release: str = NEWEST) -> Path:
 def _built(name: str, release: str) -> tuple[Path, str]:
     module, path = MODULES / release, BUILT / release / name
     path.parent.mkdir(parents=True, exist_ok=True)
-    with open(path.parent / "lock", "w") as lock:
+    with open(path.with_suffix(".lock"), "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if path.exists() and path.stat().st_mtime > max(each.stat().st_mtime for each in module.rglob("*")):
             return path, ""
