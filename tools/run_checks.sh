@@ -5,6 +5,8 @@
 #
 # JOBS: processes at once (2). RECIPES: of the matrix, by commas (all). SCHEDULES: simulated for each recipe (2000).
 # OLDER: releases of etcd besides the newest (etcd36,etcd35,etcd34). PYTHONS: besides that of .venv ("3.12 3.13").
+# BACKGROUND: those of the named checks that run beside the others, on the processor time that these leave (none).
+# Only checks without a real clock can do so.
 set -uo pipefail
 
 cd "$(dirname "$0")/.."
@@ -14,20 +16,22 @@ bin="$PWD/.venv/bin"
 jobs="${JOBS:-2}"
 waiting=$((jobs * 2)) # tests that mostly wait for servers: more of them fit
 logs="$(mktemp -d)"
-trap 'rm -rf "$logs"' EXIT
+limit=300 # seconds for one test
+background=
+trap '[ -z "$background" ] || kill -- "-$background"; rm -rf "$logs"' EXIT
 
 # Tests that fail get one more run, alone: on a busy machine a process can starve for longer than a lease lives. The
 # table names them as unsteady. More than four failures are no accident and are not repeated.
 pytest() {
     local cache=(-o "cache_dir=$logs/cache.$name") code=0
-    "$bin/python" -m pytest -q --timeout=300 --dist worksteal "${cache[@]}" "$@" || code=$?
+    "$bin/python" -m pytest -q --timeout="$limit" --dist worksteal "${cache[@]}" "$@" || code=$?
     [ "$code" = 1 ] || return "$code"
     "$bin/python" -c 'import json, sys; print(*json.load(open(sys.argv[1])), sep="\n")' \
-        "$logs/cache.$name/v/cache/lastfailed" >"$logs/failed"
-    [ "$(wc -l <"$logs/failed")" -le 4 ] || return "$code"
+        "$logs/cache.$name/v/cache/lastfailed" >"$logs/failed.$name"
+    [ "$(wc -l <"$logs/failed.$name")" -le 4 ] || return "$code"
     echo "=== once more, alone ==="
-    "$bin/python" -m pytest -q --timeout=300 "${cache[@]}" "$@" --last-failed -n 0 || return
-    cat "$logs/failed" >>"$logs/unsteady"
+    "$bin/python" -m pytest -q --timeout="$limit" "${cache[@]}" "$@" --last-failed -n 0 || return
+    cat "$logs/failed.$name" >>"$logs/unsteady"
 }
 
 # --- make test
@@ -38,12 +42,13 @@ check_types() {
     local failed=0
     "$bin/pyright" --pythonpath "$bin/python" &
     "$bin/mypy" coord tests benchmarks tools || failed=1
+    pytest tests/typing || failed=1 # after mypy, whose cache it uses
     wait $! && return "$failed"
 }
 
 check_style() { pytest tests/style; }
 
-check_unit() { pytest -n "$jobs" tests --ignore=tests/{conformance,integrations,matrix,process,sim}; }
+check_unit() { pytest -n "$jobs" tests --ignore=tests/{conformance,integrations,matrix,process,sim,typing}; }
 
 # The bundled server and the newest etcd.
 check_conformance() { pytest -n "$waiting" tests/conformance; }
@@ -121,21 +126,48 @@ other_python() {
     bin="$PWD/$venv/bin" pytest -n "$jobs" tests/unit
 }
 
-# --- alone
+# --- make etcd-tests
 
-check_etcd-tests() { "$bin/python" -m tests.etcd_suites --jobs "$jobs"; }
+# etcd-tests would build them, too. As a check of its own, this can run in the background.
+check_etcd-build() { "$bin/python" -m tests.etcd_suites --build; }
+
+check_etcd-tests() { "$bin/python" -m tests.etcd_suites --jobs "$jobs" --unsteady "$logs/unsteady"; }
 
 # --- the table
 
-status=0
-for name in "$@"; do
+run() {
+    local name="$1" began=$SECONDS word=ok closing
     echo "--- $name"
-    began=$SECONDS word=ok
-    "check_$name" 2>&1 | tee "$logs/$name" || word=FAILED status=1
+    "check_$name" 2>&1 | tee "$logs/$name" || word=FAILED
     # pytest closes with a line of counts; other tools with a sentence
     closing="$(grep -aE '(passed|failed|skipped|error|Success|All checks|schedules).*' "$logs/$name" | tail -n 1 | tr -d '=')"
-    printf '%-12s %-7s %5ds  %s\n' "$name" "$word" $((SECONDS - began)) "$closing" >>"$logs/rows"
+    printf '%-12s %-7s %5ds  %s\n' "$name" "$word" $((SECONDS - began)) "${2:-}$closing" >>"$logs/rows"
+    [ "$word" = ok ]
+}
+
+in_background() { [[ " ${BACKGROUND:-} " = *" $1 "* ]]; }
+
+run_background() {
+    local failed=0 name limit=900 # a test may get no processor for minutes
+    renice -n 19 -p "$BASHPID" >/dev/null
+    for name in "$@"; do
+        if in_background "$name"; then run "$name" "(in the background) " || failed=1; fi
+    done
+    return "$failed"
+}
+
+set -m # a process group of its own, which the trap can end
+run_background "$@" </dev/null >"$logs/background" 2>&1 &
+background=$!
+set +m
+
+status=0
+for name in "$@"; do
+    in_background "$name" || run "$name" || status=1
 done
+wait "$background" || status=1
+background=
+cat "$logs/background"
 
 echo
 echo "=== summary ==="
