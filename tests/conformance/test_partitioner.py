@@ -55,7 +55,7 @@ def test_a_member_that_died_is_replaced_and_heals(client: coord.Client, other: c
         until(lambda: not first.owned.keys() & second.owned.keys(), "nobody has what another has")
 
 
-def test_tasks_divide_the_shards(server: ServerProcess, prefix: bytes) -> None:
+def test_tasks_divide_the_shards(server: ServerProcess, prefix: bytes, other: coord.Client) -> None:
     async def main() -> None:
         async with coord.aio.connect(server.endpoint, namespace=prefix) as client, asyncio.timeout(PATIENCE):
             one = client.partitioner("orders", shards=6)
@@ -69,6 +69,7 @@ def test_tasks_divide_the_shards(server: ServerProcess, prefix: bytes) -> None:
                         break
                 assert gained == set(range(6)) - one.owned.keys()
                 await two.owned[min(gained)].put("done", "1")
-            assert not (await client.range(GROUP, prefix=True)).items
+            # `one` may be closed while it claims a shard of `two`. The keeper deletes that key a moment later.
+            await asyncio.to_thread(until, lambda: not other.range(GROUP, prefix=True).items, "all keys are deleted")
 
     asyncio.run(main())
