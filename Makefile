@@ -72,7 +72,7 @@ schedules: prepare ## more simulated schedules of each (SCHEDULES=2000)
 pythons: prepare ## unit tests on the other Pythons found here
 	@$(CHECKS) pythons
 
-etcd-tests: prepare ## a selection of etcd's own tests, with this server in place of etcd (3 minutes)
+etcd-tests: prepare ## a selection of etcd's own tests, with this server in place of etcd (2 minutes)
 	@$(CHECKS) etcd-tests
 
 bench: prepare ## benchmarks; takes minutes, wants an idle machine

@@ -1,6 +1,6 @@
 """etcd's own tests, `common` and `e2e`, with this server in place of etcd.
 
-    python -m tests.etcd_suites                 # the selection of `make etcd-tests`: 3 minutes on two cores
+    python -m tests.etcd_suites                 # the selection of `make etcd-tests`: 2 minutes on two cores
     python -m tests.etcd_suites --all           # every test that applies
     python -m tests.etcd_suites TestWatch TestCurlV3Auth
 
@@ -42,7 +42,7 @@ SELECTION = (
     *("TestCtlV3MakeMirror", "TestCtlV3MemberAddAsLearner", "TestCtlV3MemberUpdate", "TestCtlV3MoveLeaderScenarios"),
     *("TestCtlV3SnapshotVersion", "TestCtlV3WatchInteractive", "TestCurlV3Auth", "TestCurlV3CipherSuitesValid"),
     *("TestCurlV3ClusterOperations", "TestCurlV3ElectionLeader", "TestCurlV3KVTxn", "TestCurlV3LockOperations"),
-    *("TestCurlV3MaintenanceStatus", "TestCurlV3Watch", "TestEtcdMultiPeer", "TestForceNewCluster"),
+    *("TestCurlV3MaintenanceStatus", "TestCurlV3Watch", "TestEtcdMultiPeer"),
     *("TestMemberReplace", "TestServerJsonLogging", "TestV3MetricsSecure", "TestWatchWithLowPermissionUser"),
     *("TestGateway", "TestGrpcProxyAutoSync", "TestGrpcProxyTLSVersions"),
 )
