@@ -25,7 +25,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from coord.server.version import ETCD_VERSION
-from tests.golang import BUILT, MODULES, NEWEST, GoMissing, program
+from tests.golang import BUILT, MODULES, NEWEST, ROOT, GoMissing, program
 
 HOME = BUILT / "suites"
 SUITES = ("common", "e2e")
@@ -87,6 +87,7 @@ FAILING = {
 
 _ETCD = """#!/bin/sh
 [ "$1" = --version ] && exec echo "etcd Version: {version}"  # asked for each member; Python would take a second
+export PYTHONPATH="{root}"  # the tests drop the environment, and another checkout may be installed
 exec {python} -m coord.server "$@"
 """
 _ALONE = (
@@ -170,7 +171,7 @@ def _prepare() -> Path:
         link.unlink(missing_ok=True)
         link.symlink_to(program(name))
     server = HOME / "bin" / "etcd"
-    server.write_text(_ETCD.format(python=sys.executable, version=ETCD_VERSION))
+    server.write_text(_ETCD.format(root=ROOT, python=sys.executable, version=ETCD_VERSION))
     server.chmod(0o755)
     for suite in SUITES:
         program(f"{suite}.test")
