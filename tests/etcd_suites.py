@@ -71,7 +71,6 @@ FAILING = {
         "TestRestoreCompactionRevBump"
     ),
     "`/metrics` has only what this server measures.": "TestNoMetricsMissing",
-    "They allow a watch to be 50 ms late while its connection carries ten reads of 5 MB.": "TestWatchDelayFor*",
     "They wait for log messages about flags that have no effect here.": (
         "TestBootstrapDefragFlag TestEtcdDeprecatedFlags TestV2DeprecationEnforceDefaultValue TestV2DeprecationNotYet"
     ),
