@@ -71,12 +71,14 @@ class Passwords:
         fast = hashlib.blake2b(raw, key=self._secret).digest()
         if not hashed:
             return False
+        checks = self._checks.get(hashed, {})
+        if len(checks) >= _CHECKS_MAX and fast not in checks:
+            # Also a known password. Otherwise the refusal would mean "wrong", and guesses would not wait for bcrypt.
+            raise Refused(TOO_MANY_REQUESTS)
         if hmac.compare_digest(self._known.get(hashed, b""), fast):
             return True
-        checks = self._checks.setdefault(hashed, {})
         if fast not in checks:
-            if len(checks) >= _CHECKS_MAX:
-                raise Refused(TOO_MANY_REQUESTS)
+            self._checks[hashed] = checks
             checks[fast] = asyncio.create_task(self._check(raw, hashed, fast))
         return await asyncio.shield(checks[fast])
 

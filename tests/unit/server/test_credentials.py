@@ -49,7 +49,9 @@ def test_few_wrong_passwords_wait_in_front_of_another_user() -> None:
 
     async def main() -> None:
         passwords = Passwords(4)
+        assert await passwords.check("right", ann)
         guesses = [passwords.check(f"guess {number}", ann) for number in range(100)]
+        guesses.append(passwords.check("right", ann))  # a refusal must not tell that a guess is wrong
         *answers, other = await asyncio.gather(*guesses, passwords.check("right", bob), return_exceptions=True)
         assert other is True
         assert answers[:4] == [False] * 4
