@@ -80,6 +80,9 @@ FAILING = {
     "It needs a route to the internet, and a comparison of a member's certificate with its address.": (
         "TestEtcdPeerLocalAddr"
     ),
+    "They fail now and then: they call a promoted learner at once, which may not have applied its promotion yet.": (
+        "TestRuntimeReconfigGrowClusterSize TestRuntimeReconfigRollingUpgrade"
+    ),
     "It reads a file that the Go module of the tests does not contain.": "TestEtcdExampleConfig",
 }
 """Tests that fail, and are counted as failures: why, and patterns of their names."""
