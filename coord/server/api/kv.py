@@ -5,6 +5,7 @@ Source: etcd server/etcdserver/api/v3rpc/key.go, server/etcdserver/v3_server.go.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -59,7 +60,7 @@ class KvApi:
         if self._auth.enabled:
             self._auth.check_keys(ctx.identity, request.key, request.range_end)
         if self._state.range_is_large(request):
-            return Sliced(self._scheduler, self._state.range_steps(request))
+            return Sliced(self._scheduler, self._state.range_steps(request), ctx.call)
         return self._state.range(request)
 
     async def range_stream(self, ctx: Context, stream: Stream) -> None:
@@ -73,7 +74,11 @@ class KvApi:
         validate.check_range(request)
         check_streamable(request)
         answer = self.range(ctx, request)
-        found = await answer if isinstance(answer, Pending) else answer
+        try:
+            found = await answer if isinstance(answer, Pending) else answer
+        except asyncio.CancelledError:
+            answer.cancel()  # or it would wait for its turn on a closed connection for ever
+            raise
         header, *records, count = found if isinstance(found, list) else (b"", found)
         for part in (*records, header + count):
             await stream.send(b"\n%b%b" % (varint(len(part)), part))
@@ -112,7 +117,7 @@ class KvApi:
         if self._auth.enabled:
             self._auth.check_txn(ctx.identity, request)
         if self._state.read_txn_is_large(request):
-            return Sliced(self._scheduler, self._state.read_txn_steps(request))
+            return Sliced(self._scheduler, self._state.read_txn_steps(request), ctx.call)
         return self._state.read_txn(request)
 
     def compact(self, ctx: Context, request: rpc_pb2.CompactionRequest) -> Pending[Any]:

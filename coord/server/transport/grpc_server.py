@@ -618,6 +618,7 @@ def end_call(connection: Connection, stream: Stream, status: Status, *, headers_
     connection.writer.end(stream, frames.end(stream.stream_id, status.code, status.text, started=headers_sent))
 
 
+_BLOCKED_RETRY_S = 0.01
 _SLICE_S = 0.003
 """How long all sliced work together may run before the loop does something else."""
 
@@ -625,18 +626,22 @@ _SLICE_S = 0.003
 class CooperativeScheduler:
     """Runs long reads in small steps between other work of the loop.
 
-    All generators take turns, one step each, for a few milliseconds at a time. When each of them had its own time
-    slice, fifty long reads delayed every write by 150 ms.
+    Connections take turns, one step each, for a few milliseconds at a time. When each read had its own time slice,
+    fifty long reads delayed every write by 150 ms.
+
+    The reads of one connection run one after the other, and none begins while the client has much left to read.
+    Otherwise a few kilobytes of requests would put hundreds of copies of the store into memory.
     """
 
     def __init__(self) -> None:
-        self._work: deque[Sliced] = deque()
+        self._queues: dict[object, deque[Sliced]] = {}  # by connection, in the order of their turns
+        self._retry: asyncio.TimerHandle | None = None
         self._scheduled = False
         self._stopped = False
 
     def add(self, work: Sliced) -> None:
         """Run `work` in turn with the rest."""
-        self._work.append(work)
+        self._queues.setdefault(work.connection or work, deque()).append(work)
         if self._stopped:
             self.stop()
         else:
@@ -645,8 +650,9 @@ class CooperativeScheduler:
     def stop(self) -> None:
         """End all work, now and later, with STOPPED: the state may contain half of an entry."""
         self._stopped = True
-        while self._work:
-            self._work.popleft().abort(Refused(STOPPED))
+        while self._queues:
+            for work in self._queues.popitem()[1]:
+                work.abort(Refused(STOPPED))
 
     def _schedule(self) -> None:
         if not self._scheduled:
@@ -656,25 +662,38 @@ class CooperativeScheduler:
     def _run_slice(self) -> None:
         self._scheduled = False
         deadline = perf_counter() + _SLICE_S
-        while self._work:
-            work = self._work.popleft()
-            if work.step():
-                self._work.append(work)
+        while (key := next((key for key, queue in self._queues.items() if not queue[0].blocked), None)) is not None:
+            queue = self._queues[key] = self._queues.pop(key)
+            if not queue[0].step():
+                queue.popleft()
+            if not queue:
+                self._queues.pop(key, None)
             if perf_counter() >= deadline:
-                break
-        if self._work:
-            self._schedule()
+                self._schedule()
+                return
+        if self._retry is not None:
+            self._retry.cancel()
+        if self._queues:
+            self._retry = asyncio.get_running_loop().call_later(_BLOCKED_RETRY_S, self._schedule)
 
 
 class Sliced(Pending[Any]):
     """The result of a generator that a `CooperativeScheduler` runs step by step."""
 
-    __slots__ = ("_steps",)
+    __slots__ = ("_begun", "_steps", "connection")
 
-    def __init__(self, scheduler: CooperativeScheduler, steps: Generator[None, None, Any]) -> None:
+    def __init__(self, scheduler: CooperativeScheduler, steps: Generator[None, None, Any], call: object = None) -> None:
+        """`call` is the call that gets the result, if that may be large."""
         super().__init__()
+        self.connection = call._connection if isinstance(call, _Call) else None
+        self._begun = False
         self._steps = steps
         scheduler.add(self)
+
+    @property
+    def blocked(self) -> bool:
+        """True if the client must read earlier responses first."""
+        return self.connection is not None and not (self._begun or self.done) and self.connection.writer.congested
 
     def cancel(self) -> None:
         """Stop the work; nobody waits for the result."""
@@ -690,6 +709,7 @@ class Sliced(Pending[Any]):
         """Run one step; returns whether any are left."""
         if self.done:
             return False
+        self._begun = True
         try:
             next(self._steps)
         except StopIteration as end:
