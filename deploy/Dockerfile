@@ -17,10 +17,12 @@ RUN python -c "import coord.cli.main, coord.server.process, http.client" \
     && install -d -o 65532 -g 65532 /var/lib/coord
 
 # The health check has a port of its own, so that it also works if clients need TLS.
+# Web pages are refused: they can reach a port that is published on localhost.
 ENV ETCD_DATA_DIR=/var/lib/coord/data \
     ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:2379 \
     ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379 \
     ETCD_LISTEN_METRICS_URLS=http://0.0.0.0:2381 \
+    ETCD_CORS=none \
     ETCD_AUTO_COMPACTION_RETENTION=1h \
     COORD_ENDPOINTS=http://127.0.0.1:2379
 USER 65532:65532

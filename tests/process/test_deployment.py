@@ -65,6 +65,8 @@ def test_the_image_serves_without_settings_and_privileges(host: Host) -> None:
     server.wait_for(SERVING, PATIENCE)
     until(partial(is_healthy, server), "it is healthy", PATIENCE)
     assert server.run("coord", "put", "key", "value", "--command-timeout=60").stdout == "OK\n"
+    page = server.run("curl", "-H", "Origin: http://page.example", f"http://{server.address}:2379/version")
+    assert "Web pages may not" in page.stdout
     assert server.stop() == 0
     assert server.said("closed etcd server")
     assert not is_healthy(server)

@@ -161,6 +161,8 @@ def _grpc_proxy(members: Members, flags: argparse.Namespace, url: Url) -> GrpcPr
     if flags.cert:
         _refuse_common_name(flags.cert)
     advertised = _url(flags.advertise_client_url, secure=url.secure) if flags.advertise_client_url else None
+    if flags.namespace and advertised is None and url.host in ("0.0.0.0", "::"):
+        raise ValueError(f"--namespace needs --advertise-client-url, because clients cannot connect to {url.host}")
     return GrpcProxy(
         members,
         Certificates(security, limits),

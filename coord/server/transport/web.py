@@ -34,7 +34,7 @@ This requirement has been added to help prevent "DNS Rebinding" attacks (CVE-201
 
 """
 _UNKNOWN_ORIGIN = """
-Web pages may not use a server on this machine. To allow one, name its origin, e.g. --cors "{}"
+Web pages may not use this server. To allow one, name its origin, e.g. --cors "{}"
 """
 
 Query = dict[str, list[str]]
@@ -78,7 +78,7 @@ class Access:
                 ("Access-Control-Allow-Origin", allowed),
                 ("Access-Control-Allow-Headers", "accept, content-type, authorization"),
             ]
-        elif origin and local:
+        elif origin:
             _log.warning("rejecting HTTP request of a web page", origin=origin)
             await exchange.respond(403, _UNKNOWN_ORIGIN.format(origin), PLAIN)
             return True
