@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coord.server.settings.flags import FLAGS, Support
-from coord.wire.methods import METHODS
+from coord.wire.methods import HASH_KV, METHODS
 from tests.conformance.differences import BY_CASE, CRASH, DIFFERENCES, Difference
 from tests.etcd_suites import FAILING, NOT_APPLICABLE
 
@@ -41,7 +41,8 @@ gRPC's health service is the same, too. Messages and codes of errors are those o
 
 {flags}
 
-[Server](server.md#settings) says what they mean.
+[Server](server.md#settings) says what they mean. `cors`, `host-whitelist` and `enable-v2` have other defaults on
+loopback addresses.
 
 ## All differences
 
@@ -102,7 +103,7 @@ def document() -> str:
 
 
 def _differing() -> set[str]:
-    return {path for each in DIFFERENCES for path in each.about}
+    return {path for each in DIFFERENCES for path in each.about} | {HASH_KV.path}  # see `FAILING`
 
 
 def _calls() -> Iterator[str]:

@@ -43,6 +43,7 @@ SELECTION = (
     *("TestCtlV3SnapshotVersion", "TestCtlV3WatchInteractive", "TestCurlV3Auth", "TestCurlV3CipherSuitesValid"),
     *("TestCurlV3ClusterOperations", "TestCurlV3ElectionLeader", "TestCurlV3KVTxn", "TestCurlV3LockOperations"),
     *("TestCurlV3MaintenanceStatus", "TestCurlV3Watch", "TestEtcdMultiPeer"),
+    "TestClusterOf3UsingV3Discovery_1endpoint",
     *("TestMemberReplace", "TestServerJsonLogging", "TestV3MetricsSecure", "TestWatchWithLowPermissionUser"),
     *("TestGateway", "TestGrpcProxyAutoSync", "TestGrpcProxyTLSVersions"),
 )

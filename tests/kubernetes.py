@@ -222,6 +222,7 @@ async def lose_leader(maps: ConfigMaps, leader: ServerProcess) -> dict[str, floa
     await by_clients(create, itertools.takewhile(lambda _: time.monotonic() < end, endless))
     lost = created.keys() - set(await maps.names(page=1000))
     assert not lost, f"{len(lost)} objects were acknowledged and are lost"
+    assert max(created.values()) > killed_at + SECONDS_AFTER_KILL / 2, "writes did not resume without the leader"
     moments = [killed_at, *sorted(moment for moment in created.values() if moment > killed_at), end]
     return {
         "leader killed: longest pause, s": max(later - earlier for earlier, later in itertools.pairwise(moments)),

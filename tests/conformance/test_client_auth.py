@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -20,6 +21,7 @@ from coord.wire import methods
 from tests.any_client import KINDS, AnyClient, any_client
 from tests.conftest import make_server
 from tests.servers import ServerProcess
+from tests.waiting import until
 
 pytestmark = pytest.mark.timeout(90)
 
@@ -160,8 +162,8 @@ def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: by
         root.client.auth.grant_role(name, name)
         with any_client(kind, guarded.endpoint, timeout=20, user=name, password=file, namespace=prefix) as f:
             client = f.client
-            lock = f.do(client.lock("lock", ttl=30).acquire())
-            registration = enter(f, lambda: client.register("shop", "a:1", ttl=30))
+            lock = f.do(client.lock("lock", ttl=12).acquire())
+            registration = enter(f, lambda: client.register("shop", "a:1", ttl=12))
             watch = enter(f, lambda: client.watch("k"))
             for disturb in (partial(wait_until_tokens_die, guarded), restart, change_password):
                 disturb()
@@ -176,6 +178,8 @@ def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: by
                 f.do(registration.update(weight=2))
                 another = f.do(client.lock("another", ttl=30 + revision % 1000).acquire())  # needs another lease
                 f.do(another.release())
+            expiry = time.monotonic() + lock.remaining()
+            until(lambda: lock.remaining() > max(0, expiry + 1 - time.monotonic()), "a renewal with the new password")
             f.do(watch.close())
             f.do(registration.close())
             f.do(lock.release())

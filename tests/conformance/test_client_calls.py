@@ -302,9 +302,7 @@ def test_no_space(fresh_server: Callable[..., ServerProcess], kind: str) -> None
             f.do(f.client.put("k", "fits again"))
 
 
-def test_snapshot(f: AnyClient, server: ServerProcess, tmp_path: Path) -> None:
-    if server.kind == "bundled":
-        pytest.skip("its snapshots are of its own format")
+def test_snapshot(f: AnyClient, tmp_path: Path) -> None:
     path = tmp_path / "snapshot"
     size = f.do(f.client.maintenance.snapshot(path))
     assert path.stat().st_size == size > 10_000

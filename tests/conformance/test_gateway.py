@@ -219,8 +219,7 @@ def test_metrics_of_keys(gateway):
 def test_users(fresh_server):
     root = {"name": "root", "password": "secret"}
     with connected(fresh_server("--bcrypt-cost=4").target) as gateway:
-        if gateway.send("/v3/auth/user/add", root).read().find(b"unknown method") > 0:
-            pytest.skip("this server has no users")
+        assert gateway.status("/v3/auth/user/add", root) == 200
         check(
             gateway,
             (

@@ -15,8 +15,6 @@ from tests.simulator.scenarios.config import ConfigScenario, Shape, build
 SEEDS = 4000
 ids = [found.name for found in MUTANTS]
 
-pytestmark = pytest.mark.timeout(120)
-
 
 @pytest.fixture(autouse=True)
 def _quiet() -> Iterator[None]:

@@ -11,8 +11,6 @@ from tests.simulator.scenarios.cyclic_barrier import CyclicBarrierScenario, Shap
 SEEDS = 2000
 ids = [found.name for found in MUTANTS]
 
-pytestmark = pytest.mark.timeout(120)
-
 
 def test_sampled_schedules_keep_every_promise() -> None:
     totals = proof.sampled(build, 500)

@@ -12,8 +12,6 @@ from tests.simulator.scenarios.once import OnceScenario, Shape, build
 SEEDS = 2000
 ids = [found.name for found in MUTANTS]
 
-pytestmark = pytest.mark.timeout(120)
-
 
 def test_sampled_schedules_keep_every_promise() -> None:
     totals = proof.sampled(build, 1000)

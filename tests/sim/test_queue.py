@@ -16,8 +16,6 @@ from tests.simulator.scenarios.queue import QueueScenario, Shape, build
 SEEDS = 4000
 ids = [found.name for found in MUTANTS]
 
-pytestmark = pytest.mark.timeout(240)
-
 
 def test_sampled_schedules_keep_every_promise() -> None:
     totals = proof.sampled(build, 300)

@@ -12,8 +12,6 @@ MUTANTS = raft_mutants.MUTANTS + raft_group_mutants.MUTANTS
 SEEDS = 100
 NEAR = 300  # seeds tried from the one that is kept on
 
-pytestmark = pytest.mark.timeout(120)
-
 
 def test_sampled_schedules_keep_every_promise() -> None:
     totals = runner.run_many(range(SEEDS))

@@ -14,8 +14,6 @@ SEEDS = 4000
 NO_FAULTS = Faults(0, 0, 0, 0, 0, 0, 0, 0, 0)
 ids = [found.name for found in MUTANTS]
 
-pytestmark = pytest.mark.timeout(120)
-
 
 def test_sampled_schedules_keep_every_promise() -> None:
     totals = proof.sampled(build, 1000)

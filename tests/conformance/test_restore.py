@@ -1,0 +1,26 @@
+"""The bundled server starts from a snapshot of every release of etcd."""
+
+import coord
+from coord.server.member.snapshots import restore
+from coord.server.settings.config import ServerConfig
+from coord.wire import methods, rpc_pb2
+from tests.servers import running
+
+
+def test_history_leases_users_and_alarms_are_restored(fresh_server, tmp_path):
+    def facts(client: coord.Client) -> list[object]:
+        keys = [client.get("k"), client.get("k", revision=2), client.lease.time_to_live(lease, keys=True).keys]
+        return [*keys, client.auth.users(), client.maintenance.alarms()]
+
+    with coord.connect(fresh_server().endpoint, timeout=20) as client:
+        lease = client.lease.grant(600).id
+        client.put("k", "old")
+        client.put("k", "new", lease=lease)
+        client.auth.add_user("ann")
+        client.call(methods.ALARM, rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"))
+        expected = facts(client)
+        client.maintenance.snapshot(tmp_path / "snapshot")
+    assert all(expected)
+    restore(tmp_path / "snapshot", ServerConfig(data_dir=str(tmp_path / "data")))
+    with running("bundled", data_dir=tmp_path / "data") as server, coord.connect(server.endpoint, timeout=20) as client:
+        assert facts(client) == expected
