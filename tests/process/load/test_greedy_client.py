@@ -45,5 +45,5 @@ def test_unread_ranges_do_not_fill_the_memory() -> None:
                 http.reset_stream(stream)
             http.increment_flow_control_window(1 << 20)
             greedy.sendall(http.data_to_send())
-            while not any(isinstance(event, DataReceived) for event in http.receive_data(data := greedy.recv(1 << 16))):
-                assert data
+            received = iter(lambda: greedy.recv(1 << 16), b"")
+            assert any(isinstance(event, DataReceived) for data in received for event in http.receive_data(data))
