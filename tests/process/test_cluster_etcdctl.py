@@ -204,7 +204,8 @@ def test_a_member_moves_to_another_address(cluster: Cluster) -> None:
         member, number = cluster.members["infra1"], cluster.ids()["infra1"]
         member.ports.append(Port())
         member.peer_url = f"http://127.0.0.1:{member.ports[-1].number}"
-        shown = cluster.etcdctl("member", "update", number, f"--peer-urls={member.peer_url}")
+        # The member that moves may not learn of the commit, because the others already dial its new address.
+        shown = cluster.etcdctl("member", "update", number, f"--peer-urls={member.peer_url}", at=["infra0"])
         assert re.fullmatch(rf"Member +{number} updated in cluster +[0-9a-f]+\n", shown)
         member.stop()
         member.start(wait=False)
@@ -260,7 +261,9 @@ def test_a_learner_is_promoted(cluster: Cluster) -> None:
         behind = "etcdserver: can only promote a learner member which is in sync with leader"
         assert behind in cluster.refused("member", "promote", number)
         second = ("member", "add", "infra4", "--peer-urls=http://127.0.0.1:1", "--learner")
-        assert "etcdserver: too many learner members in cluster" in cluster.refused(*second)
+        # Each member answers "unhealthy cluster" until its own connections are five seconds old.
+        too_many = "etcdserver: too many learner members in cluster"
+        until(lambda: too_many in cluster.refused(*second), "a second learner is refused", PATIENCE)
         whole = new.env["ETCD_INITIAL_CLUSTER"]
         first, _, new.env["ETCD_INITIAL_CLUSTER"] = whole.partition(",")
         if first.startswith("infra3"):  # which it must name
