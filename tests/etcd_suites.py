@@ -43,7 +43,6 @@ SELECTION = (
     *("TestCtlV3SnapshotVersion", "TestCtlV3WatchInteractive", "TestCurlV3Auth", "TestCurlV3CipherSuitesValid"),
     *("TestCurlV3ClusterOperations", "TestCurlV3ElectionLeader", "TestCurlV3KVTxn", "TestCurlV3LockOperations"),
     *("TestCurlV3MaintenanceStatus", "TestCurlV3Watch", "TestEtcdMultiPeer"),
-    "TestClusterOf3UsingV3Discovery_1endpoint",
     *("TestMemberReplace", "TestServerJsonLogging", "TestV3MetricsSecure", "TestWatchWithLowPermissionUser"),
     *("TestGateway", "TestGrpcProxyAutoSync", "TestGrpcProxyTLSVersions"),
 )
@@ -84,6 +83,7 @@ FAILING = {
     "They fail now and then: they call a promoted learner at once, which may not have applied its promotion yet.": (
         "TestRuntimeReconfigGrowClusterSize TestRuntimeReconfigRollingUpgrade"
     ),
+    "Those with TLS need `--discovery-insecure-skip-tls-verify`, which coord refuses.": "Test*UsingV3Discovery_*",
     "It reads a file that the Go module of the tests does not contain.": "TestEtcdExampleConfig",
 }
 """Tests that fail, and are counted as failures: why, and patterns of their names."""
