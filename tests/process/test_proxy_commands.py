@@ -77,6 +77,18 @@ def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> No
         assert printing.lines[-1] == "SIGKILL"
 
 
+def test_more_watches_than_one_connection_to_the_member_allows() -> None:
+    with (
+        running("bundled", flags=["--max-concurrent-streams=1010"]) as server,
+        proxy("grpc-proxy", server.endpoint) as address,
+        connect(address) as client,
+        ExitStack() as stack,
+    ):
+        watches = [stack.enter_context(client.watch(f"key{number}")) for number in range(1020)]
+        client.put("key1019", "last")
+        assert watches[-1].next(timeout=PATIENCE).events[0].item.version == 1
+
+
 def test_a_namespace_contains_keys_watches_leases_and_locks() -> None:
     with (
         running("bundled") as server,

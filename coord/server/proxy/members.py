@@ -35,6 +35,9 @@ _POLL_S = 0.05
 _FAILURES_MAX = 2
 """After an election one member knows the leader before another. One failed check must not end connections."""
 
+_STREAMS_PER_CHANNEL = 1000
+"""grpcio queues calls beyond a member's --max-concurrent-streams, so too many watches would stall their channel."""
+
 _LOGIN_NEEDED = (statuses.USER_EMPTY, statuses.PERMISSION_DENIED_STATUS)
 
 # No keepalive pings: servers disconnect clients that ping often, and the checks find dead members.
@@ -65,6 +68,7 @@ class Member:
         self.channel = dialer.open(str(url))
         self.connections: set[asyncio.Task[Any]] = set()
         self._dialer = dialer
+        self._streams: dict[Any, set[object]] = {self.channel: set()}  # by channel
 
     @property
     def connected(self) -> bool:
@@ -80,6 +84,16 @@ class Member:
         call = self.channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
         with _as_refusal():
             return await call(request, metadata=metadata, timeout=timeout)
+
+    def start_stream(self, method: Method, metadata: Metadata) -> Any:
+        """Start a stream, on an additional channel if the others are full."""
+        free = [channel for channel, streams in self._streams.items() if len(streams) < _STREAMS_PER_CHANNEL]
+        channel = free[0] if free else self._dialer.open(str(self.url))
+        start = channel.stream_stream(method.path, method.request.SerializeToString, method.response.FromString)
+        call, streams = start(metadata=metadata), self._streams.setdefault(channel, set())
+        streams.add(call)
+        call.add_done_callback(streams.discard)
+        return call
 
     async def check(self) -> None:
         """Update `healthy`."""
@@ -103,9 +117,14 @@ class Member:
             connection.cancel()
         await self._reopen()
 
+    async def close(self) -> None:
+        """Close its channels."""
+        await asyncio.gather(*(channel.close() for channel in self._streams))
+
     async def _reopen(self) -> None:
-        old, self.channel = self.channel, self._dialer.open(str(self.url))
-        await old.close()
+        self.channel = self._dialer.open(str(self.url))
+        old, self._streams = self._streams, {self.channel: set()}
+        await asyncio.gather(*(channel.close() for channel in old))
 
 
 class Members:
@@ -151,11 +170,11 @@ class Members:
         self._members += [Member(url, self._dialer) for url in wanted - {member.url for member in self}]
         for member in [member for member in self if member.url not in wanted]:
             self._members.remove(member)
-            await member.channel.close()
+            await member.close()
 
     async def close(self) -> None:
         """Close all channels."""
-        await asyncio.gather(*(member.channel.close() for member in self))
+        await asyncio.gather(*(member.close() for member in self))
 
     async def call(self, method: Method, request: Any, metadata: Metadata, timeout: float | None) -> Any:
         """Make a unary call. It is never repeated, because a write may have happened.
@@ -175,8 +194,7 @@ class Members:
             Refused: The stream failed.
         """
         member = await self._choose(MEMBER_LOST)  # after NO_LEADER, etcd's Go client would give up its watches
-        start = member.channel.stream_stream(method.path, method.request.SerializeToString, method.response.FromString)
-        call = start(metadata=metadata)
+        call = member.start_stream(method, metadata)
         sender = asyncio.create_task(_send_requests(call, receive))
         try:
             with _as_refusal():
