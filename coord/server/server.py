@@ -23,7 +23,7 @@ from coord.server.http2 import KeepalivePolicy
 from coord.server.invariant import InvariantBroken
 from coord.server.logs import logger
 from coord.server.member.boot import open_member
-from coord.server.member.credentials import JsonWebTokens
+from coord.server.member.credentials import JsonWebTokens, Passwords
 from coord.server.member.housekeeping import AutoCompactor, Periodic, make_compaction_policy
 from coord.server.member.member import Member
 from coord.server.peers.discovery import discover_cluster
@@ -96,6 +96,7 @@ class Server:
         self._calls_before = 0  # `calls` at the last idle check
         self._memory = memory
         self._tokens: JsonWebTokens | None = None
+        self._passwords = Passwords(config.bcrypt_cost)
         self._on_idle = on_idle or (lambda _: True)
         self._customize_table = customize_table
         self._member: Member | None = None
@@ -204,7 +205,7 @@ class Server:
             *WatchApi(replica, identify, progress_interval_s=config.watch_progress_interval_s).rows(),
             *leases.rows(),
             *ConcurrencyApi(kv, leases, member.state.watch_hub, authenticator.identify_first).rows(),
-            *AuthApi(replica, tokens, bcrypt_cost=config.bcrypt_cost).rows(),
+            *AuthApi(replica, tokens, self._passwords).rows(),
             *ClusterApi(member).rows(),
             *MaintenanceApi(member, quota_bytes=config.quota_bytes).rows(),
             *self.health.rows(),
@@ -244,7 +245,7 @@ class Server:
         pages = Pages(member, table)
         gateway = Gateway(table, receive_bytes_max=config.receive_bytes_max, handler_failed=grpc.handler_failed)
         v3 = gateway.handle if config.enable_grpc_gateway else None
-        handler = web_handler(access, pages.find, v3, V2Api(member, table).handle)
+        handler = web_handler(access, pages.find, v3, V2Api(member, table, self._passwords).handle)
         if not config.listen_client_http_urls:
             grpc.http = handler
         for url in config.listen_client_http_urls:

@@ -119,12 +119,12 @@ def _token_of(ctx: Context) -> str | None:
 class AuthApi:
     """Implements the Auth service."""
 
-    def __init__(self, replica: Replica, tokens: JsonWebTokens | None, *, bcrypt_cost: int) -> None:
+    def __init__(self, replica: Replica, tokens: JsonWebTokens | None, passwords: Passwords) -> None:
         self._replica = replica
         self._state = replica.state
         self._store = replica.state.auth
         self._tokens = tokens
-        self._passwords = Passwords(bcrypt_cost)
+        self._passwords = passwords
 
     def rows(self) -> list[Row]:
         """The handlers of this service."""

@@ -27,11 +27,11 @@ from coord.statuses import STOPPED, Refused
 class V2Api:
     """The v2 API of one server."""
 
-    def __init__(self, member: Member, table: Table) -> None:
+    def __init__(self, member: Member, table: Table, passwords: Passwords) -> None:
         config = member.config
         self._table = table
         self._users = member.state.auth
-        self._passwords = Passwords(config.bcrypt_cost)
+        self._passwords = passwords
         self._enabled = {each: config.serves_v2(authentication=each) for each in (False, True)}
         self._cluster_id = ("X-Etcd-Cluster-Id", f"{member.identity.cluster_id:x}")
         self._keys, self._members, self._stats = KeysApi(member.replica), MembersApi(member), StatsApi(member)
