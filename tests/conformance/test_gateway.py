@@ -37,6 +37,7 @@ class Ask(NamedTuple):
 FOO, BAR = "Zm9v", "YmFy"
 PAIR = {"key": FOO, "value": BAR}
 KV = {**PAIR, "create_revision": "2", "mod_revision": "2", "version": "1"}
+CHANGED = {**KV, "mod_revision": "3", "version": "2"}
 
 
 def at(revision: int, **fields: Any) -> dict[str, Any]:
@@ -72,10 +73,10 @@ KEYS = (
         200,
         at(3),
     ),
-    Ask("/v3/kv/deleterange", {"key": FOO, "prev_kv": True}, 200, ANY),
+    Ask("/v3/kv/deleterange", {"key": FOO, "prev_kv": True}, 200, at(4, deleted="1", prev_kvs=[CHANGED])),
     Ask("/v3/lease/grant", {"ID": 77, "TTL": "600"}, 200, at(4, ID="77", TTL="600")),
     Ask("/v3/kv/put", {**PAIR, "lease": 77}, 200, at(5)),
-    Ask("/v3/lease/timetolive", {"ID": "77", "keys": True}, 200, ANY),
+    Ask("/v3/lease/timetolive", {"ID": "77", "keys": True}, 200, at(5, ID="77", TTL=ANY, grantedTTL="600", keys=[FOO])),
     Ask("/v3/kv/lease/leases", {}, 200, at(5, leases=[{"ID": "77"}])),
     Ask("/v3/lease/keepalive", b'{"ID":77} {"ID":"78"}', 200, [at(5, ID="77", TTL="600"), at(5, ID="78")]),
     Ask("/v3/kv/lease/revoke", {"ID": "77"}, 200, at(6)),
@@ -219,13 +220,13 @@ def test_metrics_of_keys(gateway):
 def test_users(fresh_server):
     root = {"name": "root", "password": "secret"}
     with connected(fresh_server("--bcrypt-cost=4").target) as gateway:
-        assert gateway.status("/v3/auth/user/add", root) == 200
         check(
             gateway,
             (
-                Ask("/v3/auth/role/add", {"name": "root"}, 200, ANY),
-                Ask("/v3/auth/user/grant", {"user": "root", "role": "root"}, 200, ANY),
-                Ask("/v3/auth/enable", {}, 200, ANY),
+                Ask("/v3/auth/user/add", root, 200, at(1)),
+                Ask("/v3/auth/role/add", {"name": "root"}, 200, at(1)),
+                Ask("/v3/auth/user/grant", {"user": "root", "role": "root"}, 200, at(1)),
+                Ask("/v3/auth/enable", {}, 200, at(1)),
                 Ask("/v3/kv/put", PAIR, 400, refused(3, "etcdserver: user name is empty")),
                 Ask("/v3/auth/authenticate", {**root, "password": "?"}, 400, refused(3)),
             ),

@@ -27,6 +27,7 @@ from tests.conftest import make_server
 pytestmark = pytest.mark.timeout(60)
 
 OK = Status(statuses.OK, "")
+NO_RESPONSE = Status(statuses.OK, "the stream ended without a response")
 
 TOKEN_SECONDS = 3
 FLAGS = (f"--auth-token-ttl={TOKEN_SECONDS}", "--bcrypt-cost=4", "--unsafe-no-fsync")
@@ -44,6 +45,8 @@ def answer_to(caller: str, row: Row) -> Status:
     """The expected status of a call."""
     if caller in MAY[row.who]:
         return row.answer
+    if row.method is methods.OBSERVE:
+        return NO_RESPONSE  # etcd gives no reason
     refusal = {"nobody": statuses.USER_EMPTY}.get(caller, statuses.PERMISSION_DENIED_STATUS)
     if caller in ("invalid", "expired"):
         refusal = statuses.INVALID_AUTH_TOKEN
@@ -151,7 +154,8 @@ class House:
             elif method.kind is Kind.SERVER_STREAM:
                 stream = self.wire.channel.unary_stream(method.path)
                 call = stream(request.SerializeToString(), metadata=metadata, timeout=PATIENCE)
-                next(iter(call), None)
+                if next(iter(call), None) is None:
+                    return NO_RESPONSE
                 call.cancel()
             else:
                 return self._status_of_stream(method, request, metadata)
@@ -338,8 +342,7 @@ TABLE: dict[str, Row] = {
         methods.PROCLAIM, "owner", lambda house: election_pb2.ProclaimRequest(leader=house.leader(), value=b"x")
     ),
     "leader": Row(methods.LEADER, "owner", lambda house: election_pb2.LeaderRequest(name=house.leader().name)),
-    # etcd ends a refused stream without a response and without a reason
-    "observe": Row(methods.OBSERVE, "everybody", lambda house: election_pb2.LeaderRequest(name=house.leader().name)),
+    "observe": Row(methods.OBSERVE, "owner", lambda house: election_pb2.LeaderRequest(name=house.leader().name)),
     "resign": Row(methods.RESIGN, "owner", lambda house: election_pb2.ResignRequest(leader=house.leader())),
 }
 
@@ -350,6 +353,10 @@ def house(server_kind: str, newest_rules: None) -> Iterator[House]:
         wire = Wire(server.start())
         yield House(wire)
         wire.close()
+
+
+def test_the_table_has_every_method() -> None:
+    assert {row.method.path for row in TABLE.values()} == set(methods.METHODS)
 
 
 @pytest.mark.parametrize("call", TABLE)

@@ -147,8 +147,8 @@ def test_watch_tells_changes_as_they_come(ctl: Etcdctl, name: str) -> None:
 
 
 def test_watch_from_a_revision_of_the_past(ctl: Etcdctl, name: str) -> None:
+    since = ctl.revision() + 1  # before the put, because the leases of other tests expire at any time
     ctl("put", name + "a", "1")
-    since = ctl.revision()
     ctl("put", name + "a", "2")
     watching = ctl.start("watch", name + "a", f"--rev={since}")
     assert watching.wait_lines(6) == ["PUT", f"{name}a", "1", "PUT", f"{name}a", "2"]
