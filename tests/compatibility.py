@@ -42,7 +42,8 @@ gRPC's health service is the same, too. Messages and codes of errors are those o
 {flags}
 
 [Server](server.md#settings) says what they mean. `cors`, `host-whitelist` and `enable-v2` have other defaults on
-loopback addresses.
+loopback addresses. `max-concurrent-streams` is 10,000 by default, where etcd has no limit. A connection also has
+[limits for its memory](server.md#connections).
 
 ## All differences
 

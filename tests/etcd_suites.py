@@ -83,7 +83,7 @@ FAILING = {
     "They fail now and then: they call a promoted learner at once, which may not have applied its promotion yet.": (
         "TestRuntimeReconfigGrowClusterSize TestRuntimeReconfigRollingUpgrade"
     ),
-    "Those with TLS need `--discovery-insecure-skip-tls-verify`, which coord refuses.": "Test*UsingV3Discovery_*",
+    "They need `--discovery-insecure-skip-tls-verify`, which coord refuses.": "TestClusterOf3UsingV3Discovery_*",
     "It reads a file that the Go module of the tests does not contain.": "TestEtcdExampleConfig",
 }
 """Tests that fail, and are counted as failures: why, and patterns of their names."""

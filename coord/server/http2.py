@@ -85,7 +85,7 @@ class KeepalivePolicy:
         ping_timeout_s: the connection is aborted if the client stays silent for so long after a ping.
     """
 
-    max_concurrent_streams: int = 2**32 - 1
+    max_concurrent_streams: int = 10_000
     min_ping_interval_s: float = 5.0
     permit_without_stream: bool = False
     ping_after_s: float = 7200.0

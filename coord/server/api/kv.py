@@ -6,20 +6,25 @@ Source: etcd server/etcdserver/api/v3rpc/key.go, server/etcdserver/v3_server.go.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator
 from typing import Any, TypeVar
 
 from coord.server.machine import txn as validate
-from coord.server.machine.ranges import check_streamable
+from coord.server.machine.ranges import check_streamable, stream_parts
 from coord.server.member.pending import Chained, Pending
 from coord.server.member.replica import Replica
 from coord.server.mvcc.store import varint
-from coord.server.transport.grpc_server import CooperativeScheduler, Sliced, after
+from coord.server.transport.grpc_server import CooperativeScheduler, Sliced, after, is_congested, per_connection
 from coord.server.transport.handler_table import Context, Row, Rule, Stream
 from coord.statuses import NO_SPACE, Refused
 from coord.wire import methods, rpc_pb2
 
 T = TypeVar("T")
+
+
+def _range_stream_slots() -> asyncio.Semaphore:
+    """Limit the range streams that one connection runs at a time. Each holds a part until the client reads it."""
+    return asyncio.Semaphore(8)
 
 
 class KvApi:
@@ -59,7 +64,8 @@ class KvApi:
     def _read(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Any:
         if self._auth.enabled:
             self._auth.check_keys(ctx.identity, request.key, request.range_end)
-        if self._state.range_is_large(request):
+        # Thousands of reads may pass one barrier together, so even small ones must wait for a congested client.
+        if self._state.range_is_large(request) or is_congested(ctx.call):
             return Sliced(self._scheduler, self._state.range_steps(request), ctx.call)
         return self._state.range(request)
 
@@ -73,15 +79,14 @@ class KvApi:
         request = await stream.receive()
         validate.check_range(request)
         check_streamable(request)
-        answer = self.range(ctx, request)
-        try:
-            found = await answer if isinstance(answer, Pending) else answer
-        except asyncio.CancelledError:
-            answer.cancel()  # or it would wait for its turn on a closed connection for ever
-            raise
-        header, *records, count = found if isinstance(found, list) else (b"", found)
-        for part in (*records, header + count):
-            await stream.send(b"\n%b%b" % (varint(len(part)), part))
+        if not request.serializable and (barrier := self._replica.read_barrier()) is not None:
+            await barrier
+        async with per_connection(ctx.call, _range_stream_slots):
+            if self._auth.enabled:
+                self._auth.check_keys(ctx.identity, request.key, request.range_end)
+            parts = stream_parts(self._state.store, request, self._state.header_field)
+            while part := await Sliced(self._scheduler, _next_part(parts), ctx.call).wait():
+                await stream.send(b"\n%b%b" % (varint(len(part)), part))
 
     def put(self, ctx: Context, request: rpc_pb2.PutRequest) -> Pending[Any]:
         """Write one key.
@@ -116,7 +121,7 @@ class KvApi:
     def _read_txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
         if self._auth.enabled:
             self._auth.check_txn(ctx.identity, request)
-        if self._state.read_txn_is_large(request):
+        if self._state.read_txn_is_large(request) or is_congested(ctx.call):
             return Sliced(self._scheduler, self._state.read_txn_steps(request), ctx.call)
         return self._state.read_txn(request)
 
@@ -142,3 +147,12 @@ class KvApi:
             if self._replica.admission.over_quota(body):
                 raise Refused(NO_SPACE) from None
             raise
+
+
+def _next_part(parts: Iterator[bytes]) -> Generator[None, None, bytes]:
+    """Steps that return the next part that is not empty, or b"" at the end."""
+    for part in parts:
+        if part:
+            return part
+        yield
+    return b""

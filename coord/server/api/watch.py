@@ -14,7 +14,8 @@ from collections.abc import Callable
 from typing import Any
 
 from coord.server.member.replica import Replica
-from coord.server.mvcc.watchers import WatchHub, WatchStream
+from coord.server.mvcc.watchers import WatchHub, WatchQuota, WatchStream
+from coord.server.transport.grpc_server import per_connection
 from coord.server.transport.handler_table import Context, Identity, Row, Rule, Stream
 from coord.statuses import INVALID_ARGUMENT, PERMISSION_DENIED, UNAUTHENTICATED, Refused
 from coord.wire import methods, rpc_pb2
@@ -52,7 +53,8 @@ class WatchApi:
         Raises:
             Refused: If a request cannot be decoded.
         """
-        session = _Session(self._hub, stream, self._interval_s, lambda request: self._refusal(ctx, request))
+        quota = per_connection(ctx.call, WatchQuota)
+        session = _Session(self._hub, quota, stream, self._interval_s, lambda request: self._refusal(ctx, request))
         try:
             await session.run()
         finally:
@@ -74,6 +76,7 @@ class _Session:
     def __init__(
         self,
         hub: WatchHub,
+        quota: WatchQuota,
         stream: Stream,
         interval_s: float,
         refusal: Callable[[rpc_pb2.WatchCreateRequest], str],
@@ -83,7 +86,7 @@ class _Session:
         self._interval_s = interval_s
         self._wake = asyncio.Event()
         self._room = asyncio.Event()
-        self._watch_stream: WatchStream = hub.open(self._wake.set)
+        self._watch_stream: WatchStream = hub.open(self._wake.set, quota)
         self._ticker: asyncio.TimerHandle | None = None
         self._reader: asyncio.Task[None] | None = None
 

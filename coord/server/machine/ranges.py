@@ -1,7 +1,8 @@
 """Range requests: they select records and join the stored bytes into an encoded RangeResponse.
 
 `response` answers small reads at once. `response_steps` answers any read in slices of a few milliseconds at one pinned
-revision, so that a range over a million keys does not block the server.
+revision, so that a range over a million keys does not block the server. `stream_parts` also keeps only one slice in
+memory.
 
 Source: etcd server/etcdserver/txn/range.go.
 """
@@ -45,6 +46,9 @@ Steps: TypeAlias = Generator[None, None, list[bytes]]
 
 The parts of a large response are never joined: copying 300 MB would block the server for half a second.
 """
+
+Parts: TypeAlias = Iterator[bytes]
+"""The fields of an encoded response, one slice at a time. A slice that only scans yields b""."""
 
 
 def bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
@@ -112,28 +116,28 @@ def response_steps(store: Store, request: pb.RangeRequest, header: bytes, *, no_
     The revision is pinned while the generator is open: writes between the slices are not visible, and compaction waits.
     With `no_writes` the caller guarantees that there are none.
     """
-    start, end = bounds(request.key, request.range_end)
-    revision = request.revision if request.revision > 0 else store.read_revision
-    # Without writes in between, a read of the current revision can skip deleted keys. This matters for the wait queue
-    # of a lock: it is read in order of create revisions, and each release leaves a deleted key until the next
-    # compaction.
-    select = store.index.select if no_writes and _reads_current(store, request) else store.index.select_with_deleted
-    scan = _Scan(start, end, revision, select)
-    with store.pinned(revision):
-        count = store.index.count(start, end) if _reads_current(store, request) else None
-        if request.count_only:
-            if count is None:
-                count = 0
-                for found in _scan_slices(store, scan, SLICE):
-                    count += len(found)
-                    yield
-            return [header, _encode_count(count)]
-        limit = max(request.limit, 0)
-        if _ordered_by_key(request) and not _has_filter(request):
-            fields = yield from _in_key_order(store, request, scan, count, limit)
-        else:
-            fields = yield from _filtered_or_sorted(store, request, scan, limit)
-        return [header, *fields]
+    parts = [header]
+    with store.pinned(_revision(store, request)):
+        for part in _read_slices(store, request, b"", no_writes=no_writes):
+            if part:
+                parts.append(part)
+            yield
+    return parts
+
+
+def stream_parts(store: Store, request: pb.RangeRequest, encode_header: Callable[[], bytes]) -> Parts:
+    """Read a range for RangeStream. The last part has the header.
+
+    The revision is not pinned, as in etcd: a client that stops reading must not delay compaction.
+
+    Raises:
+        Refused: If the revision is in the future, or is compacted before the end.
+    """
+    revision = _revision(store, request)
+    store.check_readable(revision)
+    for part in _read_slices(store, request, encode_header()):
+        yield part
+        store.check_readable(revision)
 
 
 # --- Reads of the current revision
@@ -164,6 +168,10 @@ def _current_in_key_order(store: Store, request: pb.RangeRequest, header: bytes)
     live = store.index.live
     kvs = _encode_kvs(store.fetch_many([live[key][:REVISION_KEY_LEN] for key in keys]), request)
     return b"".join([header, kvs, _encode_more_and_count(len(keys) < count, count)])
+
+
+def _revision(store: Store, request: pb.RangeRequest) -> int:
+    return request.revision if request.revision > 0 else store.read_revision
 
 
 def _reads_current(store: Store, request: pb.RangeRequest) -> bool:
@@ -205,6 +213,10 @@ def _make_filter(request: pb.RangeRequest) -> Callable[[int, int], bool]:
 # --- Reads in slices
 
 
+_Read: TypeAlias = Generator[bytes, None, bytes]
+"""Yields records like `Parts`, and returns the encoded fields `more` and `count`."""
+
+
 class _Scan(NamedTuple):
     """A key range at a revision. `select` lists the keys in [start, end) that may have existed then."""
 
@@ -212,6 +224,25 @@ class _Scan(NamedTuple):
     end: bytes | None
     revision: int
     select: Callable[[bytes, bytes | None, int], list[bytes]]
+
+
+def _read_slices(store: Store, request: pb.RangeRequest, header: bytes, *, no_writes: bool = False) -> Parts:
+    """Yield the records, and then `header` together with the count."""
+    start, end = bounds(request.key, request.range_end)
+    # Without writes in between, a read of the current revision can skip deleted keys. This matters for the wait queue
+    # of a lock: it is read in order of create revisions, and each release leaves a deleted key until the next
+    # compaction.
+    select = store.index.select if no_writes and _reads_current(store, request) else store.index.select_with_deleted
+    scan = _Scan(start, end, _revision(store, request), select)
+    count = store.index.count(start, end) if _reads_current(store, request) else None
+    limit = max(request.limit, 0)
+    if request.count_only:
+        last = yield from _counted(store, scan, count)
+    elif _ordered_by_key(request) and not _has_filter(request):
+        last = yield from _in_key_order(store, request, scan, count, limit)
+    else:
+        last = yield from _filtered_or_sorted(store, request, scan, limit)
+    yield header + last
 
 
 def _scan_slices(store: Store, scan: _Scan, first_size: int) -> Iterator[list[tuple[bytes, bytes]]]:
@@ -229,28 +260,36 @@ def _scan_slices(store: Store, scan: _Scan, first_size: int) -> Iterator[list[tu
         start, size = keys[-1] + b"\0", SLICE
 
 
-def _in_key_order(store: Store, request: pb.RangeRequest, scan: _Scan, count: int | None, limit: int) -> Steps:
+def _counted(store: Store, scan: _Scan, count: int | None) -> _Read:
+    """Count the keys, unless `count` is known."""
+    if count is None:
+        count = 0
+        for found in _scan_slices(store, scan, SLICE):
+            count += len(found)
+            yield b""
+    return _encode_count(count)
+
+
+def _in_key_order(store: Store, request: pb.RangeRequest, scan: _Scan, count: int | None, limit: int) -> _Read:
     """Read up to `limit` records in key order.
 
     `count` is the number of keys in the range, None if it is unknown. Then the scan continues after the limit to count
     them.
     """
-    out: list[bytes] = []
     taken = seen = 0
     for found in _scan_slices(store, scan, min(limit + 1, SLICE) if limit else SLICE):
         seen += len(found)
         wanted = [stored for _, stored in (found[: limit - taken] if limit else found)]
         taken += len(wanted)
-        yield from _fetch_steps(store, wanted, request, out)
+        yield from _fetch_parts(store, wanted, request)
         if count is not None and taken == (min(limit, count) if limit else count):
             break
-        yield
+        yield b""
     total = seen if count is None else count
-    out.append(_encode_more_and_count(taken < total, total))
-    return out
+    return _encode_more_and_count(taken < total, total)
 
 
-def _filtered_or_sorted(store: Store, request: pb.RangeRequest, scan: _Scan, limit: int) -> Steps:
+def _filtered_or_sorted(store: Store, request: pb.RangeRequest, scan: _Scan, limit: int) -> _Read:
     """Read records with a filter or another order than by key. Each slice is sorted, and the slices are merged."""
     has_filter = _has_filter(request)
     # Without an explicit order etcd fetches limit + 1 keys in key order and sorts only those. Clients can see this.
@@ -266,16 +305,14 @@ def _filtered_or_sorted(store: Store, request: pb.RangeRequest, scan: _Scan, lim
         kept += len(selected)
         selected.sort(key=itemgetter(0), reverse=descending)
         slices.append(selected)
-        yield
+        yield b""
     ordered = merge(*slices, key=itemgetter(0), reverse=descending)
     left = min(limit, kept) if limit else kept
-    out: list[bytes] = []
     while left:
         batch = [stored for _, stored in islice(ordered, min(SLICE, left))]
         left -= len(batch)
-        yield from _fetch_steps(store, batch, request, out)
-    out.append(_encode_more_and_count(bool(limit) and kept > limit, seen))
-    return out
+        yield from _fetch_parts(store, batch, request)
+    return _encode_more_and_count(bool(limit) and kept > limit, seen)
 
 
 SortValue: TypeAlias = Callable[[bytes, int, int, int], Any]
@@ -324,17 +361,14 @@ def _select(
 # --- Encoding
 
 
-def _fetch_steps(
-    store: Store, stored: list[bytes], request: pb.RangeRequest, out: list[bytes]
-) -> Generator[None, None, None]:
-    """Append the encoded records to `out`. The number per step follows from the size of the previous records."""
+def _fetch_parts(store: Store, stored: list[bytes], request: pb.RangeRequest) -> Parts:
+    """Yield the encoded records. The number in each part follows from the size of the previous records."""
     at, size = 0, _FEW
     while at < len(stored):
         records = store.fetch_many(stored[at : at + size])
-        out.append(_encode_kvs(records, request))
+        yield _encode_kvs(records, request)
         at += size
         size = max(1, min(SLICE, size * SLICE_BYTES // sum(map(len, records))))
-        yield
 
 
 def _encode_kvs(records: list[bytes], request: pb.RangeRequest) -> bytes:

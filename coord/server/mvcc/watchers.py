@@ -11,7 +11,7 @@ A watcher is in one of three states:
   store, in slices that the caller schedules.
 - Blocked: it would be lagging, but waits until the queue of its stream has room.
 
-So a slow client delays only its own watchers.
+The streams of one connection also share a `WatchQuota`. So a slow client delays only its own watchers.
 
 Source: etcd server/storage/mvcc/watchable_store.go.
 """
@@ -66,12 +66,12 @@ class WatchHub:
         store.listen(self.publish)
         store.on_long_deletion = self._postpone
 
-    def open(self, wake: Callable[[], None]) -> WatchStream:
-        """Return a new stream.
+    def open(self, wake: Callable[[], None], quota: WatchQuota | None = None) -> WatchStream:
+        """Return a new stream, which shares `quota` with others.
 
         `wake` is called when the queue of the stream becomes non-empty. It must not call back into the stream.
         """
-        stream = WatchStream(self, wake)
+        stream = WatchStream(self, wake, quota or WatchQuota())
         self.streams[stream] = None
         return stream
 
@@ -102,7 +102,7 @@ class WatchHub:
         selected = events.select(watcher, positions)
         if selected and not watcher.stream.enqueue_events(watcher, header, selected):
             self._fall_behind(watcher, revision)
-            watcher.stream.blocked[watcher] = None
+            watcher.stream.block(watcher)
 
     def _fall_behind(self, watcher: Watcher, revision: int) -> None:
         self._synced.remove(watcher, watcher.start, watcher.end)
@@ -131,6 +131,10 @@ class WatchHub:
     def _advance(self, watcher: Watcher, budget: int) -> int:
         """Serve one lagging watcher. Return the cost."""
         stream, store = watcher.stream, self._store
+        if stream.quota.full and not watcher.batch:  # or thousands of watchers would each read a batch and discard it
+            del self.lagging[watcher]
+            stream.block(watcher)
+            return 1
         is_compacted = watcher.next_revision < store.compact_revision
         size_before = watcher.batch_bytes
         cost = 1 if is_compacted else read_backlog(store, watcher, budget)
@@ -144,7 +148,7 @@ class WatchHub:
                 return cost
         del self.lagging[watcher]
         if not send_batch(watcher, self.header):
-            stream.blocked[watcher] = None
+            stream.block(watcher)
         elif is_compacted:
             stream.cancel_compacted(watcher, self._encode_header(0), store.compact_revision)
         elif is_current:
@@ -238,6 +242,10 @@ class WatchHub:
 QUEUE_RESPONSES: Final = 128
 QUEUE_BYTES: Final = 8 << 20
 """The queue is also limited in bytes, because a single response can be large."""
+QUOTA_QUEUE_BYTES: Final = 64 << 20
+QUOTA_WATCHER_BYTES: Final = 128 << 20
+_WATCHER_OVERHEAD_BYTES: Final = 512
+TOO_MANY_WATCHERS: Final = "coord: too many watchers on this connection"
 INVALID_ID: Final = -1
 _AUTO_ID: Final = 0
 _CREATED: Final = b"\x18\x01"
@@ -288,6 +296,11 @@ class Watcher:
         self.batch_revisions = 0
         self.batch_bytes = 0
 
+    @property
+    def size(self) -> int:
+        """An estimate of its memory in bytes."""
+        return _WATCHER_OVERHEAD_BYTES + len(self.start) + len(self.end or b"")
+
     def matches(self, key: bytes) -> bool:
         """Return True if `key` is in the watched range."""
         if self.end == b"":
@@ -320,6 +333,26 @@ NO_PUT: Final = 0
 NO_DELETE: Final = 1
 
 
+class WatchQuota:
+    """The memory of all streams of one connection. Without it, each request of a few bytes could fill another queue.
+
+    Attributes:
+        watcher_bytes: The size of their watchers.
+        queued_bytes: The size of their responses that are queued or being sent.
+        waiting: Streams with watchers that were blocked while it was full, oldest first.
+    """
+
+    def __init__(self) -> None:
+        self.watcher_bytes = 0
+        self.queued_bytes = 0
+        self.waiting: dict[WatchStream, None] = {}
+
+    @property
+    def full(self) -> bool:
+        """True if the events of all streams must wait."""
+        return self.queued_bytes >= QUOTA_QUEUE_BYTES
+
+
 class WatchStream:
     """The watchers of one client stream and the queue of its responses. Created by `WatchHub.open`.
 
@@ -329,7 +362,8 @@ class WatchStream:
     Source: etcd server/etcdserver/api/v3rpc/watch.go, server/storage/mvcc/watcher.go.
     """
 
-    def __init__(self, hub: WatchHub, wake: Callable[[], None]) -> None:
+    def __init__(self, hub: WatchHub, wake: Callable[[], None], quota: WatchQuota) -> None:
+        self.quota = quota
         self.watchers: dict[int, Watcher] = {}
         self.blocked: dict[Watcher, None] = {}  # have missed events and wait for room in the queue
         self.closed = False
@@ -339,6 +373,7 @@ class WatchStream:
         # events.
         self._queue: deque[tuple[bytes, list[bytes]]] = deque()
         self._bytes = 0  # in the queue
+        self._sending_bytes = 0  # of the response that `pop` returned last
         self._next_id = 0
 
     # --- requests
@@ -360,7 +395,10 @@ class WatchStream:
             watch_id = self._free_id()
         elif watch_id in self.watchers:
             return self.refuse(WATCH_DUPLICATE_ID)
+        if self.quota.watcher_bytes >= QUOTA_WATCHER_BYTES:
+            return self.refuse(TOO_MANY_WATCHERS)
         watcher = Watcher(self, watch_id, start, end)
+        self.quota.watcher_bytes += watcher.size
         filters = list(request.filters)
         watcher.no_put, watcher.no_delete = NO_PUT in filters, NO_DELETE in filters
         watcher.prev_kv, watcher.fragment = request.prev_kv, request.fragment
@@ -418,18 +456,23 @@ class WatchStream:
         for watcher in list(self.watchers.values()):
             self._remove_watcher(watcher)
         self._queue.clear()
-        self._bytes = 0
+        self.quota.waiting.pop(self, None)
+        self._release(self._bytes + self._sending_bytes)
+        self._bytes = self._sending_bytes = 0
         self.closed = True
         self._hub.remove_stream(self)
 
     # --- responses
 
     def pop(self) -> bytes | None:
-        """Return the next encoded `WatchResponse`, or None if there is none."""
+        """Return the next encoded `WatchResponse`, or None if there is none. The previous one must have been sent."""
+        self._release(self._sending_bytes)
+        self._sending_bytes = 0
         if not self._queue:
             return None
         header_fields, events = self._queue.popleft()
-        self._bytes -= len(header_fields) + sum(map(len, events))
+        self._sending_bytes = len(header_fields) + sum(map(len, events))
+        self._bytes -= self._sending_bytes
         # Wait until the queue is half empty: resuming for each single response would cost a lookup each time.
         if self.blocked and len(self._queue) <= QUEUE_RESPONSES // 2 and self._bytes <= QUEUE_BYTES // 2:
             self._hub.resume(self)
@@ -448,7 +491,7 @@ class WatchStream:
 
     def enqueue_events(self, watcher: Watcher, header: bytes, events: list[bytes]) -> bool:
         """Queue a response with events. Return False if there is no room."""
-        if self.full:
+        if self.full or self.quota.full:
             return False
         watcher.idle = False
         header_fields = header + _field_id(watcher.id)
@@ -459,6 +502,12 @@ class WatchStream:
             self._enqueue(header_fields, events)
         return True
 
+    def block(self, watcher: Watcher) -> None:
+        """Let a watcher wait until there is room for its events."""
+        self.blocked[watcher] = None
+        if not self.full:
+            self.quota.waiting[self] = None
+
     def cancel_compacted(self, watcher: Watcher, header: bytes, revision: int) -> None:
         """Cancel a watcher whose next revision is compacted. The response is queued even if the queue is full."""
         self._remove_watcher(watcher)
@@ -466,11 +515,22 @@ class WatchStream:
 
     def _enqueue(self, header_fields: bytes, events: list[bytes] = _NO_EVENTS) -> None:
         self._queue.append((header_fields, events))
-        self._bytes += len(header_fields) + sum(map(len, events))
+        size = len(header_fields) + sum(map(len, events))
+        self._bytes += size
+        self.quota.queued_bytes += size
         if len(self._queue) == 1:
             self._wake()
 
+    def _release(self, size: int) -> None:
+        quota = self.quota
+        quota.queued_bytes -= size
+        if quota.waiting and not quota.full:
+            waiting, quota.waiting = quota.waiting, {}
+            for stream in waiting:
+                self._hub.resume(stream)
+
     def _remove_watcher(self, watcher: Watcher) -> None:
+        self.quota.watcher_bytes -= watcher.size
         self._hub.stop(watcher)
         del self.watchers[watcher.id]
 

@@ -358,7 +358,7 @@ class ServerConfig:
     quota_backend_bytes: int = 0
     max_txn_ops: int = 128
     max_request_bytes: int = 1_572_864
-    max_concurrent_streams: int = 2**32 - 1
+    max_concurrent_streams: int = 10_000
     initial_corrupt_check: bool = False
     corrupt_check_s: float = 0.0
     lease_checkpoint: bool = False

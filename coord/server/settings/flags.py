@@ -407,7 +407,7 @@ _SET = (
     Flag("quota-backend-bytes", _I, "0", "database size limit, 0 for 2 GiB, negative for none", "quota_backend_bytes"),
     Flag("max-txn-ops", _U, "128", "maximum number of operations in a transaction", "max_txn_ops"),
     Flag("max-request-bytes", _U, "1572864", "maximum size of a request in bytes", "max_request_bytes"),
-    Flag("max-concurrent-streams", _U, "4294967295", "concurrent calls of one connection", "max_concurrent_streams"),
+    Flag("max-concurrent-streams", _U, "10000", "concurrent calls of one connection", "max_concurrent_streams"),
     Flag("grpc-keepalive-min-time", _D, "5s", "minimum time between pings of a client", "grpc_keepalive_min_time_s"),
     Flag("grpc-keepalive-interval", _D, "2h", "time between pings to a client", "grpc_keepalive_interval_s"),
     Flag("grpc-keepalive-timeout", _D, "20s", "time that a client has to answer a ping", "grpc_keepalive_timeout_s"),

@@ -21,7 +21,7 @@ from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from time import perf_counter
-from typing import Any
+from typing import Any, TypeVar
 
 from coord import statuses
 from coord.server.http2 import STREAM_WINDOW, Connection, KeepalivePolicy, Stream
@@ -39,6 +39,8 @@ from coord.wire.hpack import Header
 from coord.wire.methods import Kind
 
 _log = logger(__name__)
+
+T = TypeVar("T")
 
 _HANDLER_FAILED = Status(statuses.INTERNAL, "internal error; see the log of the server")
 
@@ -186,7 +188,7 @@ class GrpcServer:
                 client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # HTTP/1.1 has no pings of its own
             await loop.connect_accepted_socket(
-                lambda: Connection(self, loop) if http is None else HttpConnection(self, http), client, ssl=context
+                lambda: GrpcConnection(self, loop) if http is None else HttpConnection(self, http), client, ssl=context
             )
         except OSError as error:
             # Mostly a certificate that one of the sides does not trust.
@@ -233,6 +235,7 @@ class GrpcServer:
         if found is None or headers.error is not None:
             end_call(connection, Stream(stream_id), headers.error or self._table.unimplemented(headers.path))
             return
+        assert isinstance(connection, GrpcConnection)
         call, method = found
         connection.streams[stream_id] = call(method, connection, stream_id, headers)
 
@@ -279,6 +282,56 @@ def _run(work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> asy
     tasks.add(task)
     task.add_done_callback(tasks.discard)
     return task
+
+
+_BUFFERED_BYTES = 128 << 20
+"""Limit for the requests of one connection that are incomplete, or that their handlers have not read yet."""
+
+_SMALL_BUFFER_BYTES = 4 << 10
+"""Calls that have buffered less are never refused, so that a client's large writes do not end its lease renewals."""
+
+
+class GrpcConnection(Connection):
+    """A connection whose calls share limits. Limits for each call alone would multiply with the number of calls.
+
+    Attributes:
+        shared: the objects of `per_connection`, by the function that created them.
+    """
+
+    def __init__(self, server: GrpcServer, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(server, loop)
+        self.shared: dict[Callable[[], Any], Any] = {}
+        self._unchecked_bytes = 0
+
+    def count_buffered(self, size: int) -> None:
+        """A call has buffered more bytes. The total is only checked now and then, because that visits every call."""
+        self._unchecked_bytes += size
+        if self._unchecked_bytes > _BUFFERED_BYTES // 8:
+            self._unchecked_bytes = 0
+            self._loop.call_soon(self._refuse_excess)
+
+    def _refuse_excess(self) -> None:
+        """Refuse the newest calls, so that the oldest can finish."""
+        total = 0
+        for call in tuple(self.streams.values()):
+            if isinstance(call, UnaryCall | StreamCall) and call.buffered > _SMALL_BUFFER_BYTES:
+                if total > _BUFFERED_BYTES:
+                    call.refuse(statuses.TOO_MANY_REQUESTS)
+                total += call.buffered
+
+
+def per_connection(call: object, create: Callable[[], T]) -> T:
+    """Return `create()`, and the same object for all calls of one connection. Without HTTP/2 each call has its own."""
+    shared = call._connection.shared if isinstance(call, _Call) else {}
+    if create not in shared:
+        shared[create] = create()
+    found: T = shared[create]
+    return found
+
+
+def is_congested(call: object) -> bool:
+    """Return whether the client must read earlier responses before it gets more."""
+    return isinstance(call, _Call) and call._connection.writer.congested
 
 
 _TIMEOUT_UNITS = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
@@ -377,14 +430,21 @@ class _Call(Stream):
 
     __slots__ = ("_buffer", "_connection", "_consumed", "_headers", "_method", "_started")
 
-    def __init__(self, method: _ServedMethod, connection: Connection, stream_id: int, headers: RequestHeaders) -> None:
+    def __init__(
+        self, method: _ServedMethod, connection: GrpcConnection, stream_id: int, headers: RequestHeaders
+    ) -> None:
         super().__init__(stream_id)
         self._method = method
         self._connection = connection
         self._headers = headers
         self._started = perf_counter()
-        self._buffer: bytearray | None = None  # an incomplete message
+        self._buffer = bytearray()  # received, and not passed to the handler yet
         self._consumed = 0  # bytes for which the stream window was not updated yet
+
+    @property
+    def buffered(self) -> int:
+        """Bytes of requests that the handler has not seen."""
+        return len(self._buffer)
 
     def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]:
         """Pairs of lower-case key and value."""
@@ -419,6 +479,11 @@ class _Call(Stream):
             raise Refused(Status(statuses.RESOURCE_EXHAUSTED, text))
         return PREFIX_BYTES + int(size)
 
+    def _add_to_buffer(self, data: bytes) -> None:
+        self._buffer += data
+        self._consumed += len(data)
+        self._connection.count_buffered(len(data))
+
     def _update_window(self) -> None:
         if self._consumed > STREAM_WINDOW // 2 and not self.complete:
             self._connection.writer.send_window_update(self.stream_id, self._consumed)
@@ -431,14 +496,16 @@ class UnaryCall(_Call):
     __slots__ = ("_pending",)
     deferrable = True
 
-    def __init__(self, method: _ServedMethod, connection: Connection, stream_id: int, headers: RequestHeaders) -> None:
+    def __init__(
+        self, method: _ServedMethod, connection: GrpcConnection, stream_id: int, headers: RequestHeaders
+    ) -> None:
         super().__init__(method, connection, stream_id, headers)
         self._pending: Any = None
 
     def data_received(self, data: bytes) -> None:
         """Collect the request, and handle it when it is complete."""
         try:
-            if not self.complete or self._buffer is not None:
+            if not self.complete or self._buffer:
                 data = self._collect(data)
             if not self.complete:
                 return
@@ -460,15 +527,21 @@ class UnaryCall(_Call):
             pending.cancel()
             self._record(statuses.CANCELLED)
 
+    def refuse(self, status: Status) -> None:
+        """Drop the request and end the call."""
+        self._buffer.clear()
+        self._fail(Refused(status))
+
     def _collect(self, data: bytes) -> bytes:
-        if self._buffer is None:
-            self._buffer = bytearray()
-        self._buffer += data
+        self._add_to_buffer(data)
         if len(self._buffer) > self._message_size(self._buffer):
             raise Refused(_NOT_ONE_MESSAGE)
-        self._consumed += len(data)
-        self._update_window()
-        return bytes(self._buffer) if self.complete else b""
+        if not self.complete:
+            self._update_window()
+            return b""
+        request = bytes(self._buffer)
+        self._buffer.clear()  # from now on it may take effect, so it must not be refused
+        return request
 
     def _done(self, pending: Any) -> None:
         if self._pending is None:
@@ -500,13 +573,16 @@ class UnaryCall(_Call):
 class StreamCall(_Call):
     """A call with several messages, handled by a task. Implements `coord.server.transport.handler_table.Stream`."""
 
-    __slots__ = ("_cancelled", "_headers_sent", "_requests", "_task", "_timer", "_wakeup")
+    __slots__ = ("_cancelled", "_headers_sent", "_needs_request", "_refusal", "_task", "_timer", "_wakeup")
 
-    def __init__(self, method: _ServedMethod, connection: Connection, stream_id: int, headers: RequestHeaders) -> None:
+    def __init__(
+        self, method: _ServedMethod, connection: GrpcConnection, stream_id: int, headers: RequestHeaders
+    ) -> None:
         super().__init__(method, connection, stream_id, headers)
         self._headers_sent = False
         self._cancelled = False
-        self._requests: deque[bytes | Refused] = deque()
+        self._needs_request = method.row.method.kind is Kind.SERVER_STREAM
+        self._refusal: Status | None = None
         self._wakeup: asyncio.Future[None] | None = None
         context = Context(self)
         context.on_end(self._cancel)
@@ -531,25 +607,20 @@ class StreamCall(_Call):
             self._timer.cancel()
 
     def data_received(self, data: bytes) -> None:
-        """Queue the requests that are complete."""
-        if self._buffer is None:
-            self._buffer = bytearray()
-        buffer = self._buffer
-        buffer += data
-        self._consumed += len(data)
-        try:
-            if self._consumed > STREAM_WINDOW:
-                raise Refused(Status(statuses.INTERNAL, "the client exceeded its flow-control window"))
-            while len(buffer) >= (size := self._message_size(buffer)) and buffer:
-                self._requests.append(bytes(buffer[PREFIX_BYTES:size]))
-                del buffer[:size]
-            if self.complete and buffer:
-                raise Refused(Status(statuses.INTERNAL, "the last request is incomplete"))
-        except Refused as refused:
-            self._requests.append(refused)
-            buffer.clear()
-        if not self._requests:
-            self._update_window()
+        """Keep the bytes until the handler asks for a request."""
+        if self._consumed + len(data) > STREAM_WINDOW:
+            self.refuse(Status(statuses.INTERNAL, "the client exceeded its flow-control window"))
+        elif self._refusal is None:
+            self._add_to_buffer(data)
+            self._wake()
+
+    def refuse(self, status: Status) -> None:
+        """Drop all requests, now and later. The call ends when the handler asks for the next one."""
+        self._refusal = status
+        self._buffer = bytearray()  # `clear` shrinks in place, and the remains fragmented the heap
+        self._wake()
+
+    def _wake(self) -> None:
         if self._wakeup is not None and not self._wakeup.done():
             self._wakeup.set_result(None)
 
@@ -564,19 +635,22 @@ class StreamCall(_Call):
         Raises:
             Refused: The request cannot be parsed, or is too large.
         """
-        while not self._requests:
+        while len(self._buffer) < (size := self._message_size(self._buffer)):
+            if self._refusal is not None:
+                raise Refused(self._refusal)
             if self.complete:
+                if self._buffer or self._needs_request:
+                    raise Refused(Status(statuses.INTERNAL, "the last request is incomplete"))
                 return None
+            self._update_window()
             self._wakeup = asyncio.get_running_loop().create_future()
             try:
                 await self._wakeup
             finally:
                 self._wakeup = None
-        raw = self._requests.popleft()
-        if not self._requests:
-            self._update_window()
-        if isinstance(raw, Refused):
-            raise raw
+        self._needs_request = False
+        raw = bytes(self._buffer[PREFIX_BYTES:size])
+        del self._buffer[:size]
         return decode(self._method.row, raw)
 
     async def send(self, message: Any) -> None:
@@ -694,6 +768,13 @@ class Sliced(Pending[Any]):
     def blocked(self) -> bool:
         """True if the client must read earlier responses first."""
         return self.connection is not None and not (self._begun or self.done) and self.connection.writer.congested
+
+    async def wait(self) -> Any:
+        """Return the result. The work stops if the caller is cancelled."""
+        try:
+            return await self
+        finally:
+            self.cancel()
 
     def cancel(self) -> None:
         """Stop the work; nobody waits for the result."""

@@ -15,6 +15,7 @@ import h2.connection
 import h2.events
 
 from coord.server.http2 import Connection, KeepalivePolicy, Stream
+from coord.server.transport.grpc_server import GrpcConnection, GrpcServer
 from coord.wire.hpack import Header
 
 HEADERS = [
@@ -122,7 +123,8 @@ class Client:
     def __init__(self, server: Any, *, loop: Any = None, capacity: float = float("inf")) -> None:
         self.loop = loop or Loop()
         self.network = Network(capacity)
-        self.connection = Connection(server, cast(asyncio.AbstractEventLoop, self.loop))
+        kind = GrpcConnection if isinstance(server, GrpcServer) else Connection
+        self.connection = kind(server, cast(asyncio.AbstractEventLoop, self.loop))
         self.network.connection = self.connection
         self.connection.connection_made(self.network)
         self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))

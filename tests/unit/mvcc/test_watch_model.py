@@ -11,7 +11,7 @@ import random
 import pytest
 
 from coord.server.mvcc.store import compact_steps, is_creation
-from coord.server.mvcc.watchers import NO_DELETE, NO_PUT, WatchStream
+from coord.server.mvcc.watchers import NO_DELETE, NO_PUT, WatchQuota, WatchStream
 from coord.server.storage.backend import Bucket
 from coord.wire.rpc_pb2 import WatchCreateRequest, WatchResponse
 from tests.unit.mvcc.reference import LoggedChange, Reference
@@ -70,6 +70,7 @@ class World:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.watched = Watched(max_response_bytes=300)
+        self.quota = WatchQuota()
         self.reference = Reference()
         self.clients: dict[WatchStream, dict[int, Expected]] = {}
         self.ended: list[Expected] = []
@@ -115,7 +116,7 @@ class World:
 
     def open(self) -> None:
         if len(self.clients) < 4:
-            self.clients[self.watched.open()] = {}
+            self.clients[self.watched.open(self.quota)] = {}
 
     def some_stream(self) -> WatchStream | None:
         return self.random.choice(list(self.clients)) if self.clients else None
@@ -198,13 +199,16 @@ class World:
             for stream in self.clients:
                 while (encoded := stream.pop()) is not None:
                     self.hear(stream, WatchResponse.FromString(encoded))
-            if not before:
+            if not before and not self.watched.hub.lagging:
                 break
         for clients in self.clients.values():
             for expected in clients.values():
                 self.check(expected, up_to=0 if expected.canceled else self.reference.revision)
         for expected in self.ended:
             self.check(expected, up_to=0)
+        for stream in self.clients:
+            stream.close()
+        assert vars(self.quota) == vars(WatchQuota())
 
     def check(self, expected: Expected, *, up_to: int) -> None:
         """What was heard is what happened, in order from the start, and nothing up to a revision is missing."""
@@ -239,6 +243,7 @@ def test_watchers_get_every_event_once_and_in_order(seed, monkeypatch):
     monkeypatch.setattr("coord.server.mvcc.watchers._FEW_KEYS", seed % 3)
     monkeypatch.setattr("coord.server.mvcc.watchers._MIN_REVISIONS_PER_KEY", 1 + seed % 4)
     monkeypatch.setattr("coord.server.mvcc.store.BATCH", 2)
+    monkeypatch.setattr("coord.server.mvcc.watchers.QUOTA_QUEUE_BYTES", 300 if seed % 5 < 2 else 1 << 20)
     world = World(seed)
     for _ in range(500):
         world.step()

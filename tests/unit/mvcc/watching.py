@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from coord.server.mvcc.store import Store, varint
-from coord.server.mvcc.watchers import WatchHub, WatchStream
+from coord.server.mvcc.watchers import WatchHub, WatchQuota, WatchStream
 from coord.server.storage.backend import MemoryBackend
 from coord.wire.rpc_pb2 import WatchCreateRequest, WatchResponse
 
@@ -26,8 +26,8 @@ class Watched:
         self.hub = WatchHub(self.store, header, max_response_bytes=max_response_bytes)
         self.wakes = 0
 
-    def open(self) -> WatchStream:
-        return self.hub.open(self._wake)
+    def open(self, quota: WatchQuota | None = None) -> WatchStream:
+        return self.hub.open(self._wake, quota)
 
     def _wake(self) -> None:
         self.wakes += 1

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from coord.server.machine import ranges
+from coord.statuses import Refused
 from coord.wire import rpc_pb2 as pb
 from coord.wire.mvcc_pb2 import KeyValue
 from tests.unit.server.machine import Machine, finish
@@ -254,6 +255,19 @@ def test_a_transaction_of_large_reads_sees_one_revision(big):
     for _ in big.sm.compaction_steps():
         pass
     assert not big.sm.compaction_pending
+
+
+def test_a_range_stream_reads_one_revision_until_that_is_compacted(big):
+    request = Range(key=b"0", range_end=b"9")
+    before = pb.RangeResponse.FromString(big.sm.range(request))
+    fast, slow = (ranges.stream_parts(big.sm.store, request, big.sm.header_field) for _ in range(2))
+    first, _ = next(fast), next(slow)
+    big.delete(b"0002", b"\0")
+    assert pb.RangeResponse.FromString(b"".join((first, *fast))) == before
+    big.compact(big.sm.revision)
+    assert not big.sm.store.is_pinned_below(big.sm.revision)
+    with pytest.raises(Refused, match="compacted"):
+        next(slow)
 
 
 def test_read_txn_is_large(big):

@@ -14,6 +14,7 @@ from coord import statuses
 from coord.server import http2
 from coord.server.http2 import KeepalivePolicy
 from coord.server.member.pending import Pending
+from coord.server.transport import grpc_server
 from coord.server.transport.grpc_server import CooperativeScheduler, GrpcServer, Sliced, StreamCall
 from coord.server.transport.handler_table import ClientDisconnected, Context, Row, Stream, Table
 from coord.statuses import Refused, Status
@@ -467,6 +468,32 @@ def test_a_stream_request_that_is_too_large() -> None:
         assert found[0] == statuses.RESOURCE_EXHAUSTED
 
     play(methods.WATCH, _echo, what)
+
+
+def test_a_server_stream_needs_a_request() -> None:
+    async def what(bench: Bench) -> None:
+        call = bench.ask(b"", bench.headers())
+        await bench.turn()
+        assert bench.status(call) == (statuses.INTERNAL, "the last request is incomplete")
+
+    play(methods.KV_RANGE_STREAM, _echo, what)
+
+
+def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grpc_server, "_BUFFERED_BYTES", 1000)
+    monkeypatch.setattr(grpc_server, "_SMALL_BUFFER_BYTES", 100)
+    large = message(rpc_pb2.PutRequest(key=b"k" * 900))
+
+    async def what(bench: Bench) -> None:
+        first, second, executed, small, newest = calls = [bench.begin() for _ in range(5)]
+        for call in calls:
+            bench.h2.send_data(call, large[:50] if call == small else large[:-1])
+        bench.h2.send_data(executed, large[-1:], end_stream=True)
+        await bench.turn()
+        assert [bench.status(call) for call in (first, second, executed, small)] == [None] * 4
+        assert bench.status(newest) == tuple(statuses.TOO_MANY_REQUESTS)
+
+    play(methods.KV_PUT, lambda ctx, request: Pending(), what)
 
 
 def alive(kind: type[Any]) -> list[int]:
