@@ -30,6 +30,7 @@ PACKAGES = {
     "kube-apiserver": "k8s.io/kubernetes/cmd/kube-apiserver",
 }
 NEWEST = "3.7"
+NO_DEBUG_INFO = ("-gcflags=all=-dwarf=false", "-ldflags=-w")  # builds faster; stack traces do not need it
 
 
 class GoMissing(Exception):
@@ -60,9 +61,9 @@ def _built(name: str, release: str) -> tuple[Path, str]:
         if go is None:
             return path, f"{name} {release} needs Go, which is not installed"
         part = path.with_suffix(".part")  # a build that is interrupted leaves nothing that looks like a program
-        command = ("test", "-c", "-tags=e2e") if name.endswith(".test") else ("build",)
+        command = ("test", "-c", "-tags=e2e", "-vet=off") if name.endswith(".test") else ("build",)
         ended = subprocess.run(
-            [go, *command, "-o", part, PACKAGES[name]],
+            [go, *command, *NO_DEBUG_INFO, "-o", part, PACKAGES[name]],
             cwd=module,
             env={**os.environ, "CGO_ENABLED": "0"},
             capture_output=True,

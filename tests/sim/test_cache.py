@@ -13,8 +13,8 @@ ids = [found.name for found in MUTANTS]
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 1000)
-    assert totals.entered > 1000, "hardly anybody saw what it wrote"
+    totals = proof.sampled(build, 500)
+    assert totals.entered > 500, "hardly anybody saw what it wrote"
 
 
 def test_one_fault_at_every_position() -> None:

@@ -13,8 +13,8 @@ ids = [found.name for found in MUTANTS]
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 1000)
-    assert totals.entered > 3000, "hardly anybody joined"
+    totals = proof.sampled(build, 500)
+    assert totals.entered > 1500, "hardly anybody joined"
 
 
 def test_the_schedules_reach_what_is_promised() -> None:

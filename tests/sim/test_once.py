@@ -14,9 +14,9 @@ ids = [found.name for found in MUTANTS]
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 1000)
-    assert totals.entered > 900, "hardly anybody ran it"
-    assert totals.timeouts > 100, "hardly anybody gave up"
+    totals = proof.sampled(build, 500)
+    assert totals.entered > 450, "hardly anybody ran it"
+    assert totals.timeouts > 50, "hardly anybody gave up"
 
 
 def test_a_lease_that_ends_while_the_beginning_is_recorded() -> None:

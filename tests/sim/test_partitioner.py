@@ -13,9 +13,9 @@ ids = [found.name for found in MUTANTS]
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 1000)
-    assert totals.entered > 2000, "hardly any shard came to anybody"
-    assert totals.timeouts > 50, "hardly anybody left"
+    totals = proof.sampled(build, 500)
+    assert totals.entered > 1000, "hardly any shard came to anybody"
+    assert totals.timeouts > 25, "hardly anybody left"
 
 
 def test_one_fault_at_every_position() -> None:

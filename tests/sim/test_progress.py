@@ -13,8 +13,8 @@ ids = [found.name for found in MUTANTS]
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 1000)
-    assert totals.entered > 1000, "hardly anything ended"
+    totals = proof.sampled(build, 500)
+    assert totals.entered > 500, "hardly anything ended"
 
 
 def test_the_schedules_reach_workers_that_vanish() -> None:

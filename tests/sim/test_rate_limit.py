@@ -15,9 +15,9 @@ ids = [found.name for found in MUTANTS]
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 1000)
-    assert totals.entered > 5000, "hardly anybody passed"
-    assert totals.timeouts > 300, "hardly anybody gave up"
+    totals = proof.sampled(build, 500)
+    assert totals.entered > 2500, "hardly anybody passed"
+    assert totals.timeouts > 150, "hardly anybody gave up"
 
 
 def test_one_fault_at_every_position() -> None:

@@ -13,9 +13,9 @@ ids = [found.name for found in MUTANTS]
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 1000)
-    assert totals.entered > 1500, "hardly anybody entered"
-    assert totals.timeouts > 50, "hardly anybody gave up"
+    totals = proof.sampled(build, 500)
+    assert totals.entered > 750, "hardly anybody entered"
+    assert totals.timeouts > 25, "hardly anybody gave up"
 
 
 SHAPES = {

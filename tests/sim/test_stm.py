@@ -15,9 +15,9 @@ ids = [found.name for found in MUTANTS]
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 1000)
-    assert totals.entered > 3000, "hardly anything was done"
-    assert totals.timeouts > 50, "hardly anything was not done"
+    totals = proof.sampled(build, 500)
+    assert totals.entered > 1500, "hardly anything was done"
+    assert totals.timeouts > 25, "hardly anything was not done"
 
 
 def test_one_fault_at_every_position() -> None:

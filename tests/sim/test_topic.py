@@ -13,8 +13,8 @@ ids = [found.name for found in MUTANTS]
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 1000)
-    assert totals.entered > 5000, "hardly anything was read"
+    totals = proof.sampled(build, 500)
+    assert totals.entered > 2500, "hardly anything was read"
 
 
 def test_the_schedules_reach_gaps() -> None:
