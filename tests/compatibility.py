@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coord.server.settings.flags import FLAGS, Support
-from coord.wire.methods import HASH_KV, METHODS
+from coord.wire.methods import HASH_KV, KV_RANGE_STREAM, METHODS, SNAPSHOT
 from tests.conformance.differences import BY_CASE, CRASH, DIFFERENCES, Difference
 from tests.etcd_suites import FAILING, NOT_APPLICABLE
 
@@ -29,6 +29,10 @@ the tables that the project's tests check with both servers.
 
 gRPC's health service is the same, too. Messages and codes of errors are those of etcd.
 
+HashKV differs because the server does not keep the hashes of compactions. RangeStream and Snapshot differ because a
+connection runs only so many at a time. A connection has [more limits](server.md#connections) that etcd does not have.
+A member's certificate is [not compared with its address](cluster.md#tls).
+
 ## HTTP
 
 | path | |
@@ -41,9 +45,10 @@ gRPC's health service is the same, too. Messages and codes of errors are those o
 
 {flags}
 
-[Server](server.md#settings) says what they mean. `cors`, `host-whitelist` and `enable-v2` have other defaults on
-loopback addresses. `max-concurrent-streams` is 10,000 by default, where etcd has no limit. A connection also has
-[limits for its memory](server.md#connections).
+Different: `cors`, `host-whitelist` and `enable-v2` have other defaults on loopback addresses. `max-concurrent-streams`
+is 10,000 by default, where etcd has no limit.
+
+[Server](server.md#settings) says what the flags mean.
 
 ## All differences
 
@@ -88,6 +93,8 @@ _SUPPORT = {
     Support.ACCEPTED: "Accepted, without effect",
     Support.REFUSED: "Not supported, and refused unless they have their default",
 }
+_EXPLAINED_IN_TEXT = (HASH_KV, KV_RANGE_STREAM, SNAPSHOT)
+_OTHER_DEFAULT = ("cors", "host-whitelist", "enable-v2", "max-concurrent-streams")
 _OWN = {"idle-stop", "ready-fd", "discovery-srv-resolver"}
 
 
@@ -104,7 +111,7 @@ def document() -> str:
 
 
 def _differing() -> set[str]:
-    return {path for each in DIFFERENCES for path in each.about} | {HASH_KV.path}  # see `FAILING`
+    return {path for each in DIFFERENCES for path in each.about} | {each.path for each in _EXPLAINED_IN_TEXT}
 
 
 def _calls() -> Iterator[str]:
@@ -126,7 +133,7 @@ def _paths() -> Iterator[str]:
 def _flags() -> Iterator[str]:
     found: dict[Support, list[str]] = {support: [] for support in _SUPPORT}
     for flag in FLAGS.values():
-        if flag.name not in _OWN:
+        if flag.name not in (*_OWN, *_OTHER_DEFAULT):
             found[Support.SET if flag.text else flag.support].append(f"`{flag.name}`")
     for support, names in found.items():
         yield f"{_SUPPORT[support]}: {', '.join(names)}."

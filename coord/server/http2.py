@@ -7,7 +7,7 @@ opens a `Stream` for each request. A `FrameWriter` sends the responses within th
 No client can block the event loop or fill the memory: each connection is served in slices of a few milliseconds, and
 requests of a client that does not read its responses are deferred.
 
-h2spec 2.2.1 passes 130 of its 145 tests and skips 4; etcd passes 114. These fail:
+h2spec 2.2.1 passes 130 of its 145 tests and skips 4, which need a response with a body; etcd passes 114. These fail:
 
 - four expect a successful response, or a stream that stays open. Their requests are not gRPC, so they are refused;
 - two demand that the length of the body equals `content-length`, and two check the values of `te` and `:path`. gRPC has

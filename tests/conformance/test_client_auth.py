@@ -167,6 +167,11 @@ def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: by
             watch = enter(f, lambda: client.watch("k"))
             for disturb in (partial(wait_until_tokens_die, guarded), restart, change_password):
                 disturb()
+                # First without a call of this client, which would fetch a new token for the others.
+                root.client.get(prefix + b"k", timeout=20)  # a write would not be repeated after the restart
+                root.client.put(prefix + b"k", "by root", timeout=20)
+                assert f.do(watch.next(timeout=20)).events[0].item.text == "by root"
+                wait_for_renewal(lock)
                 revision = f.do(client.put("k", "x")).header.revision
                 assert f.do(client.get("k")).mod_revision == revision
                 assert [event.item.mod_revision for event in f.do(watch.next(timeout=20)).events] == [revision]
@@ -178,13 +183,16 @@ def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: by
                 f.do(registration.update(weight=2))
                 another = f.do(client.lock("another", ttl=30 + revision % 1000).acquire())  # needs another lease
                 f.do(another.release())
-            expiry = time.monotonic() + lock.remaining()
-            until(lambda: lock.remaining() > max(0, expiry + 1 - time.monotonic()), "a renewal with the new password")
             f.do(watch.close())
             f.do(registration.close())
             f.do(lock.release())
         root.client.auth.delete_role(name, timeout=20)
         root.client.auth.delete_user(name, timeout=20)
+
+
+def wait_for_renewal(lock: Any) -> None:
+    expiry = time.monotonic() + lock.remaining()
+    until(lambda: lock.remaining() > max(0, expiry + 1 - time.monotonic()), "a renewal")
 
 
 def enter(f: AnyClient, make: Callable[[], Any]) -> Any:

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+import grpc
 import pytest
 
 import coord
@@ -22,6 +23,7 @@ from coord.errors import CoordError, RequestRefused, Unavailable
 from coord.model import Member, PutResult
 from coord.server.trial_cluster import TrialCluster
 from coord.testing.proxy import Link, Proxy
+from coord.wire import methods, rpc_pb2
 from tests.process import hanging_disk
 from tests.process.registers import Call, Recorder, is_linearizable
 from tests.servers import ServerProcess, leader_of, running_cluster
@@ -451,3 +453,12 @@ def test_what_a_link_takes_with_it_is_sent_again() -> None:
             item = client.get("lost/key")
             assert item is not None
             assert item.version == 1
+
+
+def test_a_range_stream_needs_a_quorum_unless_it_is_serializable() -> None:
+    with running_cluster("bundled", 2, flags=FAST) as (alone, other), grpc.insecure_channel(alone.target) as channel:
+        other.close()
+        read = channel.unary_stream(methods.KV_RANGE_STREAM.path, rpc_pb2.RangeRequest.SerializeToString)
+        assert list(read(rpc_pb2.RangeRequest(key=b"k", serializable=True), timeout=20))
+        with pytest.raises(grpc.RpcError):
+            list(read(rpc_pb2.RangeRequest(key=b"k"), timeout=1))

@@ -16,6 +16,7 @@ import coord
 from coord.errors import Compacted, PermissionDenied
 from coord.server.member.snapshots import restore
 from coord.server.settings.config import ServerConfig
+from coord.wire import methods, rpc_pb2
 from tests import golang
 from tests.conftest import make_server
 from tests.servers import ServerProcess
@@ -103,6 +104,16 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
         assert facts(server.start()) == expected
         with login(server, "user0") as client:
             assert client.put("k/00000", "newer").revision - 1 == expected[0]
+
+
+def test_etcd_restores_alarms(tmp_path: Path) -> None:
+    with make_server("bundled") as server, coord.connect(server.start().endpoint) as client:
+        client.call(methods.ALARM, rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=7, alarm="NOSPACE"))
+        client.maintenance.snapshot(tmp_path / "snapshot")
+    run(go("etcdutl"), "snapshot", "restore", tmp_path / "snapshot", "--data-dir", tmp_path / "etcd")
+    with make_server("etcd37", data_dir=tmp_path / "etcd") as server:
+        listed = run(go("etcdctl"), "--endpoints", server.start().endpoint, "alarm", "list")
+    assert listed.split() == ["memberID:7", "alarm:NOSPACE"]
 
 
 def test_cluster_begins_with_a_snapshot(tmp_path: Path) -> None:

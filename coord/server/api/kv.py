@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 def _range_stream_slots() -> asyncio.Semaphore:
     """Limit the range streams that one connection runs at a time. Each holds a part until the client reads it."""
-    return asyncio.Semaphore(8)
+    return asyncio.Semaphore(32)
 
 
 class KvApi:

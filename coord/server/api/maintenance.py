@@ -5,6 +5,7 @@ Source: etcd server/etcdserver/api/v3rpc/maintenance.go.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator
 from hashlib import sha256
@@ -15,7 +16,7 @@ from coord.server.member.journal import run_in_thread
 from coord.server.member.member import Member
 from coord.server.member.snapshots import tree_parts
 from coord.server.storage.bbolt import first_pages
-from coord.server.transport.grpc_server import CooperativeScheduler, Sliced, pending_for
+from coord.server.transport.grpc_server import CooperativeScheduler, Sliced, pending_for, per_connection
 from coord.server.transport.handler_table import Context, Row, Rule, Stream
 from coord.server.version import ETCD_VERSION, STORAGE_VERSION
 from coord.statuses import INVALID_DOWNGRADE_VERSION, NO_LEADER, WRONG_DOWNGRADE_VERSION, Refused
@@ -99,7 +100,7 @@ class MaintenanceApi:
             ClientDisconnected: The client disconnected.
         """
         await stream.receive()
-        async with self._member.open_state() as state:
+        async with per_connection(ctx.call, _snapshot_slots), self._member.open_state() as state:
             # The first pages say how long the file is. So it is made twice: a temporary file would need as much space
             # as the database, and delay the log if it is on the same disk.
             size = 0
@@ -170,6 +171,11 @@ class MaintenanceApi:
         if self._state.auth.enabled and request.action != rpc_pb2.AlarmRequest.GET:
             self._state.auth.check_admin(ctx.identity)
         return self._replica.propose_for(ctx.identity, alarm=request)
+
+
+def _snapshot_slots() -> asyncio.Semaphore:
+    """Limit the snapshots that one connection receives at a time. Each holds megabytes and a reader of the database."""
+    return asyncio.Semaphore(4)
 
 
 async def _in_thread(parts: Iterator[bytes]) -> AsyncIterator[bytes]:

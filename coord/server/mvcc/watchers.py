@@ -11,7 +11,7 @@ A watcher is in one of three states:
   store, in slices that the caller schedules.
 - Blocked: it would be lagging, but waits until the queue of its stream has room.
 
-The streams of one connection also share a `WatchQuota`. So a slow client delays only its own watchers.
+So a slow client delays only its own watchers. A `WatchQuota` limits all streams of one connection together.
 
 Source: etcd server/storage/mvcc/watchable_store.go.
 """
@@ -131,7 +131,7 @@ class WatchHub:
     def _advance(self, watcher: Watcher, budget: int) -> int:
         """Serve one lagging watcher. Return the cost."""
         stream, store = watcher.stream, self._store
-        if stream.quota.full and not watcher.batch:  # or thousands of watchers would each read a batch and discard it
+        if not (stream.has_room or watcher.batch):  # or thousands of watchers would each read a batch and discard it
             del self.lagging[watcher]
             stream.block(watcher)
             return 1
@@ -242,7 +242,7 @@ class WatchHub:
 QUEUE_RESPONSES: Final = 128
 QUEUE_BYTES: Final = 8 << 20
 """The queue is also limited in bytes, because a single response can be large."""
-QUOTA_QUEUE_BYTES: Final = 64 << 20
+QUOTA_QUEUE_BYTES: Final = 128 << 20
 QUOTA_WATCHER_BYTES: Final = 128 << 20
 _WATCHER_OVERHEAD_BYTES: Final = 512
 TOO_MANY_WATCHERS: Final = "coord: too many watchers on this connection"
@@ -339,18 +339,13 @@ class WatchQuota:
     Attributes:
         watcher_bytes: The size of their watchers.
         queued_bytes: The size of their responses that are queued or being sent.
-        waiting: Streams with watchers that were blocked while it was full, oldest first.
+        waiting: Idle streams whose watchers wait for the quota, oldest first. Busy streams retry by themselves.
     """
 
     def __init__(self) -> None:
         self.watcher_bytes = 0
         self.queued_bytes = 0
         self.waiting: dict[WatchStream, None] = {}
-
-    @property
-    def full(self) -> bool:
-        """True if the events of all streams must wait."""
-        return self.queued_bytes >= QUOTA_QUEUE_BYTES
 
 
 class WatchStream:
@@ -469,6 +464,8 @@ class WatchStream:
         self._release(self._sending_bytes)
         self._sending_bytes = 0
         if not self._queue:
+            if self.blocked:
+                self._hub.resume(self)
             return None
         header_fields, events = self._queue.popleft()
         self._sending_bytes = len(header_fields) + sum(map(len, events))
@@ -489,9 +486,22 @@ class WatchStream:
         """
         return len(self._queue) >= QUEUE_RESPONSES or self._bytes >= QUEUE_BYTES
 
+    @property
+    def has_room(self) -> bool:
+        """True if the queue and the quota accept events.
+
+        Most of the quota is reserved for idle streams, so that streams which are not read do not block the others.
+        """
+        used = self.quota.queued_bytes
+        return not self.full if used < QUOTA_QUEUE_BYTES // 4 else used < QUOTA_QUEUE_BYTES and not self._busy
+
+    @property
+    def _busy(self) -> bool:
+        return bool(self._bytes or self._sending_bytes)
+
     def enqueue_events(self, watcher: Watcher, header: bytes, events: list[bytes]) -> bool:
         """Queue a response with events. Return False if there is no room."""
-        if self.full or self.quota.full:
+        if not self.has_room:
             return False
         watcher.idle = False
         header_fields = header + _field_id(watcher.id)
@@ -505,7 +515,7 @@ class WatchStream:
     def block(self, watcher: Watcher) -> None:
         """Let a watcher wait until there is room for its events."""
         self.blocked[watcher] = None
-        if not self.full:
+        if not self._busy:
             self.quota.waiting[self] = None
 
     def cancel_compacted(self, watcher: Watcher, header: bytes, revision: int) -> None:
@@ -524,7 +534,8 @@ class WatchStream:
     def _release(self, size: int) -> None:
         quota = self.quota
         quota.queued_bytes -= size
-        if quota.waiting and not quota.full:
+        # Wait for room for many responses: waking thousands of streams for each one took quadratic time.
+        if quota.waiting and quota.queued_bytes <= QUOTA_QUEUE_BYTES * 3 // 4:
             waiting, quota.waiting = quota.waiting, {}
             for stream in waiting:
                 self._hub.resume(stream)

@@ -284,11 +284,16 @@ def _run(work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> asy
     return task
 
 
-_BUFFERED_BYTES = 128 << 20
+_BUFFERED_BYTES = 256 << 20
 """Limit for the requests of one connection that are incomplete, or that their handlers have not read yet."""
 
+_UNSENT_BYTES = 256 << 20
+"""Limit for the messages of one connection's streams that wait until the client reads them."""
+
 _SMALL_BUFFER_BYTES = 4 << 10
-"""Calls that have buffered less are never refused, so that a client's large writes do not end its lease renewals."""
+"""Neither limit applies to less than this, so that a client's large messages do not end its lease renewals."""
+
+_TOO_SLOW = Status(statuses.UNAVAILABLE, "coord: the client reads its streams too slowly")
 
 
 class GrpcConnection(Connection):
@@ -296,17 +301,19 @@ class GrpcConnection(Connection):
 
     Attributes:
         shared: the objects of `per_connection`, by the function that created them.
+        unsent_bytes: size of the messages for which `StreamCall.send` waits.
     """
 
     def __init__(self, server: GrpcServer, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(server, loop)
         self.shared: dict[Callable[[], Any], Any] = {}
+        self.unsent_bytes = 0
         self._unchecked_bytes = 0
 
     def count_buffered(self, size: int) -> None:
         """A call has buffered more bytes. The total is only checked now and then, because that visits every call."""
         self._unchecked_bytes += size
-        if self._unchecked_bytes > _BUFFERED_BYTES // 8:
+        if self._unchecked_bytes > _BUFFERED_BYTES // 16:
             self._unchecked_bytes = 0
             self._loop.call_soon(self._refuse_excess)
 
@@ -658,16 +665,23 @@ class StreamCall(_Call):
 
         Raises:
             ClientDisconnected: The client cancelled the call or disconnected.
+            Refused: The client has too much to read on its other streams.
         """
         if self._cancelled:
             raise ClientDisconnected
+        raw = message if message.__class__ is bytes else message.SerializeToString()
+        if self._connection.unsent_bytes > _UNSENT_BYTES and len(raw) > _SMALL_BUFFER_BYTES:
+            raise Refused(_TOO_SLOW)
         headers = b"" if self._headers_sent else frames.start(self.stream_id)
         self._headers_sent = True
-        raw = message if message.__class__ is bytes else message.SerializeToString()
         if not self._connection.writer.send(self, raw, headers):
             sent = asyncio.get_running_loop().create_future()
             self.on_sent = lambda: None if sent.done() else sent.set_result(None)
-            await sent
+            self._connection.unsent_bytes += len(raw)
+            try:
+                await sent
+            finally:
+                self._connection.unsent_bytes -= len(raw)
 
     async def _handle(self, context: Context) -> None:
         method, status = self._method, Status(statuses.OK, "")

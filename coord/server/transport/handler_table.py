@@ -375,6 +375,7 @@ class Stream(Protocol):
 
         Raises:
             ClientDisconnected: The client cancelled the call or disconnected.
+            Refused: The client has too much to read on its other streams.
         """
         ...
 

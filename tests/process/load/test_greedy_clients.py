@@ -22,6 +22,8 @@ pytestmark = [pytest.mark.process, pytest.mark.slow]
 
 KEYS = 10_000
 EVERYTHING = rpc_pb2.RangeRequest(key=b"k", range_end=b"l")
+LARGE = rpc_pb2.RangeRequest(key=b"large")
+LARGE_IN_TXN = rpc_pb2.TxnRequest(success=[rpc_pb2.RequestOp(request_range=LARGE)])
 
 
 def headers(method: Method) -> list[tuple[str, str]]:
@@ -64,8 +66,10 @@ class Flood(NamedTuple):
 
 FLOODS = {
     "ranges": Flood(methods.KV_RANGE, 100, message(EVERYTHING)),
-    "reads behind one barrier": Flood(methods.KV_RANGE, 2000, message(rpc_pb2.RangeRequest(key=b"large")), members=2),
-    "range streams": Flood(methods.KV_RANGE_STREAM, 1000, message(rpc_pb2.RangeRequest(key=b"large"))),
+    "reads behind one barrier": Flood(methods.KV_RANGE, 2000, message(LARGE), members=2),
+    "range streams": Flood(methods.KV_RANGE_STREAM, 1000, message(LARGE)),
+    "transactions behind one barrier": Flood(methods.KV_TXN, 2000, message(LARGE_IN_TXN), members=2),
+    "snapshots": Flood(methods.SNAPSHOT, 300, message(rpc_pb2.SnapshotRequest())),
     "idle streams": Flood(methods.WATCH, 100_000, b"", complete=False),
     "watches of the history": Flood(methods.WATCH, 1000, watch(key=b"k", range_end=b"l", start_revision=1)),
     "watchers": Flood(methods.WATCH, 500, watch(key=b"x" * 1_000_000)),
@@ -101,7 +105,7 @@ def test_memory_stays_bounded_and_other_clients_are_served(name: str) -> None:
             assert other.next(timeout=60).events
         grown = peak_megabytes(server) - before
         print(f"{name}: {grown} MB")
-        assert grown < 300
+        assert grown < 400
 
 
 def test_a_waiting_read_is_answered_when_its_client_gives_up_the_others() -> None:

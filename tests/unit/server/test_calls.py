@@ -496,6 +496,22 @@ def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(monkey
     play(methods.KV_PUT, lambda ctx, request: Pending(), what)
 
 
+def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grpc_server, "_UNSENT_BYTES", 1000)
+
+    async def what(bench: Bench) -> None:
+        bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+        first, second = bench.begin(), bench.begin()
+        await bench.turn()
+        assert (bench.status(first), bench.status(second)) == (None, tuple(grpc_server._TOO_SLOW))
+        bench.h2.reset_stream(first)
+        third = bench.begin()
+        await bench.turn()
+        assert bench.status(third) is None
+
+    play(methods.WATCH, lambda ctx, stream: stream.send(b"x" * 5000), what)
+
+
 def alive(kind: type[Any]) -> list[int]:
     return [id(each) for each in gc.get_objects() if isinstance(each, kind)]
 

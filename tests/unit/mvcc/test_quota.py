@@ -1,0 +1,29 @@
+"""The quota that the watch streams of one connection share. `test_watch_model.py` shows that it loses no event."""
+
+from coord.server.mvcc import watchers
+from coord.server.mvcc.watchers import TOO_MANY_WATCHERS, WatchQuota
+from tests.unit.mvcc.watching import Watched, create, responses
+
+
+def test_unread_streams_stay_within_the_quota_and_do_not_block_another(monkeypatch):
+    monkeypatch.setattr(watchers, "QUOTA_QUEUE_BYTES", 100_000)
+    watched, quota = Watched(), WatchQuota()
+    *_, healthy = streams = [watched.open(quota) for _ in range(20)]
+    for stream in streams:
+        stream.create(create(b"key"))
+        responses(stream)
+    for _ in range(50):
+        revision = watched.put(b"key", b"x" * 1000)
+        assert [each.events[0].kv.mod_revision for each in responses(healthy)] == [revision]
+    assert quota.queued_bytes < 100_000
+
+
+def test_watchers_are_refused_until_others_end(monkeypatch):
+    monkeypatch.setattr(watchers, "QUOTA_WATCHER_BYTES", 1000)
+    watched, quota = Watched(), WatchQuota()
+    first, second = watched.open(quota), watched.open(quota)
+    first.create(create(b"x" * 1000))
+    second.create(create(b"key"))
+    first.close()
+    second.create(create(b"key"))
+    assert [each.cancel_reason for each in responses(second)] == [TOO_MANY_WATCHERS, ""]
