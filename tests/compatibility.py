@@ -31,7 +31,6 @@ gRPC's health service is the same, too. Messages and codes of errors are those o
 
 HashKV differs because the server does not keep the hashes of compactions. RangeStream and Snapshot differ because a
 connection runs only so many at a time. A connection has [more limits](server.md#connections) that etcd does not have.
-A member's certificate is [not compared with its address](cluster.md#tls).
 
 ## HTTP
 

@@ -273,6 +273,7 @@ class Server:
             keepalive=KeepalivePolicy(min_ping_interval_s=_PEER_PING_INTERVAL_S, permit_without_stream=True),
             on_error=self._handler_failed,
             callers="peer",
+            verify_addresses=security.verifies_clients and not security.skip_san_verification,
         )
         certificates = Certificates(security, self.config.tls)
         for url in urls:

@@ -108,7 +108,7 @@ def ask(member: ServerProcess, tls: Tls | None) -> bool:
     with made as channel:
         call = channel.unary_unary(MEMBERS.path, MEMBERS.request.SerializeToString, MEMBERS.response.FromString)
         try:
-            return len(call(MembersRequest(), timeout=5).members) == 3
+            return bool(call(MembersRequest(), timeout=5).members)
         except grpc.RpcError:
             return False
 
@@ -128,6 +128,24 @@ def test_only_who_shows_a_certificate_of_the_authority_is_heard(cluster: Cluster
     strange = Authority(tmp_path / "strange").tls()
     assert not ask(member, Tls(ca=cluster.ca, cert=strange.cert, key=strange.key))
     assert not ask(member, Tls(ca=strange.ca, cert=cluster.cert, key=cluster.key))
+
+
+@pytest.mark.parametrize("skip", [False, True])
+def test_the_certificate_of_a_member_must_be_valid_for_its_address(tmp_path: Path, skip: bool) -> None:
+    authority = Authority(tmp_path / "ca")
+
+    def caller(alternatives: str) -> Tls:
+        cert, key = authority.issue("member", f"subjectAltName={alternatives}")
+        return Tls(ca=authority.ca, cert=cert, key=key)
+
+    with ServerProcess("bundled") as member:
+        member.peer_url = member.peer_url.replace("http:", "https:")
+        flags = [f"--initial-cluster=default={member.peer_url}", f"--peer-skip-client-san-verification={skip}"]
+        member.start(flags=[*flags, *only("member", authority, "default")])
+        assert ask(member, caller("IP:127.0.0.1"))
+        assert ask(member, caller("IP:127.0.0.2,DNS:localhost"))
+        assert ask(member, caller("IP:127.0.0.2")) is skip
+        assert ("the certificate is valid for 127.0.0.2, not 127.0.0.1" in member.log()) is not skip
 
 
 def shown(cluster: Cluster, member: ServerProcess) -> str:

@@ -32,6 +32,7 @@ class Security:
         allowed_cns: If not empty, client certificates must have one of these common names.
         allowed_hostnames: If not empty, client certificates must be valid for one of these host names.
         crl_file: A revocation list (DER). Its certificates are refused.
+        skip_san_verification: Do not compare the certificate of another member with its address.
         auto_tls: Make a certificate if there is none.
         server_ca_file: The CA certificates that verify servers; empty means `trusted_ca_file`.
         server_name: The host name in the certificates of all servers; empty means that of their URL.
@@ -48,6 +49,7 @@ class Security:
     allowed_cns: Sequence[str] = ()
     allowed_hostnames: Sequence[str] = ()
     crl_file: str = ""
+    skip_san_verification: bool = False
     auto_tls: bool = False
     server_ca_file: str = ""
     server_name: str = ""

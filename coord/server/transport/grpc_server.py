@@ -67,6 +67,7 @@ class GrpcServer:
         keepalive: KeepalivePolicy,
         on_error: Callable[[BaseException], None] = lambda error: None,
         callers: str = "client",
+        verify_addresses: bool = False,
     ) -> None:
         """Prepare the server.
 
@@ -76,11 +77,13 @@ class GrpcServer:
             keepalive: Limits and keepalive settings of the connections.
             on_error: Called with every exception of a handler that is not `Refused`.
             callers: Who connects, for log messages: "client" or "peer".
+            verify_addresses: Reject callers whose certificate is not valid for their address.
         """
         self.keepalive = keepalive
         self.http: Handler | None = None
         self._table = table
         self._on_error = on_error
+        self._verify_addresses = verify_addresses
         self._rejection = f"rejected connection on {callers} endpoint"  # etcd's text
         self._handlers: set[asyncio.Task[None]] = set()
         self._methods = {
@@ -187,13 +190,29 @@ class GrpcServer:
             if not listener.url.is_unix:
                 client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # HTTP/1.1 has no pings of its own
-            await loop.connect_accepted_socket(
+            _, connection = await loop.connect_accepted_socket(
                 lambda: GrpcConnection(self, loop) if http is None else HttpConnection(self, http), client, ssl=context
             )
         except OSError as error:
             # Mostly a certificate that one of the sides does not trust.
             client.close()
             _log.warning(self._rejection, address=str(listener.url), error=str(error))
+            return
+        if self._verify_addresses and connection in self._connections:
+            await self._verify_address(connection)
+
+    async def _verify_address(self, connection: Connection | HttpConnection) -> None:
+        reason = await listeners.address_mismatch(connection.transport)
+        if connection not in self._connections:
+            return  # it was closed during the lookup
+        if reason:
+            self._reject(connection, reason)
+        else:
+            connection.transport.resume_reading()
+
+    def _reject(self, connection: Connection | HttpConnection, reason: str) -> None:
+        _log.warning(self._rejection, peer=listeners.client_address(connection.transport), error=reason)
+        connection.transport.abort()
 
     # Called by the connections; see `coord.server.http2.HttpServer`
 
@@ -207,8 +226,9 @@ class GrpcServer:
         self._no_connections.clear()
         reason = self._certificates.rejection(connection.transport) if self._certificates is not None else ""
         if reason:
-            _log.warning(self._rejection, peer=listeners.client_address(connection.transport), error=reason)
-            connection.transport.abort()
+            self._reject(connection, reason)
+        elif self._verify_addresses:
+            connection.transport.pause_reading()  # until `_verify_address` has asked DNS
         if self._stopping:
             connection.drain()
 

@@ -5,10 +5,12 @@ kernel how many clients are connected.
 
 `Certificates` reads its files again for each new connection, so that renewed certificates need no restart. While files
 are being replaced they may not match each other; the last ones that did are used until they do again.
+`address_mismatch` compares the certificate of another member with the address that it connects from.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -16,6 +18,7 @@ import socket
 import ssl
 import stat
 from collections.abc import Mapping, Sequence
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -297,6 +300,52 @@ def matches_host(names: Sequence[str], host: str) -> bool:
     _, dot, domain = host.partition(".")
     known = {name.lower() for name in names}
     return host in known or (bool(dot) and f"*.{domain}" in known)
+
+
+async def address_mismatch(transport: Any) -> str:
+    """Return why the caller's certificate is not valid for its IP address. Empty if it is, or if it names no host.
+
+    The check makes a stolen certificate useless on other machines.
+
+    Source: etcd client/pkg/transport/listener_tls.go checkCertSAN.
+    """
+    alternatives = (transport.get_extra_info("peercert") or {}).get("subjectAltName", ())
+    addresses = [value for kind, value in alternatives if kind == "IP Address"]
+    names = [value for kind, value in alternatives if kind == "DNS"]
+    caller = transport.get_extra_info("peername")
+    if not (addresses or names) or not isinstance(caller, tuple):  # a Unix socket has no address
+        return ""
+    address = _parse_ip(caller[0])
+    if address in map(_parse_ip, addresses) or (names and await asyncio.to_thread(_has_name, address, names)):
+        return ""
+    return (
+        f"the certificate is valid for {', '.join(addresses + names)}, not {address}; "
+        "add this address to it, or use --peer-skip-client-san-verification"
+    )
+
+
+def _parse_ip(text: str) -> IPv4Address | IPv6Address:
+    """Parse an address without its zone. A socket for IPv4 and IPv6 reports 10.0.0.1 as ``::ffff:10.0.0.1``."""
+    address = ip_address(text.partition("%")[0])
+    return getattr(address, "ipv4_mapped", None) or address
+
+
+def _has_name(address: IPv4Address | IPv6Address, names: Sequence[str]) -> bool:
+    """Whether a reverse or a forward lookup connects the address with one of the names. Blocks.
+
+    As in etcd, a wildcard stands for any number of labels here.
+    """
+    exact = [name.lower() for name in names if not name.startswith("*.")]
+    suffixes = tuple(name[1:].lower() for name in names if name.startswith("*."))
+    with contextlib.suppress(OSError):  # the address has no name
+        first, aliases, _ = socket.gethostbyaddr(str(address))
+        if any(name in exact or name.endswith(suffixes) for name in map(str.lower, (first, *aliases))):
+            return True
+    for name in exact:
+        with contextlib.suppress(OSError, UnicodeError):  # the name is unknown or invalid
+            if any(_parse_ip(str(found[4][0])) == address for found in socket.getaddrinfo(name, None)):
+                return True
+    return False
 
 
 def is_revoked(path: str, serial_number: int) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+import socket
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -10,7 +12,7 @@ from typing import Any
 import pytest
 
 from coord.server.settings.config import Security, ServerConfig
-from coord.server.transport.listeners import CertificateError, Certificates, PemFiles, matches_host
+from coord.server.transport.listeners import CertificateError, Certificates, PemFiles, address_mismatch, matches_host
 from coord.server.transport.self_signed import add_certificates
 from tests.authority import Authority
 
@@ -62,14 +64,15 @@ def test_host_names_of_a_certificate(names: tuple[str, ...], host: str, valid: b
 
 
 class FakeTransport:
-    """Knows the names in the certificate of a client."""
+    """Knows the address of a client, and the names in its certificate."""
 
-    def __init__(self, common_name: str, hosts: Sequence[str]) -> None:
+    def __init__(self, common_name: str, hosts: Sequence[str], address: str = "127.0.0.1") -> None:
         subject = ((("commonName", common_name),),)
-        self._certificate = {"subject": subject, "subjectAltName": [("DNS", host) for host in hosts]}
+        alternatives = [("IP Address" if host[0].isdigit() else "DNS", host) for host in hosts]
+        self._info = {"peercert": {"subject": subject, "subjectAltName": alternatives}, "peername": (address, 40000)}
 
     def get_extra_info(self, name: str) -> Any:
-        return self._certificate if name == "peercert" else None
+        return self._info.get(name)
 
 
 def is_admitted(security: Security, common_name: str = "", hosts: Sequence[str] = ()) -> bool:
@@ -86,6 +89,39 @@ def test_a_client_needs_an_allowed_host_name() -> None:
     security = Security(allowed_hostnames=["a.example.com"])
     assert is_admitted(security, hosts=["127.0.0.1", "*.example.com"])
     assert not is_admitted(security, hosts=["example.com"])
+
+
+@pytest.mark.parametrize(
+    ("hosts", "address", "valid"),
+    [
+        ((), "10.0.0.9", True),
+        (("10.0.0.1", "10.0.0.9"), "10.0.0.9", True),
+        (("10.0.0.9",), "::ffff:10.0.0.9", True),
+        (("0:0:0:0:0:0:0:1",), "::1", True),
+        (("10.0.0.1",), "10.0.0.9", False),
+        (("10.0.0.1", "unknown.test", "forward.test"), "10.0.0.2", True),
+        (("forward.test",), "10.0.0.9", False),
+        (("a.b.reverse.test",), "10.0.0.3", True),
+        (("*.Reverse.test",), "10.0.0.3", True),
+        (("*.verse.test",), "10.0.0.3", False),
+    ],
+)
+def test_a_member_must_connect_from_an_address_of_its_certificate(
+    monkeypatch: pytest.MonkeyPatch, hosts: tuple[str, ...], address: str, valid: bool
+) -> None:
+    def forward(name: str, port: None) -> list[Any]:
+        if name != "forward.test":
+            raise socket.gaierror
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("10.0.0.2", 0))]
+
+    def reverse(address: str) -> tuple[str, list[str], list[str]]:
+        if address != "10.0.0.3":
+            raise socket.herror
+        return "a.b.reverse.test", [], [address]
+
+    monkeypatch.setattr(socket, "getaddrinfo", forward)
+    monkeypatch.setattr(socket, "gethostbyaddr", reverse)
+    assert (not asyncio.run(address_mismatch(FakeTransport("member", hosts, address)))) is valid
 
 
 @pytest.fixture(scope="module")
