@@ -79,7 +79,7 @@ def configure(level: str, style: str, outputs: Sequence[str]) -> list[logging.Ha
     handlers: list[logging.Handler] = []
     for output in dict.fromkeys(outputs or ("default",)):
         handler: logging.Handler
-        if output in ("default", "stderr", "stdout"):
+        if output in ("default", "stderr", "stdout", "systemd/journal"):  # the journal reads a service's stderr
             stream: TextIO = sys.stdout if output == "stdout" else sys.stderr
             handler = logging.StreamHandler(stream)
         elif output == "/dev/null":

@@ -106,11 +106,13 @@ _CIPHERS = {
     "AES_128_CBC_SHA256": "AES128-SHA256",
     "AES_256_CBC_SHA": "AES256-SHA",
 }
+_KEY_EXCHANGES = {"ECDHE_ECDSA": "ECDHE-ECDSA-", "ECDHE_RSA": "ECDHE-RSA-", "RSA": ""}
 
 CIPHER_SUITES: dict[str, str] = dict.fromkeys(_TLS13_SUITES, "") | {
-    f"TLS_ECDHE_{kind}_WITH_{cipher}": f"ECDHE-{kind}-{name}"
-    for kind in ("ECDSA", "RSA")
+    f"TLS_{exchange}_WITH_{cipher}": prefix + name
+    for exchange, prefix in _KEY_EXCHANGES.items()
     for cipher, name in _CIPHERS.items()
+    if prefix or cipher.startswith("AES")
 }
 """The names of OpenSSL for cipher suites. As in etcd, those of TLS 1.3 are accepted but cannot be chosen."""
 
@@ -239,7 +241,6 @@ QUOTA_RECOMMENDED_MAX = 8 * 1024**3
 # The overhead that gRPC may add to the largest accepted request.
 GRPC_OVERHEAD_BYTES = 512 * 1024
 
-AUTH_TOKEN_TTL_DEFAULT_S = 300
 BCRYPT_COST_DEFAULT = 10
 
 REVISIONS_KEPT = 100_000
@@ -351,7 +352,7 @@ class ServerConfig:
     client_security: Security = field(default_factory=Security)
     peer_security: Security = field(default_factory=Security)
     auth_token: str = "simple"
-    auth_token_ttl_s: int = AUTH_TOKEN_TTL_DEFAULT_S
+    auth_token_ttl_s: int = 300
     bcrypt_cost: int = BCRYPT_COST_DEFAULT
     tls: TlsLimits = field(default_factory=TlsLimits)
     self_signed_cert_validity: int = 1
@@ -617,7 +618,6 @@ class ServerConfig:
     def _validate_users(self) -> None:
         if self.auth_token.partition(",")[0] not in ("simple", "jwt"):
             raise ConfigError("auth: invalid auth options")
-        self.auth_token_ttl_s = self.auth_token_ttl_s or AUTH_TOKEN_TTL_DEFAULT_S
         if not 4 <= self.bcrypt_cost <= 31:
             self.warnings.append(f"use default bcrypt cost instead of the invalid given cost {self.bcrypt_cost}")
             self.bcrypt_cost = BCRYPT_COST_DEFAULT

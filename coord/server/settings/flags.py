@@ -114,6 +114,12 @@ _GROUPS: dict[str, type[Any]] = {
     "discovery": Discovery,
 }
 
+_ZERO_MEANS_DEFAULT = (
+    *("snapshot-count", "snapshot-catchup-entries", "max-concurrent-streams", "watch-progress-notify-interval"),
+    *("auth-token", "auth-token-ttl", "auto-compaction-retention"),
+)
+"""etcd starts with 0 or an empty value for these flags, and generated configuration files contain such values."""
+
 
 def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfig:
     """Create a validated configuration from texts by flag name.
@@ -123,16 +129,18 @@ def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfi
     """
     fields: dict[str, Any] = {}
     groups: dict[str, dict[str, Any]] = {group: {} for group in _GROUPS}
+    ignored: list[str] = []
     for name, text in (_gates(given.get("feature-gates", "")) | dict(given)).items():
         flag = FLAGS[name]
         try:
             value = read_value(flag, text)
-            refused = flag.support is Support.REFUSED and value != read_value(flag, flag.default)
         except ValueError as error:
             raise ConfigError(f'invalid value "{text}" for --{name}: {error}') from error
-        if refused:
-            raise ConfigError(f"--{name}={text} is not supported")
-        if flag.support is Support.SET:
+        if flag.support is Support.REFUSED and value != read_value(flag, flag.default):
+            raise ConfigError(f"--{name}={text} is not supported: {flag.reason}")
+        if flag.support is Support.ACCEPTED and not flag.text and value != read_value(flag, flag.default):
+            ignored.append(f"--{name} is accepted for compatibility with etcd, and has no effect")
+        if flag.support is Support.SET and (value or name not in _ZERO_MEANS_DEFAULT):
             # Only durations have a scale, and their values are floats.
             value = value * flag.scale if isinstance(value, float) and flag.scale != 1 else value
             group, _, field = flag.field.rpartition(".")
@@ -144,7 +152,7 @@ def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfi
     if config.discovery.domain and not config.peer_security.trusted_ca_file:
         # As in etcd. A forged SRV record could otherwise name any host that has a certificate of a public CA.
         config.peer_security = replace(config.peer_security, server_name=config.discovery.domain)
-    config.warnings.extend(warnings)
+    config.warnings += [*warnings, *ignored]
     _warn_of_defaults(config, given)
     config.validate()
     if config.discovery.enabled and not config.is_proxy and "initial-advertise-peer-urls" not in given:
@@ -234,7 +242,7 @@ def from_environment(given: Mapping[str, str], environ: Mapping[str, str]) -> tu
 
 # --- Configuration file
 
-_SECURITY = {
+_SECTIONS = {
     "client-transport-security": {
         "cert-file": "cert-file",
         "key-file": "key-file",
@@ -258,6 +266,7 @@ _SECURITY = {
         "allowed-hostname": "peer-cert-allowed-hostname",
         "skip-client-san-verification": "peer-skip-client-san-verification",
     },
+    "socket-options": {"reuse-port": "socket-reuse-port", "reuse-address": "socket-reuse-address"},
 }
 
 
@@ -285,8 +294,8 @@ def from_file(path: str) -> dict[str, str]:
         raise ConfigError("the section discovery-config is not supported; use discovery-token and discovery-endpoints")
     found: dict[str, str] = {}
     for key, value in content.items():
-        if key in _SECURITY:
-            found |= _security(key, value)
+        if key in _SECTIONS:
+            found |= _section(key, value)
             continue
         name = key if key in FLAGS else str(key).removeprefix(EXPERIMENTAL)
         if name in FLAGS and value is not None:
@@ -297,10 +306,10 @@ def from_file(path: str) -> dict[str, str]:
     return found
 
 
-def _security(section: str, values: Any) -> dict[str, str]:
+def _section(section: str, values: Any) -> dict[str, str]:
     if not isinstance(values, dict):
         return {}
-    names = _SECURITY[section]
+    names = _SECTIONS[section]
     return {names[key]: _text(Kind.TEXT, value) for key, value in values.items() if key in names and value is not None}
 
 
@@ -355,6 +364,7 @@ class Flag:
         support: How this server treats the flag.
         choices: The only allowed values, if not empty.
         scale: The factor from the value of the flag to that of the field.
+        reason: Why the flag is refused, and what to use instead.
     """
 
     name: str
@@ -365,10 +375,11 @@ class Flag:
     support: Support = Support.SET
     choices: tuple[str, ...] = ()
     scale: float = 1.0
+    reason: str = ""
 
 
 _T, _L, _B, _I, _U, _F, _D = Kind.TEXT, Kind.LIST, Kind.BOOL, Kind.INT, Kind.UINT, Kind.FLOAT, Kind.DURATION
-_OK, _NO = Support.ACCEPTED, Support.REFUSED
+_OK = Support.ACCEPTED
 
 _SET = (
     Flag("name", _T, "default", "human-readable name of this member", "name"),
@@ -518,6 +529,7 @@ _SET = (
     Flag("idle-stop", _F, "0", "stop after this many seconds without clients and leases", "idle_stop_s"),
     Flag("config-file", _T, "", "YAML file that replaces all other settings", support=_OK),
     Flag("ready-fd", _I, "-1", "file descriptor to write to when clients are served", "ready_fd"),
+    Flag("force-new-cluster", _B, "false", "continue alone after losing all other members", "force_new_cluster"),
 )
 
 _ACCEPTED = (
@@ -535,7 +547,10 @@ _ACCEPTED = (
     Flag("metrics", _T, "basic", "", support=_OK, choices=("basic", "extensive")),
     Flag("logger", _T, "zap", "", support=_OK, choices=("zap", "capnslog")),
     Flag("log-package-levels", _T, "", "", support=_OK),
+    Flag("log-output", _L, "default", "", support=_OK),
+    Flag("log-rotation-config-json", _T, "", "", support=_OK),
     Flag("debug", _B, "false", "", support=_OK),
+    Flag("enable-pprof", _B, "false", "", support=_OK),
     Flag("compaction-batch-limit", _I, "1000", "", support=_OK),
     Flag("compaction-sleep-interval", _D, "10ms", "", support=_OK),
     Flag("compact-hash-check-time", _D, "1m", "", support=_OK),
@@ -557,16 +572,16 @@ _ACCEPTED = (
     Flag("raft-write-timeout", _D, "5s", "", support=_OK),
 )
 
-_REFUSED = (
-    Flag("socket-reuse-port", _B, "false", "", support=_NO),
-    Flag("discovery-insecure-skip-tls-verify", _B, "false", "", support=_NO),
-    Flag("enable-v2v3", _T, "", "", support=_NO),
-    Flag("enable-pprof", _B, "false", "", support=_NO),
-    Flag("enable-distributed-tracing", _B, "false", "", support=_NO),
-    Flag("enable-log-rotation", _B, "false", "", support=_NO),
-    Flag("log-rotation-config-json", _T, "", "", support=_NO),
-    Flag("force-new-cluster", _B, "false", "continue alone after losing all other members", "force_new_cluster"),
-    Flag("compact-hash-check-enabled", _B, "false", "", support=_NO),
+_REFUSED = tuple(
+    Flag(name, kind, default, "", support=Support.REFUSED, reason=reason)
+    for name, kind, default, reason in (
+        ("socket-reuse-port", _B, "false", "only one server can listen on a port"),
+        ("discovery-insecure-skip-tls-verify", _B, "false", "the service is always verified; use --discovery-cacert"),
+        ("enable-v2v3", _T, "", "the v2 API has a store of its own; use --enable-v2"),
+        ("enable-distributed-tracing", _B, "false", "the server exports no traces; trace the clients instead"),
+        ("enable-log-rotation", _B, "false", "the server does not rotate its log; use logrotate with copytruncate"),
+        ("compact-hash-check-enabled", _B, "false", "compactions are not hashed; use --corrupt-check-time"),
+    )
 )
 
 FLAGS: dict[str, Flag] = {flag.name: flag for flag in (*_SET, *_ACCEPTED, *_REFUSED)}

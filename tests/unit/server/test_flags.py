@@ -117,7 +117,10 @@ def test_feature_gates_set_the_same_fields_as_flags() -> None:
         ("Nonsense=true", "unrecognized feature gate: Nonsense"),
         ("LeaseCheckpoint", "missing bool value for LeaseCheckpoint"),
         ("LeaseCheckpoint=perhaps", 'invalid value of LeaseCheckpoint=perhaps: parsing "perhaps": invalid syntax'),
-        ("CompactHashCheck=true", "--compact-hash-check-enabled=true is not supported"),
+        (
+            "CompactHashCheck=true",
+            "--compact-hash-check-enabled=true is not supported: compactions are not hashed; use --corrupt-check-time",
+        ),
         (
             "LeaseCheckpointPersist=true",
             "enabling --enable-lease-checkpoint-persist requires --enable-lease-checkpoint",
@@ -136,15 +139,20 @@ def test_listening_without_advertising_is_refused() -> None:
     assert str(caught.value) == "--advertise-client-urls is required when --listen-client-urls is set explicitly"
 
 
-@pytest.mark.parametrize(
-    "argv",
-    [
-        "--enable-v2v3=/v2", "--enable-pprof",
-    ],
-)  # fmt: skip
-def test_unsupported_features_are_refused(argv: str) -> None:
-    with pytest.raises(ConfigError, match="is not supported"):
-        config_of(argv)
+@pytest.mark.parametrize("name", [name for name, flag in FLAGS.items() if flag.support is Support.REFUSED])
+def test_unsupported_features_are_refused_with_a_reason(name: str) -> None:
+    with pytest.raises(ConfigError, match=rf"--{name}=true is not supported: \w+"):
+        config_of(f"--{name}=true")
+
+
+def test_a_flag_without_effect_causes_a_warning_unless_it_has_its_default() -> None:
+    warnings = config_of("--name=a", "--data-dir=a", "--enable-pprof", "--max-wals=5").warnings
+    assert warnings == ["--enable-pprof is accepted for compatibility with etcd, and has no effect"]
+
+
+def test_zero_means_the_default_where_etcd_accepts_it() -> None:
+    zeros = ("--snapshot-count=0", "--auth-token-ttl=0", "--watch-progress-notify-interval=0s", "--auth-token=")
+    assert config_of(*zeros) == config_of()
 
 
 def test_clients_and_members_have_separate_certificates() -> None:
@@ -262,6 +270,10 @@ def test_certificates_in_a_file_are_read_like_flags(tmp_path: Path) -> None:
     found = read(tmp_path, "client-transport-security:\n  cert-file: /x\n  key-file: /y\n  auto-tls: false\n")
     assert found == {"cert-file": "/x", "key-file": "/y", "auto-tls": "false"}
     assert flags.build(found).client_security.cert_file == "/x"
+
+
+def test_socket_options_in_a_file_are_read_like_flags(tmp_path: Path) -> None:
+    assert read(tmp_path, "socket-options:\n  reuse-port: true\n") == {"socket-reuse-port": "true"}
 
 
 def test_restrictions_of_clients_and_members_have_the_same_names_in_a_file(tmp_path: Path) -> None:
