@@ -13,7 +13,6 @@ from coord.cli import output
 from coord.cli.options import Options, options_of
 from coord.client.address import parse
 from coord.errors import UsageError
-from coord.server.peers.discovery import REGISTRY, SIZE, request_v2
 from coord.server.settings.config import DEFAULT_CLIENT_URL, Discovery
 
 app = typer.Typer(help="Let the members of a new cluster find each other.", no_args_is_help=True)
@@ -29,6 +28,8 @@ def new(
 
     The server at --endpoints stores the token; by default it is http://localhost:2379. The new members must reach it.
     """
+    from coord.server.peers.discovery import REGISTRY, SIZE, request_v2
+
     options, token = options_of(context), secrets.token_hex(16)
     endpoints = options.endpoints or DEFAULT_CLIENT_URL
     if v3:
@@ -36,25 +37,25 @@ def new(
             client.put(f"{REGISTRY}/{token}/{SIZE}", str(size))
         output.line(token)
     else:
-        service = _v2_service(options, endpoints, token)
+        service = _v2_service(options, endpoints, f"{REGISTRY}/{token}")
         asyncio.run(request_v2(service, "PUT", f"/{SIZE}", value=str(size)))
         output.line(service.url)
 
 
-def _v2_service(options: Options, endpoints: str, token: str) -> Discovery:
-    """Return the settings for a token at the first endpoint."""
-    target = parse(endpoints)
+def _v2_service(options: Options, endpoints: str, directory: str) -> Discovery:
+    """Return the settings for the directory of a token at the first endpoint."""
+    credentials = options.credentials
+    user, password = credentials.login
+    target = parse(credentials.secure(endpoints)[0])
     address, secure = target.endpoints[0]
     if address.startswith("unix:"):
         raise UsageError("a discovery URL needs an endpoint with a host and a port")
-    if "://" not in endpoints and (options.cacert or options.cert):  # as in `Options.connect`
-        secure = True
     return Discovery(
-        url=f"{'https' if secure else 'http'}://{address}/v2/keys{REGISTRY}/{token}",
-        cacert=options.cacert or "",
-        cert=options.cert or "",
-        key=options.key or "",
-        user=options.user or target.user or "",
-        password=options.password or target.password or "",
+        url=f"{'https' if secure else 'http'}://{address}/v2/keys{directory}",
+        cacert=credentials.cacert or "",
+        cert=credentials.cert or "",
+        key=credentials.key or "",
+        user=user or target.user or "",
+        password=password or target.password or "",
         timeout_s=options.timeout,
     )

@@ -2,6 +2,8 @@
 
 Exit codes: 0 success, 1 the request failed, 2 the command line is invalid, 75 a lock or an election was not acquired in
 time, 76 it was lost, 130 interrupted. `coord lock NAME -- command` returns the exit code of the command.
+
+Commands import the server only when they run. Otherwise every `coord get` would take almost twice as long to start.
 """
 
 from __future__ import annotations
@@ -32,10 +34,12 @@ from coord.cli import (
     status,
     v2,
 )
-from coord.cli.options import GLOBAL_WITH_VALUE, Format, Options
+from coord.cli.options import GLOBAL_WITH_VALUE, SKIP_VERIFY, Format, Options
 from coord.cli.output import error_message, problem
+from coord.client.address import Credentials
 from coord.errors import CoordError, LocalServerNotice, UsageError
 from coord.local import default_directory
+from coord.server.settings.config import parse_duration
 
 app = typer.Typer(
     name="coord",
@@ -79,7 +83,9 @@ def options(
     ] = None,
     write_out: Annotated[Format, typer.Option("-w", "--write-out", help="Output format.")] = Format.SIMPLE,
     namespace: Annotated[str, typer.Option(help="Prefix for all keys.")] = "",
-    command_timeout: Annotated[float, typer.Option(help="Timeout of a request in seconds.")] = 5.0,
+    command_timeout: Annotated[
+        str, typer.Option(envvar="ETCDCTL_COMMAND_TIMEOUT", help="Timeout of a request: seconds, or such as 500ms.")
+    ] = "5s",
     user: Annotated[str | None, typer.Option(envvar="ETCDCTL_USER", help="User, as NAME or NAME:PASSWORD.")] = None,
     password: Annotated[str | None, typer.Option(envvar="ETCDCTL_PASSWORD", help="Password of the user.")] = None,
     cacert: Annotated[str | None, typer.Option(envvar="ETCDCTL_CACERT", help="CA certificates (PEM file).")] = None,
@@ -87,23 +93,25 @@ def options(
     key: Annotated[
         str | None, typer.Option(envvar="ETCDCTL_KEY", help="Key of the client certificate (PEM file).")
     ] = None,
+    insecure_skip_tls_verify: Annotated[
+        bool,
+        typer.Option(SKIP_VERIFY, envvar="ETCDCTL_INSECURE_SKIP_TLS_VERIFY", help="Accept any server certificate."),
+    ] = False,
     version: Annotated[  # eager, so that no command is required
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Print coord's version and exit.")
     ] = False,
 ) -> None:
     """Store the global options for the command."""
-    name, _, secret = (user or "").partition(":")
-    context.obj = Options(
-        endpoints=endpoints,
-        output=write_out,
-        namespace=namespace,
-        timeout=command_timeout,
-        user=name or None,
-        password=password if password is not None else (secret or None),
-        cacert=cacert,
-        cert=cert,
-        key=key,
-    )
+    credentials = Credentials(user, password, cacert, cert, key, insecure_skip_tls_verify)
+    context.obj = Options(endpoints, write_out, namespace, _seconds(command_timeout), credentials)
+
+
+def _seconds(text: str) -> float:
+    """Parse a number of seconds, or a duration as etcdctl takes it."""
+    try:
+        return parse_duration(text) if text[-1:].isalpha() else float(text)
+    except ValueError:
+        raise typer.BadParameter(f"{text!r} is not a duration", param_hint="--command-timeout") from None
 
 
 @app.command(context_settings=_OWN_FLAGS)
@@ -200,7 +208,7 @@ def reorder(words: Sequence[str]) -> list[str]:
         name, equals, _ = word.partition("=")
         takes_value = name in GLOBAL_WITH_VALUE or (is_lock and name in lock.WITH_VALUE)
         end = position + (2 if takes_value and not equals else 1)
-        if name in GLOBAL_WITH_VALUE:
+        if name in GLOBAL_WITH_VALUE or word == SKIP_VERIFY:
             global_options += words[position:end]
         elif is_lock and name in lock.OPTIONS:
             lock_options += words[position:end]

@@ -15,6 +15,7 @@ from coord import ops
 from coord.cli import output, processes
 from coord.cli.kv import MAX_INT64
 from coord.cli.options import options_of
+from coord.client.address import Credentials
 from coord.errors import TRANSIENT, Compacted, HistoryLost, TxnConflict, UsageError
 from coord.keys import as_text, to_bytes
 from coord.model import EventKind
@@ -25,8 +26,8 @@ if TYPE_CHECKING:
 
 REPORT_SECONDS, RETRY_SECONDS = 30.0, 1.0
 
-MOST_CHANGES, MOST_BYTES = 127, 1_500_000
-"""In a transaction. By default etcd accepts 128 operations, one of which stores the revision, and 1.5 MiB."""
+MOST_BYTES = 1_500_000
+"""In a transaction. By default etcd accepts 1.5 MiB."""
 
 
 def add(app: typer.Typer) -> None:
@@ -41,6 +42,12 @@ def mirror(
     dest_prefix: Annotated[str, typer.Option(help="Prefix at the destination; the same by default.")] = "",
     no_dest_prefix: Annotated[bool, typer.Option("--no-dest-prefix", help="Remove the prefix.")] = False,
     rev: Annotated[int, typer.Option(min=0, max=MAX_INT64, help="First revision to copy; 0 for all keys.")] = 0,
+    max_txn_ops: Annotated[int, typer.Option(min=2, help="Operations that the destination accepts at once.")] = 128,
+    dest_user: Annotated[str | None, typer.Option(help="User at the destination, as NAME or NAME:PASSWORD.")] = None,
+    dest_password: Annotated[str | None, typer.Option(help="Password of that user.")] = None,
+    dest_cacert: Annotated[str | None, typer.Option(help="CA certificates of the destination (PEM file).")] = None,
+    dest_cert: Annotated[str | None, typer.Option(help="Client certificate for the destination (PEM file).")] = None,
+    dest_key: Annotated[str | None, typer.Option(help="Key of that certificate (PEM file).")] = None,
 ) -> None:
     """Copy keys to another cluster, and follow the changes.
 
@@ -49,10 +56,11 @@ def mirror(
     if dest_prefix and no_dest_prefix:
         raise typer.BadParameter("--dest-prefix and --no-dest-prefix exclude each other")
     options = options_of(context)
-    other = replace(options, endpoints=destination, namespace="")
+    credentials = Credentials(dest_user, dest_password, dest_cacert, dest_cert, dest_key)
+    other = replace(options, endpoints=destination, namespace="", credentials=credentials)
     target = "" if no_dest_prefix else dest_prefix or prefix
     with processes.exit_on_signals(), options.connect() as source, other.connect() as copy:
-        work = Mirror(source, copy, to_bytes(prefix), to_bytes(target), rev)
+        work = Mirror(source, copy, to_bytes(prefix), to_bytes(target), rev, max_txn_ops)
         threading.Thread(target=work.report, daemon=True).start()
         while True:
             try:
@@ -65,8 +73,11 @@ def mirror(
 class Mirror:
     """Copies keys. Each transaction stores the revision that is complete with it, or 0 while all keys are copied."""
 
-    def __init__(self, source: Client, copy: Client, prefix: bytes, target: bytes, first: int) -> None:
+    def __init__(
+        self, source: Client, copy: Client, prefix: bytes, target: bytes, first: int, max_txn_ops: int
+    ) -> None:
         self._source, self._copy, self._prefix, self._target, self._first = source, copy, prefix, target, first
+        self._most_changes = max_txn_ops - 1  # one operation stores the revision
         self._revision = self._changes = self._state_revision = 0
         self._state_key = b""
 
@@ -131,8 +142,11 @@ class Mirror:
         size = 0
         for key, value in changes:
             name = self._target + key[len(self._prefix) :]
+            if not name:
+                output.problem(f"coord mirror: skipping {as_text(key)!r}, which would be empty without its prefix")
+                continue
             size += len(name) + len(value or b"")
-            if len(part) == MOST_CHANGES or (part and size > MOST_BYTES):
+            if len(part) == self._most_changes or (part and size > MOST_BYTES):
                 self._commit(part, self._revision)
                 part, size = [], len(name) + len(value or b"")
             part.append(ops.delete(name) if value is None else ops.put(name, value))

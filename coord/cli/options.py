@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from coord.client.address import Credentials
+
 if TYPE_CHECKING:
     from coord import Client
 
@@ -27,6 +29,9 @@ GLOBAL_WITH_VALUE = frozenset(
 )
 """Global options with a value. `coord.cli.main.reorder` accepts them anywhere on the command line."""
 
+SKIP_VERIFY = "--insecure-skip-tls-verify"
+"""The only global option without a value."""
+
 
 class Format(enum.Enum):
     """Output format."""
@@ -43,11 +48,7 @@ class Options:
     output: Format
     namespace: str
     timeout: float
-    user: str | None
-    password: str | None
-    cacert: str | None
-    cert: str | None
-    key: str | None
+    credentials: Credentials
 
     @property
     def json(self) -> bool:
@@ -62,21 +63,10 @@ class Options:
         """
         import coord
 
-        endpoints, tls = self.endpoints, None
-        if endpoints and (self.cacert or self.cert or self.key):
-            # As in etcdctl, endpoints without a scheme use TLS if there are certificates. An endpoint with another
-            # scheme ignores them, since they are often set in the environment of a shell.
-            if "://" not in endpoints.partition(",")[0] and not endpoints.startswith("unix:"):
-                endpoints = f"https://{endpoints}"
-            if "https://" in endpoints or "etcds://" in endpoints or "unixs://" in endpoints:
-                tls = coord.Tls(ca=self.cacert, cert=self.cert, key=self.key)
+        endpoints, tls = self.credentials.secure(self.endpoints) if self.endpoints else (None, None)
+        user, password = self.credentials.login
         return coord.connect(
-            endpoints,
-            namespace=self.namespace,
-            timeout=self.timeout,
-            user=self.user,
-            password=self.password,
-            tls=tls,
+            endpoints, namespace=self.namespace, timeout=self.timeout, user=user, password=password, tls=tls
         )
 
 

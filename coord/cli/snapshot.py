@@ -9,11 +9,11 @@ import typer
 
 from coord.cli import output
 from coord.cli.options import options_of
-from coord.server.member.snapshots import open_snapshot, read_status
-from coord.server.member.snapshots import restore as restore_snapshot
 from coord.server.settings.config import DEFAULT_NAME, DEFAULT_PEER_URL, ServerConfig
 
 app = typer.Typer(help="Save and restore the data of a cluster.", no_args_is_help=True)
+
+_BUMP_MAX = 1 << 62  # revisions have 63 bits, and must be able to grow afterwards
 
 File = Annotated[Path, typer.Argument(help="File of the snapshot.", show_default=False)]
 SkipHashCheck = Annotated[
@@ -32,8 +32,10 @@ def save(context: typer.Context, file: File) -> None:
 @app.command()
 def status(context: typer.Context, file: File, skip_hash_check: SkipHashCheck = False) -> None:
     """Check a snapshot and print its hash, revision, number of keys, size and version."""
-    with open_snapshot(file, check_hash=not skip_hash_check) as database:
-        found = read_status(database)
+    from coord.server.member import snapshots
+
+    with snapshots.open_snapshot(file, check_hash=not skip_hash_check) as database:
+        found = snapshots.read_status(database)
     if options_of(context).json:
         shown = {"hash": found.hash, "revision": found.revision, "totalKey": found.keys, "totalSize": found.size}
         output.as_json({**shown, "version": found.version})
@@ -55,7 +57,7 @@ def restore(
     ] = "etcd-cluster",
     initial_advertise_peer_urls: Annotated[str, typer.Option(help="Peer URLs of this member.")] = DEFAULT_PEER_URL,
     skip_hash_check: SkipHashCheck = False,
-    bump_revision: Annotated[int, typer.Option(min=0, help="Number by which to raise the revision.")] = 0,
+    bump_revision: Annotated[int, typer.Option(min=0, max=_BUMP_MAX, help="Number to add to the revision.")] = 0,
     mark_compacted: Annotated[
         bool, typer.Option("--mark-compacted", help="Compact all revisions; goes with --bump-revision.")
     ] = False,
@@ -64,6 +66,8 @@ def restore(
 
     For a cluster of several members, run it once for each of them with the same file.
     """
+    from coord.server.member import snapshots
+
     if bool(bump_revision) != mark_compacted:
         raise typer.BadParameter("--mark-compacted required if --bump-revision > 0")
     config = ServerConfig(
@@ -74,5 +78,5 @@ def restore(
         initial_cluster_token=initial_cluster_token,
         initial_advertise_peer_urls=initial_advertise_peer_urls.split(","),
     )
-    restore_snapshot(file, config, check_hash=not skip_hash_check, bump_revision=bump_revision)
+    snapshots.restore(file, config, check_hash=not skip_hash_check, bump_revision=bump_revision)
     output.line(f"Restored {file}. Start the member with: coord server --name={name} --data-dir={config.directory}")

@@ -15,13 +15,10 @@ from coord import ops
 from coord.cli import output
 from coord.cli.options import options_of
 from coord.errors import LeaseNotFound, UsageError
-from coord.server.entry_pb2 import V2Node
-from coord.server.member.snapshots import open_snapshot
-from coord.server.storage.backend import Bucket
-from coord.server.v2.store import parents_of, stored_nodes
 
 if TYPE_CHECKING:
     from coord import Client
+    from coord.server.entry_pb2 import V2Node
 
 REPORT_KEYS = 5000
 
@@ -58,6 +55,10 @@ def migrate(
 
 def _read_nodes(client: Client) -> dict[str, V2Node]:
     """Read all nodes from a snapshot. The v2 API itself cannot list hidden keys."""
+    from coord.server.member.snapshots import open_snapshot
+    from coord.server.storage.backend import Bucket
+    from coord.server.v2.store import stored_nodes
+
     bucket = Bucket.V2.value.encode()
     client.members()  # a linearizable read, after which the member has applied all acknowledged writes
     with tempfile.TemporaryDirectory() as directory:
@@ -71,6 +72,8 @@ def _read_nodes(client: Client) -> dict[str, V2Node]:
 
 def _expiration(key: str, nodes: dict[str, V2Node]) -> int:
     """Return when a key or a directory above it expires; 0 for never."""
+    from coord.server.v2.store import parents_of
+
     return min(filter(None, (nodes[each].expiration for each in (key, *parents_of(key)) if each)), default=0)
 
 

@@ -1,4 +1,4 @@
-"""Addresses of a cluster and the TLS settings for connections to it.
+"""Addresses of a cluster, the TLS settings for connections to it, and etcdctl's options for both.
 
 Accepted URLs: ``host``, ``host:port``, ``http://host:port``, ``https://host:port``, ``unix:///path``,
 ``etcd://a:2379,b``, ``etcds://a,b`` (the same with TLS), and comma-separated lists of these. ``user:password@`` may
@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import ssl
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import unquote
@@ -155,12 +155,15 @@ class Tls:
         cert: Client certificate, for servers that require one.
         key: Private key of `cert`.
         server_name: Expected name in the server's certificate; by default the host of the URL.
+        insecure_skip_verify: Accept any certificate, such as that of a server with ``--auto-tls``. The connection is
+            still encrypted, but anyone who can redirect it can pose as the server.
     """
 
     ca: PathOrPem | None = None
     cert: PathOrPem | None = None
     key: PathOrPem | None = None
     server_name: str | None = None
+    insecure_skip_verify: bool = False
 
     def __post_init__(self) -> None:
         if (self.cert is None) != (self.key is None):
@@ -183,7 +186,9 @@ class Tls:
         """
         made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         made.set_alpn_protocols(["h2"])
-        if self.ca is None:
+        if self.insecure_skip_verify:
+            made.check_hostname, made.verify_mode = False, ssl.CERT_NONE
+        elif self.ca is None:
             made.load_default_certs()
         else:
             try:
@@ -227,3 +232,46 @@ def _pem(source: PathOrPem) -> bytes:
         return Path(source).read_bytes()
     except OSError as error:
         raise UsageError(f"cannot read {os.fspath(source)!r}: {error.strerror}") from error
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """The options of etcdctl for the user and for TLS, with its names. `user` is NAME or NAME:PASSWORD."""
+
+    user: str | None = field(default=None, repr=False)
+    password: str | None = field(default=None, repr=False)
+    cacert: str | None = None
+    cert: str | None = None
+    key: str | None = None
+    insecure_skip_tls_verify: bool = False
+
+    @classmethod
+    def from_environment(cls) -> Credentials:
+        """Read etcdctl's variables, such as ETCDCTL_USER. Empty ones count as unset."""
+        names = ("user", "password", "cacert", "cert", "key")
+        texts = {name: os.environ.get(f"ETCDCTL_{name.upper()}") or None for name in names}
+        insecure = os.environ.get("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "").lower() in ("1", "t", "true")
+        return cls(**texts, insecure_skip_tls_verify=insecure)
+
+    @property
+    def login(self) -> tuple[str | None, str | None]:
+        """The name of the user, and the password."""
+        name, _, password = (self.user or "").partition(":")
+        return name or None, self.password if self.password is not None else password or None
+
+    def secure(self, endpoints: str) -> tuple[str, Tls | None]:
+        """Return the endpoints and their TLS settings.
+
+        As in etcdctl, endpoints without a scheme use TLS if there are TLS options. Endpoints with ``http://`` ignore
+        these options, since they are often set in the environment of a shell.
+
+        Raises:
+            UsageError: If only one of `cert` and `key` is set.
+        """
+        if not (self.cacert or self.cert or self.key or self.insecure_skip_tls_verify):
+            return endpoints, None
+        if "://" not in endpoints.partition(",")[0] and not endpoints.startswith("unix:"):
+            endpoints = f"https://{endpoints}"
+        if not any(f"{scheme}://" in endpoints for scheme, secure in _SECURE.items() if secure):
+            return endpoints, None
+        return endpoints, Tls(self.cacert, self.cert, self.key, insecure_skip_verify=self.insecure_skip_tls_verify)

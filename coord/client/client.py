@@ -16,7 +16,7 @@ from typing import Any, Final, Self, TypeVar
 from coord import connection_url, ops
 from coord.builder import TxnBuilder
 from coord.client import address, calls, retry
-from coord.client.address import Endpoint, Password, Tls
+from coord.client.address import Credentials, Endpoint, Password, Tls
 from coord.client.auth import AsyncAuth
 from coord.client.background import AsyncHandle, AsyncPrograms, Program, health_listener
 from coord.client.calls import Call
@@ -156,7 +156,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
     Args:
         url: The URL of the cluster, see `coord.connection_url`; several in a list or separated by commas. None uses the
-            environment, or else the local server.
+            environment, or else the local server. With endpoints from the environment, ``ETCDCTL_USER``,
+            ``ETCDCTL_CACERT`` and etcdctl's other variables are the defaults of `user`, `password` and `tls`.
         namespace: A prefix for all keys, including those of recipes. Results have the keys without it.
         timeout: The default timeout of all calls.
         user: The user, if the servers use authentication.
@@ -185,7 +186,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         super().__init__(namespace=namespace, timeout=timeout)
         self._place = connection_url.find(url)
         try:
-            settings = connection_settings(self._place.url, user, password, tls)
+            settings = connection_settings(self._place.url, user, password, tls, self._place.from_environment)
             revive = self._place.async_revive if self._place.local is not None else None
             self._connection = AsyncConnection(settings, self._history, unreachable=revive)
             self._core = self._connection.core
@@ -598,19 +599,25 @@ class AsyncClientTxn(TxnBuilder):
 
 
 def connection_settings(
-    urls: str | Sequence[str], user: str | None, password: Password | None, tls: Tls | None
+    urls: str | Sequence[str], user: str | None, password: Password | None, tls: Tls | None, environment: bool = False
 ) -> Settings:
-    """The settings of a connection. The arguments `user` and `password` override those in a URL.
+    """The settings of a connection. Arguments override the URL. With `environment`, etcdctl's variables fill the rest.
 
     Raises:
         UsageError: If the endpoints are malformed, or contradict the other arguments.
     """
+    defaults = Credentials.from_environment() if environment else Credentials()
+    if tls is None and isinstance(urls, str):
+        urls, tls = defaults.secure(urls)
     found: list[Endpoint] = []
     for url in (urls,) if isinstance(urls, str) else urls:
         target = address.parse(url)
         found.extend(target.endpoints)
         if user is None and target.user is not None:
             user, password = target.user, password if password is not None else target.password
+    default_user, default_password = defaults.login
+    if user is None and default_user is not None:
+        user, password = default_user, password if password is not None else default_password
     if tls is not None and not any(endpoint.secure for endpoint in found):
         raise UsageError("tls was given, but no endpoint is https://")
     return Settings(tuple(dict.fromkeys(found)), tls, user, password)

@@ -44,6 +44,8 @@ def test_errors_of_the_file_system_are_reported_in_one_line(tmp_path: Path) -> N
         (("watch", "a", "--", "reload"), "does not run commands"),
         (("get", "a", "--rev", "9223372036854775808"), "9223372036854775807"),
         (("put", "a", "b", "--lease", "10000000000000000"), "is not a lease id"),
+        (("get", "a", "--command-timeout", "soon"), "'soon' is not a duration"),
+        (("snapshot", "restore", "a", "--mark-compacted", "--bump-revision", "9" * 20), str(1 << 62)),
         (("member", "remove", "10000000000000000"), "is not a member id"),
     ],
 )
@@ -55,7 +57,7 @@ def test_invalid_arguments_are_refused(words: tuple[str, ...], told: str) -> Non
 
 
 def test_certificates_are_ignored_for_endpoints_without_tls() -> None:
-    with coord("--endpoints", "http://127.0.0.1:1", "--command-timeout", "0.5", "--cacert", "ca.pem", "get", "a") as it:
+    with coord("--endpoints", "http://127.0.0.1:1", "--command-timeout=500ms", "--cacert", "ca.pem", "get", "a") as it:
         assert it.end() == 1
         assert "Connection refused" in it.text
     with coord("--endpoints", "127.0.0.1:1", "--cacert", "none.pem", "get", "a") as it:

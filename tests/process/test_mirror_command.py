@@ -58,3 +58,37 @@ def test_it_continues_after_it_was_killed() -> None:
             assert mirror.end() == 128 + signal.SIGTERM, mirror.text
             assert "Traceback" not in mirror.text
         assert copy.get("/elsewhere") is None
+
+
+def test_each_cluster_has_its_own_user_and_limit() -> None:
+    with (
+        running("bundled", flags=["--bcrypt-cost=4"]) as one,
+        running("bundled", flags=["--bcrypt-cost=4", "--max-txn-ops=3"]) as other,
+        coord.connect(one.endpoint, user="root", password="one") as source,
+        coord.connect(other.endpoint, user="root", password="other") as copy,
+    ):
+        for client, password in ((source, "one"), (copy, "other")):
+            client.auth.add_user("root", password)
+            client.auth.grant_role("root", "root")
+            client.auth.enable()
+        revision = source.put("/app/earlier", "x").revision + 1
+        source.txn().then(*(ops.put(f"/app/{name}", "x") for name in ("", *"abcde"))).commit()
+        words = ["mirror", other.endpoint, f"--endpoints={one.endpoint}", "--user=root:one", "--dest-user=root:other"]
+        with command(*words, "--prefix=/app/", "--no-dest-prefix", "--max-txn-ops=3", f"--rev={revision}") as mirror:
+            mirror.wait_for("skipping '/app/'")
+            until(lambda: copy.get("e"), "the last key is copied")
+        assert [key for key in keys(copy, "") if not key.startswith(b"coord/")] == [b"a", b"b", b"c", b"d", b"e"]
+
+
+def test_it_deletes_nothing_if_the_source_has_lost_data() -> None:
+    with running("bundled") as one, running("bundled") as other, coord.connect(other.endpoint) as copy:
+        with coord.connect(one.endpoint) as source:
+            source.put("key", "x")
+        with command("mirror", other.endpoint, "--endpoints", one.endpoint):
+            until(lambda: copy.get("key"), "the key is copied")
+        one.kill()
+        one.lose_data()
+        one.start()
+        with command("mirror", other.endpoint, "--endpoints", one.endpoint) as mirror:
+            assert (mirror.end(), "the source has lost data" in mirror.text) == (1, True)
+        assert copy.get("key") is not None

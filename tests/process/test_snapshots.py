@@ -14,8 +14,6 @@ import pytest
 
 import coord
 from coord.errors import Compacted, PermissionDenied
-from coord.server.member.snapshots import restore
-from coord.server.settings.config import ServerConfig
 from coord.wire import methods, rpc_pb2
 from tests import golang
 from tests.conftest import make_server
@@ -126,13 +124,9 @@ def test_cluster_begins_with_a_snapshot(tmp_path: Path) -> None:
     cluster = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(members))
     try:
         for number, member in enumerate(members):
-            config = ServerConfig(
-                name=f"m{number}",
-                data_dir=str(member.data_dir),
-                initial_cluster=cluster,
-                initial_advertise_peer_urls=[member.peer_url],
-            )
-            restore(file, config, bump_revision=1000)
+            own = (f"--name=m{number}", "--data-dir", member.data_dir, "--initial-advertise-peer-urls", member.peer_url)
+            common = (f"--initial-cluster={cluster}", "--bump-revision=1000", "--mark-compacted")
+            run(*COORD, "snapshot", "restore", file, *own, *common)
             member.start(flags=[f"--name=m{number}"], wait=False)
         with coord.connect([member.endpoint for member in members], timeout=20) as client:
             assert client.put("other", "v").revision == revision + 1001

@@ -46,6 +46,10 @@ def test_import_is_light(statement):
     report([name for name in sorted(loaded) if name in HEAVY or name.startswith(("coord.server.", "coord.testing."))])
 
 
+def test_the_command_starts_without_the_server():
+    assert not loaded_by("import coord.cli.main") & {"grpc", "lmdb", "structlog"}
+
+
 def test_import_says_nothing():
     """No warning of any kind, on any supported runtime of protobuf and grpc."""
     done = subprocess.run(

@@ -45,7 +45,8 @@ class Client(ClientBase, Recipes):
 
     Args:
         url: The URL of the cluster, see `coord.connection_url`; several in a list or separated by commas. None uses the
-            environment, or else the local server.
+            environment, or else the local server. With endpoints from the environment, ``ETCDCTL_USER``,
+            ``ETCDCTL_CACERT`` and etcdctl's other variables are the defaults of `user`, `password` and `tls`.
         namespace: A prefix for all keys, including those of recipes. Results have the keys without it.
         timeout: The default timeout of all calls.
         user: The user, if the servers use authentication.
@@ -74,7 +75,7 @@ class Client(ClientBase, Recipes):
         super().__init__(namespace=namespace, timeout=timeout)
         self._place = connection_url.find(url)
         try:
-            settings = connection_settings(self._place.url, user, password, tls)
+            settings = connection_settings(self._place.url, user, password, tls, self._place.from_environment)
             revive = self._place.revive if self._place.local is not None else None
             self._connection = Connection(settings, self._history, unreachable=revive)
             self._core = self._connection.core

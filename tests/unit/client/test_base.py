@@ -35,6 +35,23 @@ def test_arguments_win_over_the_url() -> None:
     assert connection_settings("http://me@a:1", None, "x", None).password == "x"
 
 
+def test_the_variables_of_etcdctl_go_with_endpoints_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    def settings(*url: str, **arguments: Any) -> tuple[Any, ...]:
+        with Client(*url, **arguments) as client:
+            found = client._core.settings
+        return found.endpoints[0].secure, found.user, found.password, found.tls
+
+    monkeypatch.delenv("COORD_ENDPOINTS", raising=False)
+    for name, value in {"ENDPOINTS": "a:1", "USER": "me:p:w", "INSECURE_SKIP_TLS_VERIFY": "true"}.items():
+        monkeypatch.setenv(f"ETCDCTL_{name}", value)
+    assert settings() == (True, "me", "p:w", Tls(insecure_skip_verify=True))
+    assert settings(user="you", password="x")[1:3] == ("you", "x")
+    assert settings("b:1") == (False, None, None, None)
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", "http://a:1")
+    monkeypatch.setenv("ETCDCTL_PASSWORD", "other")
+    assert settings() == (False, "me", "other", None)
+
+
 @pytest.mark.parametrize("endpoints", ["", [], "ftp://a"])
 def test_no_endpoints(endpoints: Any) -> None:
     with pytest.raises(UsageError):
