@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from coord.client.address import Tls
 
@@ -37,6 +40,19 @@ class Authority:
         signing = ("-CAcreateserial", "-CA", self.ca, "-CAkey", self.home / "ca.key")
         _openssl("x509", "-req", "-days", "2", *signing, "-in", request, "-out", cert, "-extfile", extra)
         return cert, key
+
+    def revoke(self, cert: Path) -> Path:
+        """A revocation list with this certificate."""
+        issuer = x509.load_pem_x509_certificate(self.ca.read_bytes())
+        key = serialization.load_pem_private_key((self.home / "ca.key").read_bytes(), None)
+        serial = x509.load_pem_x509_certificate(cert.read_bytes()).serial_number
+        now = datetime.now(UTC)
+        one = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now).build()
+        revoked = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject).add_revoked_certificate(one)
+        made = revoked.last_update(now).next_update(now + timedelta(days=1)).sign(key, hashes.SHA256())  # type: ignore[arg-type]  # an EC key
+        path = self.home / "revoked.crl"
+        path.write_bytes(made.public_bytes(serialization.Encoding.DER))
+        return path
 
     def tls(self, name: str = "client") -> Tls:
         """What a client shows and believes."""

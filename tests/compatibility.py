@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coord.server.settings.flags import FLAGS, Support
-from coord.wire.methods import HASH_KV, KV_RANGE_STREAM, METHODS, SNAPSHOT
+from coord.wire.methods import DEFRAGMENT, KV_RANGE_STREAM, METHODS, SNAPSHOT
 from tests.conformance.differences import BY_CASE, CRASH, DIFFERENCES, Difference
 from tests.etcd_suites import FAILING, NOT_APPLICABLE
 
@@ -29,8 +29,9 @@ the tables that the project's tests check with both servers.
 
 gRPC's health service is the same, too. Messages and codes of errors are those of etcd.
 
-HashKV differs because the server does not keep the hashes of compactions. RangeStream and Snapshot differ because a
-connection runs only so many at a time. A connection has [more limits](server.md#connections) that etcd does not have.
+RangeStream and Snapshot differ because a connection runs only so many at a time. A connection has
+[more limits](server.md#connections) that etcd does not have. Defragment is refused while the member sends a snapshot.
+The other differences are [below](#all-differences).
 
 ## HTTP
 
@@ -38,14 +39,18 @@ connection runs only so many at a time. A connection has [more limits](server.md
 |---|---|
 {paths}
 
-`/v3/…` is the JSON gateway. The differences are in the last table.
+`/v3/…` is the JSON gateway. It ignores the common name in a client's certificate, where etcd refuses the request. Its
+other differences are [below](#all-differences). These paths need HTTP/1.1, and the pages only answer GET.
 
 ## Flags
 
 {flags}
 
-Different: `cors`, `host-whitelist` and `enable-v2` have other defaults on loopback addresses. `max-concurrent-streams`
-is 10,000 by default, where etcd has no limit.
+Different:
+
+{different}
+
+Names with the prefix `experimental-` are accepted, too. The hidden flags of etcd 0.4, which etcd ignores, are not.
 
 [Server](server.md#settings) says what the flags mean.
 
@@ -89,11 +94,17 @@ _MISSING = {"/debug/pprof"}
 
 _SUPPORT = {
     Support.SET: "Same",
-    Support.ACCEPTED: "Accepted, without effect",
+    Support.ACCEPTED: "Accepted without effect, and with a warning unless they have their default",
     Support.REFUSED: "Not supported, and refused unless they have their default",
 }
-_EXPLAINED_IN_TEXT = (HASH_KV, KV_RANGE_STREAM, SNAPSHOT)
-_OTHER_DEFAULT = ("cors", "host-whitelist", "enable-v2", "max-concurrent-streams")
+_EXPLAINED_IN_TEXT = (DEFRAGMENT, KV_RANGE_STREAM, SNAPSHOT)
+_DIFFERENT_FLAGS = {
+    **dict.fromkeys(("cors", "host-whitelist", "enable-v2"), "another default on loopback addresses"),
+    "max-concurrent-streams": "10,000 by default, where etcd has no limit",
+    **dict.fromkeys(("client-cert-auth", "peer-client-cert-auth"), "needs a file of trusted CAs, not the system's"),
+    "cipher-suites": "no suites with RC4 or 3DES",
+    "feature-gates": "each gate must be named; `AllAlpha` and `AllBeta` are refused",
+}
 _OWN = {"idle-stop", "ready-fd", "discovery-srv-resolver"}
 
 
@@ -103,6 +114,7 @@ def document() -> str:
         calls="\n".join(_calls()),
         paths="\n".join(_paths()),
         flags="\n\n".join(_flags()),
+        different="\n".join(f"* `{name}`: {how}." for name, how in _DIFFERENT_FLAGS.items()),
         differences="\n".join(_difference(each) for each in DIFFERENCES),
         failing=_tests(FAILING),
         not_applicable=_tests(NOT_APPLICABLE),
@@ -132,8 +144,9 @@ def _paths() -> Iterator[str]:
 def _flags() -> Iterator[str]:
     found: dict[Support, list[str]] = {support: [] for support in _SUPPORT}
     for flag in FLAGS.values():
-        if flag.name not in (*_OWN, *_OTHER_DEFAULT):
-            found[Support.SET if flag.text else flag.support].append(f"`{flag.name}`")
+        if flag.name not in (*_OWN, *_DIFFERENT_FLAGS):
+            reason = f" ({flag.reason})" if flag.reason else ""
+            found[Support.SET if flag.text else flag.support].append(f"`{flag.name}`{reason}")
     for support, names in found.items():
         yield f"{_SUPPORT[support]}: {', '.join(names)}."
 

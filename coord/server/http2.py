@@ -7,11 +7,10 @@ opens a `Stream` for each request. A `FrameWriter` sends the responses within th
 No client can block the event loop or fill the memory: each connection is served in slices of a few milliseconds, and
 requests of a client that does not read its responses are deferred.
 
-h2spec 2.2.1 passes 130 of its 145 tests and skips 4, which need a response with a body; etcd passes 114. These fail:
+h2spec 2.2.1 passes 132 of its 145 tests and skips 4, which need a response with a body; etcd passes 114. These fail:
 
 - four expect a successful response, or a stream that stays open. Their requests are not gRPC, so they are refused;
-- two demand that the length of the body equals `content-length`, and two check the values of `te` and `:path`. gRPC has
-  its own rules for them;
+- two demand that the length of the body equals `content-length`. gRPC messages have a length of their own;
 - one expects no answer to an invalid preface. The same port serves HTTP/1.1, which answers with an error;
 - two are about priorities, which RFC 9113 has removed.
 
@@ -397,9 +396,7 @@ class FrameReader:
         self._open_stream = open_stream
         self._writer = writer
         self._monitor = monitor
-        self._decoder = Decoder(
-            lambda headers: parse_headers(headers) if _are_allowed(tuple([name for name, _ in headers])) else None
-        )
+        self._decoder = Decoder(lambda headers: parse_headers(headers) if _is_well_formed(headers) else None)
         self._header_block: bytearray | None = None  # waits for CONTINUATION frames
         self._header_block_start = (0, 0)  # its stream id and flags
         self._consumed = 0  # bytes for which the connection window was not updated yet
@@ -631,9 +628,15 @@ _PSEUDO_HEADERS = ([b":authority", b":method", b":path", b":scheme"], [b":method
 _CONNECTION_HEADERS = frozenset((b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"))
 
 
+def _is_well_formed(headers: Sequence[Header]) -> bool:
+    """Whether a request may have these headers. Source: RFC 9113 sections 8.2 and 8.3."""
+    values = dict(headers)
+    valid = values.get(b":path") != b"" and values.get(b"te", b"trailers") == b"trailers"
+    return valid and _are_allowed(tuple([name for name, _ in headers]))
+
+
 @lru_cache(maxsize=100)  # clients repeat the names of their headers, even if a value is new in each request
 def _are_allowed(names: tuple[bytes, ...]) -> bool:
-    """Whether a request may have headers with these names. Source: RFC 9113 sections 8.2 and 8.3."""
     pseudo = sorted(takewhile(lambda name: name.startswith(b":"), names))
     return pseudo in _PSEUDO_HEADERS and not any(
         name.startswith(b":") or name != name.lower() or name in _CONNECTION_HEADERS for name in names[len(pseudo) :]

@@ -68,7 +68,8 @@ TWO_NUMBERS = struct.Struct(">LL")
 
 # The header blocks of a successful response. They use only the static table of HPACK, so they are the same bytes each
 # time. The first byte sets the size of the dynamic table to 0; clients that ask for a smaller table expect this.
-_STARTED = b"\x20\x88\x0f\x10\x10application/grpc"
+_NO_TABLE, _STATUS_200, _CONTENT_TYPE = b"\x20", b"\x88", b"\x0f\x10\x10application/grpc"
+_STARTED = _NO_TABLE + _STATUS_200 + _CONTENT_TYPE
 _ENDED_WELL = b"\x00\x0bgrpc-status\x010"
 _ANSWER = struct.Struct(f">5sL{len(_STARTED)}sHBBBLBL")
 _ANSWER_END = struct.Struct(f">5sL{len(_ENDED_WELL)}s")
@@ -144,9 +145,10 @@ def start(stream_id: int) -> bytes:
     return frame(HEADERS, END_HEADERS, stream_id, _STARTED)
 
 
-def end(stream_id: int, code: int, text: str, *, started: bool) -> bytes:
+def end(stream_id: int, code: int, text: str, *, started: bool, http_status: int = 200) -> bytes:
     """Encode the trailers of a response, and its headers unless `started` says that they were sent."""
-    block = b"" if started else _STARTED
+    status = _STATUS_200 if http_status == 200 else hpack.plain(b":status", str(http_status).encode())
+    block = b"" if started else _NO_TABLE + status + _CONTENT_TYPE
     block += hpack.plain(b"grpc-status", str(code).encode())
     if text:
         # The message can contain long names from the request. It is cut, so that one frame is enough.

@@ -36,7 +36,10 @@ class Difference(NamedTuple):
 
 _PROGRESS = "since 3.4.25 dropped unless all watchers of the stream are synced and there is one"
 
+_SLOW_JSON = "converting it would delay other clients; gRPC has no such limit"
+
 _SINCE_36 = "etcd34", "etcd35"  # those that answer in the old way
+_ALL = (*_SINCE_36, "etcd36", "etcd37")
 
 DIFFERENCES: tuple[Difference, ...] = (
     Difference("range: unknown sort_order", "refused", dict.fromkeys(_SINCE_36, "ignored"), "checked since 3.6"),
@@ -93,6 +96,20 @@ DIFFERENCES: tuple[Difference, ...] = (
         "there is no older format to which it could lead",
         ("/etcdserverpb.Maintenance/Downgrade",),
     ),
+    Difference(
+        "hash: after a change of roles",
+        "same",
+        dict.fromkeys(_ALL, "different"),
+        "it covers only the keys, like HashKV",
+        ("/etcdserverpb.Maintenance/Hash",),
+    ),
+    Difference(
+        "hash of keys: at the revision of a compaction",
+        "computed",
+        {"etcd34": "refused", **dict.fromkeys(("etcd35", "etcd36", "etcd37"), "remembered")},
+        "etcd hashes all keys during each compaction, which would take too long in Python",
+        ("/etcdserverpb.Maintenance/HashKV",),
+    ),
     Difference("http: addresses of its own", "served", {"etcd34": CRASH}, "3.4.23 does not know the settings"),
     Difference("http: /livez and /readyz", "served", {"etcd34": "missing"}, "served since 3.4.29"),
     Difference(
@@ -104,16 +121,23 @@ DIFFERENCES: tuple[Difference, ...] = (
     Difference(
         "http: web page, loopback address",
         "refused",
-        dict.fromkeys(("etcd34", "etcd35", "etcd36", "etcd37"), "answered"),
+        dict.fromkeys(_ALL, "answered"),
         "any page that a user of the machine visits could change the data; see --cors and --host-whitelist",
         ("/v3/…",),
     ),
     Difference(
         "http: malformed request of a stream",
         "refused",
-        dict.fromkeys(("etcd34", "etcd35", "etcd36", "etcd37"), "ignored"),
+        dict.fromkeys(_ALL, "ignored"),
         "the client learns what is wrong, instead of waiting for an answer",
         ("/v3/…",),
+    ),
+    *(
+        Difference(f"http: {case}", "refused", dict.fromkeys(_ALL, "answered"), _SLOW_JSON, ("/v3/…",))
+        for case in ("request of a stream above 64 KiB", "request with more than 20,000 JSON values")
+    ),
+    Difference(
+        "http: WebSocket", "refused", dict.fromkeys(_ALL, "accepted"), "streams work with plain HTTP", ("/v3/…",)
     ),
 )
 

@@ -54,6 +54,7 @@ KEYS = (
     Ask("/v3/kv/range", {"key": FOO, "range_end": "Zm9w"}, 200, at(2, kvs=[KV], count="1")),
     Ask("/v3/kv/range", {"key": FOO, "rangeEnd": "Zm9w", "countOnly": True}, 200, at(2, count="1")),
     Ask("/v3/kv/range", {"key": FOO, "sort_order": "DESCEND", "limit": "1", "?": 1}, 200, at(2, kvs=[KV], count="1")),
+    Ask("/v3/kv/range", {"key": f"{FOO}\n", "count_only": True}, 200, at(2, count="1")),  # as `base64` prints it
     Ask("/v3beta/kv/range", {"key": BAR}, 200, at(2)),
     Ask(
         "/v3/kv/txn",
@@ -207,7 +208,30 @@ def test_pages(server, expected):
         assert b'"etcdcluster":"3.' in gateway.send("/version").read()
 
 
-def test_metrics_of_keys(gateway):
+def test_pages_say_why_the_server_is_unhealthy(newest_rules, gateway):
+    for alarm in ("NOSPACE", "CORRUPT"):
+        assert gateway.status("/v3/maintenance/alarm", {"action": "ACTIVATE", "memberID": 1, "alarm": alarm}) == 200
+    check(
+        gateway,
+        (
+            Ask("/health?exclude=CORRUPT", None, 503, {"health": "false", "reason": "ALARM NOSPACE"}),
+            Ask("/health?exclude=NOSPACE", None, 503, {"health": "false", "reason": "ALARM CORRUPT"}),
+            Ask("/health?exclude=NOSPACE&exclude=CORRUPT", None, 200, {"health": "true", "reason": ""}),
+            Ask("/readyz/data_corruption", None, 503, "[-]data_corruption failed: alarm activated: CORRUPT\n\n"),
+            Ask("/readyz", None, 503, ANY),
+            Ask("/readyz?exclude=data_corruption", None, 200, "ok\n"),
+            Ask("/livez", None, 200, "ok\n"),
+        ),
+    )
+
+
+def test_a_health_check_with_http2_is_no_success(newest_rules, server):
+    """Without TLS, HTTP/2 is only for gRPC."""
+    curl = ["curl", "-s", "--http2-prior-knowledge", "-w", "%{http_code}", f"{server.endpoint}/health"]
+    assert subprocess.run(curl, capture_output=True, check=False).stdout == b"415"
+
+
+def test_metrics(gateway):
     for value in (BAR, BAR, FOO):
         gateway.status("/v3/kv/put", {"key": value, "value": BAR})
     gateway.status("/v3/kv/deleterange", {"key": FOO})
@@ -215,6 +239,10 @@ def test_metrics_of_keys(gateway):
     found = dict(line.rsplit(maxsplit=1) for line in page.splitlines())
     names = "etcd_mvcc_put_total", "etcd_mvcc_delete_total", "etcd_debugging_mvcc_keys_total"
     assert [found[name] for name in names] == ["3", "1", "1"]
+    assert found["etcd_server_has_leader"] == found["etcd_server_leader_changes_seen_total"] == "1"
+    assert float(found["etcd_server_proposals_committed_total"]) > 4
+    assert float(found["etcd_disk_wal_fsync_duration_seconds_count"]) >= 4
+    assert 0 < float(found["process_open_fds"]) < float(found["process_max_fds"])
 
 
 def test_users(fresh_server):
@@ -266,6 +294,30 @@ def test_malformed_request_of_a_stream(server, expected):
         response = gateway.send("/v3/lease/keepalive", {"ID": "one"})
         told = "refused" if response.status == 400 else "ignored"
         assert told == expected("http: malformed request of a stream")
+
+
+def test_large_request_of_a_stream(server, expected):
+    with connected(server.target) as gateway:
+        status = gateway.send("/v3/watch", {"create_request": {"key": FOO * 100_000}}).status
+    assert {200: "answered", 429: "refused"}[status] == expected("http: request of a stream above 64 KiB")
+
+
+def test_request_with_many_values(server, expected):
+    with connected(server.target) as gateway:
+        status = gateway.status("/v3/kv/range", {"key": FOO, "unknown": [0] * 21_000})
+    assert {200: "answered", 429: "refused"}[status] == expected("http: request with more than 20,000 JSON values")
+
+
+def test_websocket(server, expected):
+    upgrade = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec_WebSocket_Version": "13"}
+    with connected(server.target) as gateway:
+        status = gateway.send("/v3/watch", Sec_WebSocket_Key="dGhlIHNhbXBsZSBub25jZQ==", **upgrade).status
+    assert {101: "accepted", 501: "refused"}[status] == expected("http: WebSocket")
+
+
+def test_the_gateway_can_be_switched_off(fresh_server):
+    with connected(fresh_server("--enable-grpc-gateway=false").target) as gateway:
+        assert (gateway.status("/v3/kv/put", PAIR), gateway.status("/version")) == (404, 200)
 
 
 @pytest.mark.parametrize("header", ["Host", "Origin"])

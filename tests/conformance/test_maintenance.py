@@ -253,6 +253,25 @@ def test_hash_of_the_database(wire, prefix):
     assert wire.call(methods.HASH, rpc_pb2.HashRequest()).hash != before.hash
 
 
+def test_what_the_hashes_cover(fresh, expected):
+    wire = fresh()
+    revision = [wire.put(b"key", value).header.revision for value in (b"1", b"2")][-1]
+    of_database, of_keys = rpc_pb2.HashRequest(), rpc_pb2.HashKVRequest(revision=revision)
+
+    before = wire.call(methods.HASH, of_database).hash
+    wire.call(methods.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="new"))
+    same = wire.call(methods.HASH, of_database).hash == before
+    assert ("same" if same else "different") == expected("hash: after a change of roles")
+
+    before = wire.call(methods.HASH_KV, of_keys).hash
+    wire.compact(revision, physical=True)
+    try:
+        answer = "remembered" if wire.call(methods.HASH_KV, of_keys).hash == before else "computed"
+    except grpc.RpcError:
+        answer = "refused"
+    assert answer == expected("hash of keys: at the revision of a compaction")
+
+
 def test_downgrade_is_checked(newest_rules, wire):
     major, minor, _ = wire.status().version.split(".")
 

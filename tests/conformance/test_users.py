@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+from base64 import b64encode
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
+import bcrypt
 import grpc
 import pytest
 
@@ -118,6 +122,21 @@ def test_changes_and_their_refusals(fresh: Callable[..., Wire]) -> None:
     assert status_of(wire, methods.KV_PUT, pb.PutRequest(key=b"k"), token) == OK  # nobody looks at it
 
 
+def test_a_new_password_may_be_hashed_by_the_caller(fresh: Callable[..., Wire]) -> None:
+    wire = fresh(*FLAGS)
+    enable(wire)
+
+    def change(hashed: str, token: tuple[str, str]) -> Status:
+        request = pb.AuthUserChangePasswordRequest(name="root", hashedPassword=hashed)
+        return status_of(wire, methods.USER_CHANGE_PASSWORD, request, token)
+
+    assert change("no base64", login(wire)) == statuses.NO_PASSWORD_USER
+    assert change(b64encode(bcrypt.hashpw(b"new", bcrypt.gensalt(4))).decode(), login(wire)) == OK
+    assert change(b64encode(b"no hash").decode(), login(wire, password="new")) == OK
+    again = pb.AuthenticateRequest(name="root", password="new")
+    assert status_of(wire, methods.AUTHENTICATE, again) == statuses.AUTH_FAILED
+
+
 def test_leases_expire_while_authentication_is_enabled(fresh: Callable[..., Wire]) -> None:
     """The server revokes them itself, and has no token."""
     wire = fresh(*FLAGS)
@@ -147,6 +166,18 @@ def test_json_web_tokens(fresh: Callable[..., Wire], tmp_path: Path) -> None:
         wire.call(methods.KV_RANGE, pb.RangeRequest(key=b"k"), metadata=(token,))
 
 
+def test_a_json_web_token_expires_and_the_client_gets_another(fresh: Callable[..., Wire], tmp_path: Path) -> None:
+    (tmp_path / "key").write_text("k" * 32)
+    wire = fresh(*FLAGS, f"--auth-token=jwt,sign-method=HS256,priv-key={tmp_path / 'key'},ttl=2s")
+    enable(wire)
+    write = pb.PutRequest(key=b"k")
+    with coord.connect(wire.server.endpoint, user="root", password="secret") as client:
+        client.put("k", "1")
+        token = login(wire)
+        until(lambda: status_of(wire, methods.KV_PUT, write, token) == statuses.INVALID_AUTH_TOKEN, "it expires")
+        client.put("k", "2")
+
+
 def test_user_in_the_certificate(server_kind: str, tmp_path: Path) -> None:
     authority = Authority(tmp_path / "ca")
     cert, key = authority.issue("server")
@@ -171,3 +202,8 @@ def test_user_in_the_certificate(server_kind: str, tmp_path: Path) -> None:
                 client.put("other", "x")
             with coord.connect(url, tls=authority.tls("cert"), user="root", password="secret") as root:
                 root.put("other", "x")  # a token counts more
+            tls = authority.tls("cert")
+            files = {"ENDPOINTS": url, "CACERT": tls.ca, "CERT": tls.cert, "KEY": tls.key}
+            variables = {f"ETCDCTL_{name}": str(value) for name, value in files.items()}
+            with patch.dict(os.environ, variables, clear=True), coord.connect() as configured:
+                configured.put("mine", "y")

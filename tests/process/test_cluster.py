@@ -9,6 +9,8 @@ import statistics
 import sys
 import threading
 import time
+import urllib.error
+import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -462,3 +464,20 @@ def test_a_range_stream_needs_a_quorum_unless_it_is_serializable() -> None:
         assert list(read(rpc_pb2.RangeRequest(key=b"k", serializable=True), timeout=20))
         with pytest.raises(grpc.RpcError):
             list(read(rpc_pb2.RangeRequest(key=b"k"), timeout=1))
+
+
+def test_a_member_without_a_quorum_is_alive_but_not_ready() -> None:
+    def page(path: str) -> tuple[int, str]:
+        try:
+            response = urllib.request.urlopen(f"{alone.endpoint}{path}", timeout=30)
+        except urllib.error.HTTPError as error:
+            response = error
+        with response:
+            return response.status, response.read().decode()
+
+    with running_cluster("bundled", 2, flags=FAST) as (alone, other):
+        other.close()
+        until(lambda: page("/health") == (503, '{"health":"false","reason":"RAFT NO LEADER"}\n'), "it has no leader")
+        status, text = page("/readyz")
+        assert (status, "[-]linearizable_read failed: " in text) == (503, True)
+        assert page("/livez")[0] == page("/health?serializable=true")[0] == 200

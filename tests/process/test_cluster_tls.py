@@ -191,14 +191,14 @@ def _files(cluster: Cluster, number: int) -> tuple[Path, Path]:
     return home / f"m{number}.pem", home / f"m{number}.key"
 
 
-def joiner(stack: ExitStack, first: ServerProcess, authority: Authority, name: str) -> ServerProcess:
+def joiner(stack: ExitStack, first: ServerProcess, authority: Authority, name: str, *flags: str) -> ServerProcess:
     member = stack.enter_context(ServerProcess("bundled"))
     member.peer_url = member.peer_url.replace("http:", "https:")
     with Client(first.endpoint, timeout=20) as client:
         client.maintenance.add_member([member.peer_url], learner=True)
     both = f"--initial-cluster=first={first.peer_url},{name}={member.peer_url}"
     words = [f"--name={name}", both, "--initial-cluster-state=existing", *only("member", authority, name)]
-    return member.start(flags=words, wait=False)
+    return member.start(flags=[*words, *flags], wait=False)
 
 
 def only(common_name: str, authority: Authority, name: str) -> list[str]:
@@ -218,6 +218,18 @@ def test_a_common_name_may_be_asked_for(tmp_path: Path) -> None:
         joiner(stack, first, authority, "stranger")
         reason = "authentication failed: common name stranger"
         until(lambda: reason in first.log(), "the stranger to be refused", PATIENCE)
+
+
+def test_a_certificate_for_outgoing_connections_may_be_revoked(tmp_path: Path) -> None:
+    authority = Authority(tmp_path / "ca")
+    cert, key = authority.issue("outgoing")
+    with ExitStack() as stack:
+        first = stack.enter_context(ServerProcess("bundled"))
+        first.peer_url = first.peer_url.replace("http:", "https:")
+        flags = ["--name=first", f"--initial-cluster=first={first.peer_url}", *only("outgoing", authority, "first")]
+        first.start(flags=[*flags, f"--peer-crl-file={authority.revoke(cert)}"])
+        joiner(stack, first, authority, "second", f"--peer-client-cert-file={cert}", f"--peer-client-key-file={key}")
+        until(lambda: "is revoked" in first.log(), "the second member to be refused", PATIENCE)
 
 
 def test_members_may_make_their_own_certificates(tmp_path: Path) -> None:

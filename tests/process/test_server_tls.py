@@ -7,30 +7,38 @@ import socket
 import ssl
 import subprocess
 from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
 
 from coord.server.settings import flags
 from coord.wire import frames
 from tests.authority import Authority
 from tests.conftest import make_server
 from tests.golang import GoMissing, program
+from tests.process.actors import coord
 from tests.servers import ServerProcess
 from tests.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 
-def is_served(server: ServerProcess, ca: Path, cert: tuple[Path, Path] | None = None, *, tls13: bool = True) -> bool:
+def is_served(
+    server: ServerProcess,
+    ca: Path,
+    cert: tuple[Path, Path] | None = None,
+    *,
+    version: ssl.TLSVersion | None = None,
+    cipher: str = "DEFAULT",
+) -> bool:
     """Whether the server answers a ping that is sent with TLS."""
     context = ssl.create_default_context(cafile=ca)
     context.set_alpn_protocols(["h2"])
-    if not tls13:
-        context.maximum_version = ssl.TLSVersion.TLSv1_2
+    context.set_ciphers(cipher)
+    if version is not None:
+        context.minimum_version = context.maximum_version = version
     if cert is not None:
         context.load_cert_chain(*cert)
     ping = frames.frame(frames.SETTINGS, 0, 0) + frames.frame(frames.PING, 0, 0, b"12345678")
@@ -51,20 +59,6 @@ def is_served(server: ServerProcess, ca: Path, cert: tuple[Path, Path] | None = 
     return True
 
 
-def revoke(authority: Authority, cert: Path) -> Path:
-    """A revocation list with this certificate."""
-    issuer = x509.load_pem_x509_certificate(authority.ca.read_bytes())
-    key = serialization.load_pem_private_key((authority.home / "ca.key").read_bytes(), None)
-    serial = x509.load_pem_x509_certificate(cert.read_bytes()).serial_number
-    now = datetime.now(UTC)
-    one = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now).build()
-    revoked = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject).add_revoked_certificate(one)
-    made = revoked.last_update(now).next_update(now + timedelta(days=1)).sign(key, hashes.SHA256())  # type: ignore[arg-type]  # an EC key
-    path = authority.home / "revoked.crl"
-    path.write_bytes(made.public_bytes(serialization.Encoding.DER))
-    return path
-
-
 @pytest.fixture
 def server(server_kind: str) -> Iterator[ServerProcess]:
     with make_server(server_kind, probe=False) as made:
@@ -80,22 +74,35 @@ def test_clients_need_a_certificate_that_is_allowed(server: ServerProcess, tmp_p
     )
     cert, key = authority.issue("server")
     files = [f"--cert-file={cert}", f"--key-file={key}", f"--trusted-ca-file={authority.ca}", "--client-cert-auth"]
-    restrictions = [f"--client-crl-file={revoke(authority, revoked[0])}", "--client-cert-allowed-hostname=good.test"]
+    restrictions = [f"--client-crl-file={authority.revoke(revoked[0])}", "--client-cert-allowed-hostname=good.test"]
     server.start(flags=[*files, *restrictions, "--tls-min-version=TLS1.3"])
     until(lambda: is_served(server, authority.ca, good), "the server to answer", 30)
     assert not is_served(server, authority.ca, revoked)
     assert not is_served(server, authority.ca, other)
     assert not is_served(server, authority.ca)
-    assert not is_served(server, authority.ca, good, tls13=False)
+    assert not is_served(server, authority.ca, good, version=ssl.TLSVersion.TLSv1_2)
     assert "rejected connection on client endpoint" in server.log()
 
 
+def test_versions_and_ciphers_can_be_restricted(server: ServerProcess, tmp_path: Path) -> None:
+    authority = Authority(tmp_path / "ca")
+    cert, key = authority.issue("server")
+    suites = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_128_GCM_SHA256"
+    limits = ["--tls-max-version=TLS1.2", f"--cipher-suites={suites}"]
+    server.start(flags=[f"--cert-file={cert}", f"--key-file={key}", *limits])
+    until(lambda: is_served(server, authority.ca, cipher="ECDHE-ECDSA-AES128-GCM-SHA256"), "the server to answer", 30)
+    assert not is_served(server, authority.ca, cipher="ECDHE-ECDSA-AES256-GCM-SHA384")
+    assert not is_served(server, authority.ca, version=ssl.TLSVersion.TLSv1_3)
+
+
 def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
-    server.start(
-        flags=["--auto-tls", "--tls-max-version=TLS1.2", "--cipher-suites=TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"]
-    )
+    server.start(flags=["--auto-tls", "--self-signed-cert-validity=3"])
     cert = server.data_dir / "fixtures" / "client" / "cert.pem"
-    until(lambda: cert.exists() and is_served(server, cert, tls13=False), "the server to answer", 30)
+    until(lambda: cert.exists() and is_served(server, cert), "the server to answer", 30)
+    expiry = x509.load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
+    assert round((expiry - datetime.now(UTC)).days / 365) == 3
+    with coord("put", "a", "b", "--endpoints", server.target, "--insecure-skip-tls-verify") as command:
+        assert (command.end(), command.text) == (0, "OK")
     made = cert.read_bytes()
     server.kill()
     server.start()

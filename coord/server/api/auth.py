@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import secrets
 import string
+from base64 import b64decode
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -174,12 +175,16 @@ class AuthApi:
         """Change the password of a user, whose simple tokens then become invalid.
 
         Raises:
-            Refused: If the password is too long, or the request cannot be accepted now.
+            Refused: If the password is too long, its hash is not base64, or the request cannot be accepted now.
         """
-        if not request.password:  # locks the user out, as in etcd
-            request.hashedPassword = ""
-            return self._replica.propose_for(ctx.identity, user_change_password=request)
-        return pending_for(self._with_hash(ctx, request, "user_change_password"))
+        if request.password:
+            return pending_for(self._with_hash(ctx, request, "user_change_password"))
+        # The caller has made the hash. An empty one locks the user out, as in etcd.
+        try:
+            b64decode(request.hashedPassword, validate=True)
+        except ValueError:
+            raise Refused(statuses.NO_PASSWORD_USER) from None  # etcd's answer
+        return self._replica.propose_for(ctx.identity, user_change_password=request)
 
     async def _with_hash(self, ctx: Context, request: Any, field: str) -> Any:
         """Propose a request with the hash instead of the password, so that the password is never written to a disk."""

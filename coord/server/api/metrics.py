@@ -7,6 +7,7 @@ Source: Prometheus, "Exposition formats"; etcd server/etcdserver/metrics.go.
 
 from __future__ import annotations
 
+import os
 import resource
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,6 +22,7 @@ from coord.wire.methods import Kind
 Labels = dict[str, str]
 Sample = tuple[Labels, float]
 
+_START_TIME = time.time()
 _GAUGE, _COUNTER = "gauge", "counter"
 _KINDS = {Kind.UNARY: "unary", Kind.SERVER_STREAM: "server_stream", Kind.BIDI: "bidi_stream"}
 _CODES = (
@@ -53,6 +55,7 @@ def _server_numbers(member: Member) -> Iterator[tuple[str, str, float]]:
     watches = state.watch_hub.statistics()
     yield "etcd_server_has_leader", _GAUGE, bool(replica.leader)
     yield "etcd_server_is_leader", _GAUGE, replica.is_leader
+    yield "etcd_server_leader_changes_seen_total", _COUNTER, metrics.leader_changes
     yield "etcd_server_is_learner", _GAUGE, state.members.is_learner(member.identity.member_id)
     yield "etcd_server_proposals_committed_total", _GAUGE, replica.commit
     yield "etcd_server_proposals_applied_total", _GAUGE, replica.applied
@@ -104,6 +107,9 @@ def _process() -> Iterator[str]:
     yield from _family("process_cpu_seconds_total", _COUNTER, [({}, time.process_time())])
     yield from _family("process_resident_memory_bytes", _GAUGE, [({}, resident)])
     yield from _family("process_virtual_memory_bytes", _GAUGE, [({}, size)])
+    yield from _family("process_open_fds", _GAUGE, [({}, len(os.listdir("/proc/self/fd")))])
+    yield from _family("process_max_fds", _GAUGE, [({}, resource.getrlimit(resource.RLIMIT_NOFILE)[0])])
+    yield from _family("process_start_time_seconds", _GAUGE, [({}, _START_TIME)])
 
 
 def _family(name: str, kind: str, samples: Iterable[Sample]) -> Iterator[str]:

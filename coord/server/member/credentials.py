@@ -87,6 +87,8 @@ class Passwords:
 
         try:
             right = await self._run(lambda: bcrypt.checkpw(raw, hashed))
+        except ValueError:  # an administrator has stored an invalid hash
+            right = False
         finally:
             del self._checks[hashed][fast]
             if not self._checks[hashed]:

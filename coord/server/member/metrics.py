@@ -91,6 +91,7 @@ class Metrics:
     snapshots: int = 0
     leases_expired: int = 0
     pauses: int = 0
+    leader_changes: int = 0
     appends_received: int = 0
     appends: defaultdict[int, Appends] = field(default_factory=lambda: defaultdict(Appends))
     fsync_seconds: Histogram = field(default_factory=_seconds)

@@ -393,6 +393,7 @@ class Network:
         self._update_timer()
         if replica.leader != self._last_leader:
             self._last_leader = replica.leader
+            replica.metrics.leader_changes += bool(replica.leader)
             _log.info(
                 "the leader changed" if replica.leader else "lost the leader",
                 leader=f"{replica.leader:x}",

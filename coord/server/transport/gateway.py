@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from time import perf_counter
-from typing import Any
+from typing import Any, TypeVar
 
 from google.protobuf import json_format
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
@@ -30,6 +30,8 @@ from coord.server.transport.http1 import BodyTooLarge, Exchange
 from coord.statuses import Refused, Status
 from coord.wire import methods
 from coord.wire.methods import Kind, Method
+
+T = TypeVar("T")
 
 URLS: dict[str, Method] = {
     "/v3/kv/range": methods.KV_RANGE,
@@ -108,6 +110,9 @@ _SUCCESS = (_JSON, ("Grpc-Metadata-Content-Type", "application/grpc"))
 _INLINE_BYTES = 1 << 10
 """Larger messages are converted by a thread: 16 KiB of JSON can take 100 ms."""
 
+_MEDIUM_BYTES = 1 << 16
+"""Larger messages have a thread of their own. Behind five large ranges, a read of 2 KB waited for three seconds."""
+
 _VALUES_MAX = 20_000
 """JSON values in a request. A megabyte of ``{},{},…`` took ten seconds to convert."""
 
@@ -126,8 +131,9 @@ class Gateway:
         self._unary = {row.method.path: table.unary(row) for row in table if row.method.kind is Kind.UNARY}
         self._receive_bytes_max = receive_bytes_max
         self._handler_failed = handler_failed
-        # One thread: however many clients send large messages, the event loop competes with one of them at a time.
-        self._converter = ThreadPoolExecutor(1, "coord-json")
+        # One thread each: however many clients send large messages, the event loop competes with two threads at most.
+        self._medium = ThreadPoolExecutor(1, "coord-json")
+        self._large = ThreadPoolExecutor(1, "coord-json-large")
 
     async def handle(self, exchange: Exchange) -> None:
         """Answer a request."""
@@ -164,17 +170,15 @@ class Gateway:
             text = await exchange.read_all(2 * limit)  # base64 needs 4/3 of the size
         except BodyTooLarge:
             raise Refused(_too_large(2 * limit, limit)) from None
-        if len(text) <= _INLINE_BYTES:
-            return _parse_first(method.request, text)
-        if method is not methods.AUTHENTICATE:
+        if len(text) > _INLINE_BYTES and method is not methods.AUTHENTICATE:
             await self._require_user(replace(row, method=method, rule=Rule.USER), call)
-        request: bytes = await self.in_thread(_parse_first, method.request, text)
+        request = await self.convert(len(text), _parse_first, method.request, text)
         if len(request) > limit:
             raise Refused(_too_large(len(request), limit))
         return request
 
     async def _require_user(self, row: Row, call: HttpCall) -> None:
-        """Refuse callers without a valid token if authentication is enabled. They could keep the thread busy."""
+        """Refuse callers without a valid token if authentication is enabled. They could keep the threads busy."""
         if self._table.authorizer is not None:
             waiting = self._table.authorizer.authorize(Context(call), row, None)
             if waiting is not None:
@@ -231,13 +235,14 @@ class Gateway:
         """Convert a response of a handler: a message, its encoding, or the parts of its encoding."""
         raw = b"".join(response) if isinstance(response, list) else response
         raw = raw if isinstance(raw, bytes) else raw.SerializeToString()
-        if len(raw) <= _INLINE_BYTES:
-            return _to_json(method.response, raw, wrap)
-        return bytes(await self.in_thread(_to_json, method.response, raw, wrap))
+        return await self.convert(len(raw), _to_json, method.response, raw, wrap)
 
-    async def in_thread(self, work: Callable[..., Any], *arguments: Any) -> Any:
-        """Run a conversion that may take long."""
-        return await asyncio.get_running_loop().run_in_executor(self._converter, work, *arguments)
+    async def convert(self, size: int, work: Callable[..., T], *arguments: Any) -> T:
+        """Run the conversion of a message of `size` bytes, in a thread if it may take long."""
+        if size <= _INLINE_BYTES:
+            return work(*arguments)
+        thread = self._medium if size <= _MEDIUM_BYTES else self._large
+        return await asyncio.get_running_loop().run_in_executor(thread, work, *arguments)
 
 
 def _too_large(size: int, limit: int) -> Status:
@@ -322,12 +327,8 @@ class _JsonStream:
 
     async def _next_request(self) -> tuple[Any, int] | None:
         """Return the next request and the position after it, None if it is incomplete."""
-        if len(self._text) - self._position <= _INLINE_BYTES:
-            return _next_message(self._method.request, self._text, self._position)
-        found: tuple[Any, int] | None = await self._gateway.in_thread(
-            _next_message, self._method.request, self._text, self._position
-        )
-        return found
+        text, position = self._text, self._position
+        return await self._gateway.convert(len(text) - position, _next_message, self._method.request, text, position)
 
     async def send(self, message: Any) -> None:
         """Send a message or its encoding. Waits while the client has much to read.
@@ -447,6 +448,7 @@ _BASE64 = re.compile(r"[\w+/-]*={0,2}", re.ASCII)
 
 def _is_base64(text: str) -> bool:
     """Whether a string is base64, with or without padding, for URLs or not."""
+    text = text.replace("\r", "").replace("\n", "")  # the command `base64` breaks long lines
     return _BASE64.fullmatch(text) is not None and (len(text) % 4 == 0 or not text.endswith("="))
 
 

@@ -190,16 +190,13 @@ class GrpcServer:
             if not listener.url.is_unix:
                 client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # HTTP/1.1 has no pings of its own
-            _, connection = await loop.connect_accepted_socket(
+            await loop.connect_accepted_socket(
                 lambda: GrpcConnection(self, loop) if http is None else HttpConnection(self, http), client, ssl=context
             )
         except OSError as error:
             # Mostly a certificate that one of the sides does not trust.
             client.close()
             _log.warning(self._rejection, address=str(listener.url), error=str(error))
-            return
-        if self._verify_addresses and connection in self._connections:
-            await self._verify_address(connection)
 
     async def _verify_address(self, connection: Connection | HttpConnection) -> None:
         reason = await listeners.address_mismatch(connection.transport)
@@ -228,7 +225,8 @@ class GrpcServer:
         if reason:
             self._reject(connection, reason)
         elif self._verify_addresses:
-            connection.transport.pause_reading()  # until `_verify_address` has asked DNS
+            connection.transport.pause_reading()  # the check may need DNS, and no request may overtake it
+            _run(self._verify_address(connection), self._connecting)
         if self._stopping:
             connection.drain()
 
@@ -253,7 +251,8 @@ class GrpcServer:
         """Start a call, or refuse it if the headers are invalid or the method is unknown."""
         found = self._methods.get(headers.path)
         if found is None or headers.error is not None:
-            end_call(connection, Stream(stream_id), headers.error or self._table.unimplemented(headers.path))
+            status = headers.error or self._table.unimplemented(headers.path)
+            end_call(connection, Stream(stream_id), status, http_status=headers.http_status)
             return
         assert isinstance(connection, GrpcConnection)
         call, method = found
@@ -374,9 +373,10 @@ class RequestHeaders:
         metadata: pairs of lower-case key and value; values of keys that end with -bin are bytes.
         timeout: seconds that the client waits, None without a limit.
         error: status for a request that cannot be handled, otherwise None.
+        http_status: 200 for gRPC. Other clients, such as health checks of load balancers, must not see a success.
     """
 
-    __slots__ = ("error", "metadata", "path", "timeout")
+    __slots__ = ("error", "http_status", "metadata", "path", "timeout")
 
     def __init__(self, headers: Sequence[Header]) -> None:
         self.path = ""
@@ -385,10 +385,13 @@ class RequestHeaders:
         self.error: Status | None = None
         values = dict(headers)
         content_type = values.get(b"content-type", b"")
-        if values.get(b":method") != b"POST":
-            self._refuse(statuses.INTERNAL, "the method of a gRPC request must be POST")
-        elif not content_type.startswith(b"application/grpc"):
+        self.http_status = 200
+        if not content_type.startswith(b"application/grpc"):
+            self.http_status = 415
             self._refuse(statuses.INVALID_ARGUMENT, f'invalid gRPC request content-type "{_text(content_type)}"')
+        elif values.get(b":method") != b"POST":
+            self.http_status = 405
+            self._refuse(statuses.INTERNAL, "the method of a gRPC request must be POST")
         for name, value in headers:
             if name == b":path":
                 self.path = _text(value)
@@ -721,9 +724,12 @@ class StreamCall(_Call):
             end_call(self._connection, self, status, headers_sent=self._headers_sent)
 
 
-def end_call(connection: Connection, stream: Stream, status: Status, *, headers_sent: bool = False) -> None:
+def end_call(
+    connection: Connection, stream: Stream, status: Status, *, headers_sent: bool = False, http_status: int = 200
+) -> None:
     """Send the final status of a call."""
-    connection.writer.end(stream, frames.end(stream.stream_id, status.code, status.text, started=headers_sent))
+    trailers = frames.end(stream.stream_id, status.code, status.text, started=headers_sent, http_status=http_status)
+    connection.writer.end(stream, trailers)
 
 
 _BLOCKED_RETRY_S = 0.01

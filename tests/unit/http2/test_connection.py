@@ -205,6 +205,8 @@ def test_other_violations_end_only_their_stream(data: bytes, code: int) -> None:
         [*HEADERS[1:], HEADERS[0]],
         [*HEADERS, ("Upper", "case")],
         [*HEADERS, ("connection", "close")],
+        [*HEADERS, ("te", "deflate")],
+        [(name, "" if name == ":path" else value) for name, value in HEADERS],
     ],
 )
 def test_a_malformed_request_is_reset(headers: list[tuple[str, str]]) -> None:

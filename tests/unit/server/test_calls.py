@@ -7,6 +7,7 @@ import gc
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any
 
+import h2.events
 import h2.settings
 import pytest
 
@@ -282,24 +283,24 @@ def test_an_unknown_method() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "code"),
+    ("name", "value", "code", "http_status"),
     [
-        ("content-type", "text/plain", statuses.INVALID_ARGUMENT),
-        (":method", "GET", statuses.INTERNAL),
-        ("grpc-encoding", "gzip", statuses.UNIMPLEMENTED),
-        ("grpc-timeout", "soon", statuses.INTERNAL),
-        ("grpc-timeout", "123456789S", statuses.INTERNAL),
-        ("trace-bin", "%", statuses.INTERNAL),
+        ("content-type", "text/plain", statuses.INVALID_ARGUMENT, "415"),
+        (":method", "GET", statuses.INTERNAL, "405"),
+        ("grpc-encoding", "gzip", statuses.UNIMPLEMENTED, "200"),
+        ("grpc-timeout", "soon", statuses.INTERNAL, "200"),
+        ("grpc-timeout", "123456789S", statuses.INTERNAL, "200"),
+        ("trace-bin", "%", statuses.INTERNAL, "200"),
     ],
 )
-def test_invalid_headers(name: str, value: str, code: int) -> None:
+def test_invalid_headers(name: str, value: str, code: int, http_status: str) -> None:
     async def what(bench: Bench) -> None:
         headers = [each for each in bench.headers() if each[0] != name]
         at = 0 if name.startswith(":") else len(headers)
         headers.insert(at, (name, value))
-        found = bench.status(bench.ask(message(PUT), headers))
-        assert found is not None
-        assert found[0] == code
+        (response,) = bench.of(bench.ask(message(PUT), headers), h2.events.ResponseReceived)
+        found = dict(response.headers)
+        assert (found[":status"], found["grpc-status"]) == (http_status, str(code))
 
     play(methods.KV_PUT, lambda ctx, request: ANSWER, what)
 

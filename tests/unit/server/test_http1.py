@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import threading
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -271,3 +272,12 @@ def test_a_large_request_of_a_stream_does_not_block_the_loop() -> None:
         assert await longest_turn(send()) < 0.05
 
     play(gateway(Table([Row(methods.WATCH, watch)])), what)
+
+
+def test_a_medium_message_does_not_wait_for_a_large_one() -> None:
+    async def main() -> None:
+        converter, medium_done = Gateway(Table([]), receive_bytes_max=1000, handler_failed=Mock()), threading.Event()
+        large = converter.convert(1_000_000, medium_done.wait, 10)
+        assert (await asyncio.gather(large, converter.convert(2000, medium_done.set)))[0]
+
+    asyncio.run(main())

@@ -121,6 +121,15 @@ def test_json_requests(body: bytes) -> None:
         TxnRequest.FromString(gateway._parse_first(TxnRequest, body))
 
 
+@given(some.sampled_from(list(gateway.URLS.values())), some.data())
+def test_json_requests_of_every_method(method: methods.Method, data: some.DataObject) -> None:
+    """Also through the parser for streams."""
+    fields = some.sampled_from([field.name for field in method.request.DESCRIPTOR.fields] or ["none"])
+    text = json.dumps(data.draw(some.dictionaries(fields, JSON, max_size=3)))
+    with suppress(Refused):
+        gateway._next_message(method.request, text + data.draw(TEXT), data.draw(some.integers(0, 1)))
+
+
 INT64 = some.integers(-(1 << 63), (1 << 63) - 1)
 PUTS = some.builds(PutRequest, key=some.binary(), value=some.binary(), lease=INT64, prev_kv=some.booleans())
 RANGES = some.builds(RangeRequest, key=some.binary(), limit=INT64, sort_order=some.integers(0, 9))
