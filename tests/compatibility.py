@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from coord.server.settings.flags import FLAGS, Support
+from coord.server.settings.flags import FLAGS, GATES, Support
 from coord.wire.methods import DEFRAGMENT, KV_RANGE_STREAM, METHODS, SNAPSHOT
 from tests.conformance.differences import BY_CASE, CRASH, DIFFERENCES, Difference
 from tests.etcd_suites import FAILING, NOT_APPLICABLE
@@ -103,7 +103,8 @@ _DIFFERENT_FLAGS = {
     "max-concurrent-streams": "10,000 by default, where etcd has no limit",
     **dict.fromkeys(("client-cert-auth", "peer-client-cert-auth"), "needs a file of trusted CAs, not the system's"),
     "cipher-suites": "no suites with RC4 or 3DES",
-    "feature-gates": "each gate must be named; `AllAlpha` and `AllBeta` are refused",
+    "feature-gates": "`AllAlpha` and `AllBeta` are refused, and these have no effect: "
+    + ", ".join(f"`{gate}`" for gate, flag in GATES.items() if not flag),
 }
 _OWN = {"idle-stop", "ready-fd", "discovery-srv-resolver"}
 

@@ -71,13 +71,13 @@ FAILING = {
         "TestRestoreCompactionRevBump"
     ),
     "`/metrics` has only what this server measures.": "TestNoMetricsMissing",
-    "They wait for log messages about flags that have no effect here.": (
+    "They wait for etcd's messages about flags that have no effect here.": (
         "TestBootstrapDefragFlag TestEtcdDeprecatedFlags TestV2DeprecationEnforceDefaultValue TestV2DeprecationNotYet"
     ),
     "They wait for a message of Go's TLS library. coord refuses the certificate after the handshake.": (
         "TestEtcdPeerCNAuth TestEtcdPeerMultiCNAuth"
     ),
-    "It needs a route to the internet, and a comparison of a member's certificate with its address.": (
+    "It needs a route to the internet, and the feature gate `SetMemberLocalAddr`, which has no effect here.": (
         "TestEtcdPeerLocalAddr"
     ),
     "They fail now and then: they call a promoted learner at once, which may not have applied its promotion yet.": (

@@ -17,7 +17,7 @@ from tests.waiting import sooner_or_later, until
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(180)]
 
 
-@pytest.fixture(scope="module", params=["bundled", "etcd34", "etcd35"])
+@pytest.fixture(scope="module", params=["bundled", "etcd34", "etcd37"])
 def cluster(request: pytest.FixtureRequest) -> Iterator[list[ServerProcess]]:
     with running_cluster(request.param, flags=["--heartbeat-interval=20", "--election-timeout=200"]) as members:
         yield members
