@@ -37,14 +37,14 @@ class ServerAddress:
         local: The local server, which is started again whenever it cannot be reached; None for other addresses.
         embedded: A server in this process, which the client stops when it is closed; None for other addresses.
         pid: The process that started the embedded server.
-        from_environment: True if a variable named the URL. Then etcdctl's variables for the user and TLS apply, too.
+        use_variables: True if etcdctl's variables for the user and for TLS are meant for this server.
     """
 
     url: str | Sequence[str]
     local: LocalServer | None = None
     embedded: EmbeddedServer | None = None
     pid: int = 0
-    from_environment: bool = False
+    use_variables: bool = False
 
     def revive(self, left: float | None) -> None:
         """Start the local server again. Blocking connections call this when they cannot connect."""
@@ -84,9 +84,12 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
         NotConfigured: If no endpoint is given and a local server is not allowed here.
         LocalServerError: If an embedded server could not start.
     """
-    from_environment = url is None
+    use_variables = False
     if url is None:
-        url = next((os.environ[name] for name in _VARIABLES if os.environ.get(name)), None)
+        configured = [os.environ[name] for name in _VARIABLES if os.environ.get(name)]
+        url = configured[0] if configured else None
+        # If the two variables name different clusters, the password of etcdctl's must not go to ours.
+        use_variables = len(set(configured)) == 1
     if url is None:
         check_allowed()
         local = LocalServer()
@@ -105,7 +108,7 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
         if not rest:
             raise UsageError("embedded:// needs a path, such as embedded://./data")
         return _embed(rest)
-    return ServerAddress(url, from_environment=from_environment)
+    return ServerAddress(url, use_variables=use_variables)
 
 
 def _embed(path: str | None) -> ServerAddress:

@@ -128,9 +128,8 @@ other_python() {
 
 # --- make etcd-tests
 
-# slow and etcd-tests would build these, too, but slow within the time limit of a test, which a busy machine exceeded.
-# As a check of its own, this can run in the background.
-check_etcd-build() { "$bin/python" -m tests.golang 3.5 3.6 && "$bin/python" -m tests.etcd_suites --build; }
+# etcd-tests would build them, too. As a check of its own, this can run in the background.
+check_etcd-build() { "$bin/python" -m tests.etcd_suites --build; }
 
 check_etcd-tests() { "$bin/python" -m tests.etcd_suites --jobs "$jobs" --unsteady "$logs/unsteady"; }
 

@@ -208,8 +208,10 @@ def reorder(words: Sequence[str]) -> list[str]:
         name, equals, _ = word.partition("=")
         takes_value = name in GLOBAL_WITH_VALUE or (is_lock and name in lock.WITH_VALUE)
         end = position + (2 if takes_value and not equals else 1)
-        if name in GLOBAL_WITH_VALUE or word == SKIP_VERIFY:
+        if name in GLOBAL_WITH_VALUE:
             global_options += words[position:end]
+        elif word.removesuffix("=true") == SKIP_VERIFY:
+            global_options.append(SKIP_VERIFY)
         elif is_lock and name in lock.OPTIONS:
             lock_options += words[position:end]
         else:

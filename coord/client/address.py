@@ -170,8 +170,10 @@ class Tls:
             raise UsageError("Tls needs both cert and key, or neither")
 
     def __repr__(self) -> str:
-        names = [name for name in ("ca", "cert", "key") if getattr(self, name) is not None]
-        return f"Tls({', '.join(f'{name}=…' for name in names)})"
+        shown = [f"{name}=…" for name in ("ca", "cert", "key") if getattr(self, name) is not None]
+        if self.insecure_skip_verify:
+            shown.append("insecure_skip_verify=True")
+        return f"Tls({', '.join(shown)})"
 
     @property
     def stamps(self) -> tuple[int, ...]:

@@ -186,7 +186,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         super().__init__(namespace=namespace, timeout=timeout)
         self._place = connection_url.find(url)
         try:
-            settings = connection_settings(self._place.url, user, password, tls, self._place.from_environment)
+            settings = connection_settings(self._place.url, user, password, tls, self._place.use_variables)
             revive = self._place.async_revive if self._place.local is not None else None
             self._connection = AsyncConnection(settings, self._history, unreachable=revive)
             self._core = self._connection.core
@@ -599,14 +599,14 @@ class AsyncClientTxn(TxnBuilder):
 
 
 def connection_settings(
-    urls: str | Sequence[str], user: str | None, password: Password | None, tls: Tls | None, environment: bool = False
+    urls: str | Sequence[str], user: str | None, password: Password | None, tls: Tls | None, variables: bool = False
 ) -> Settings:
-    """The settings of a connection. Arguments override the URL. With `environment`, etcdctl's variables fill the rest.
+    """The settings of a connection. Arguments override the URL. With `variables`, those of etcdctl fill the rest.
 
     Raises:
         UsageError: If the endpoints are malformed, or contradict the other arguments.
     """
-    defaults = Credentials.from_environment() if environment else Credentials()
+    defaults = Credentials.from_environment() if variables else Credentials()
     if tls is None and isinstance(urls, str):
         urls, tls = defaults.secure(urls)
     found: list[Endpoint] = []
@@ -616,8 +616,9 @@ def connection_settings(
         if user is None and target.user is not None:
             user, password = target.user, password if password is not None else target.password
     default_user, default_password = defaults.login
-    if user is None and default_user is not None:
-        user, password = default_user, password if password is not None else default_password
+    user = default_user if user is None else user
+    if password is None and user is not None and default_user in (None, user):
+        password = default_password
     if tls is not None and not any(endpoint.secure for endpoint in found):
         raise UsageError("tls was given, but no endpoint is https://")
     return Settings(tuple(dict.fromkeys(found)), tls, user, password)

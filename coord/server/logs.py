@@ -28,6 +28,7 @@ _LEVELS = {
 _CALLSITE = structlog.processors.CallsiteParameterAdder(
     {structlog.processors.CallsiteParameter.PATHNAME, structlog.processors.CallsiteParameter.LINENO}
 )
+_STDERR = ("default", "systemd/journal")  # the journal reads the standard error of a service
 _NOT_FIELDS = ("event", "exception", "pathname", "lineno")
 _LEVEL_NAMES = {"warning": "warn", "critical": "fatal"}
 
@@ -77,9 +78,9 @@ def configure(level: str, style: str, outputs: Sequence[str]) -> list[logging.Ha
         processors=[_zap_fields, structlog.stdlib.ProcessorFormatter.remove_processors_meta, *_renderers(style)],
     )
     handlers: list[logging.Handler] = []
-    for output in dict.fromkeys(outputs or ("default",)):
+    for output in dict.fromkeys("stderr" if each in _STDERR else each for each in outputs or ("default",)):
         handler: logging.Handler
-        if output in ("default", "stderr", "stdout", "systemd/journal"):  # the journal reads a service's stderr
+        if output in ("stderr", "stdout"):
             stream: TextIO = sys.stdout if output == "stdout" else sys.stderr
             handler = logging.StreamHandler(stream)
         elif output == "/dev/null":

@@ -180,7 +180,11 @@ def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: by
                 assert f.do(client.auth.user_roles(name)) == (name,)
                 assert lock.state is LeaseState.HELD
                 f.do(lock.put("owned", "x"))
-                f.do(registration.update(weight=2))
+                f.do(registration.update(metadata={"at": f"revision {revision}"}))
+                stored = f.do(client.range("", prefix=True)).items
+                assert any(f"revision {revision}" in item.text for item in stored), "the instance is not registered"
+                assert f.do(client.delete("t")).deleted == 1
+                assert f.do(client.status()).leader
                 another = f.do(client.lock("another", ttl=30 + revision % 1000).acquire())  # needs another lease
                 f.do(another.release())
             f.do(watch.close())

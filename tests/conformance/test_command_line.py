@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from coord.server.settings.flags import find
 from tests.conftest import make_server
 
 
@@ -25,6 +26,12 @@ def test_version(run):
     code, log = run("--version")
     assert code == 0
     assert log.startswith("etcd Version: 3.")
+
+
+def test_the_bundled_server_knows_every_flag_in_the_help(run):
+    names = re.findall(r"^  --([a-z0-9-]+)", run("--help")[1], re.MULTILINE)
+    assert len(names) >= 80
+    assert [name for name in names if find(name) is None] == []
 
 
 def test_unknown_flag_is_exit_code_2(run):

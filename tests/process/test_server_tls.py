@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import socket
 import ssl
-import subprocess
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -13,11 +11,9 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from coord.server.settings import flags
 from coord.wire import frames
 from tests.authority import Authority
 from tests.conftest import make_server
-from tests.golang import GoMissing, program
 from tests.process.actors import coord
 from tests.servers import ServerProcess
 from tests.waiting import until
@@ -108,18 +104,3 @@ def test_a_server_makes_its_own_certificate(server: ServerProcess) -> None:
     server.start()
     until(lambda: is_served(server, cert), "the server to answer", 30)
     assert cert.read_bytes() == made
-
-
-@pytest.mark.real_etcd
-@pytest.mark.parametrize(
-    "release", ["3.7", pytest.param("3.6", marks=pytest.mark.slow), pytest.param("3.5", marks=pytest.mark.slow)]
-)
-def test_every_flag_of_etcd_is_known(release: str) -> None:
-    try:
-        binary = program("etcd", release)
-    except GoMissing as missing:
-        pytest.skip(str(missing))
-    ended = subprocess.run([binary, "--help"], capture_output=True, text=True, check=False)
-    names = re.findall(r"^  --([a-z0-9-]+)", ended.stdout + ended.stderr, re.MULTILINE)
-    assert len(names) > 100
-    assert [name for name in names if flags.find(name) is None] == []

@@ -75,7 +75,7 @@ class Client(ClientBase, Recipes):
         super().__init__(namespace=namespace, timeout=timeout)
         self._place = connection_url.find(url)
         try:
-            settings = connection_settings(self._place.url, user, password, tls, self._place.from_environment)
+            settings = connection_settings(self._place.url, user, password, tls, self._place.use_variables)
             revive = self._place.revive if self._place.local is not None else None
             self._connection = Connection(settings, self._history, unreachable=revive)
             self._core = self._connection.core

@@ -138,7 +138,7 @@ def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfi
             raise ConfigError(f'invalid value "{text}" for --{name}: {error}') from error
         if flag.support is Support.REFUSED and value != read_value(flag, flag.default):
             raise ConfigError(f"--{name}={text} is not supported: {flag.reason}")
-        if flag.support is Support.ACCEPTED and not flag.text and value != read_value(flag, flag.default):
+        if flag.without_effect and value != read_value(flag, flag.default):
             ignored.append(f"--{name} is accepted for compatibility with etcd, and has no effect")
         if flag.support is Support.SET and (value or name not in _ZERO_MEANS_DEFAULT):
             # Only durations have a scale, and their values are floats.
@@ -197,7 +197,7 @@ def usage() -> str:
     """Return the help text."""
     lines = ["Usage: coord server [flags]", "", "Flags:"]
     lines += [f"  --{flag.name} {flag.default!r}\n        {flag.text}" for flag in FLAGS.values() if flag.text]
-    hidden = [flag.name for flag in FLAGS.values() if flag.support is Support.ACCEPTED and not flag.text]
+    hidden = [flag.name for flag in FLAGS.values() if flag.without_effect]
     lines += ["", "Accepted for compatibility with etcd, without effect:", "  " + ", ".join(hidden)]
     return "\n".join(lines) + "\n"
 
@@ -377,6 +377,11 @@ class Flag:
     scale: float = 1.0
     reason: str = ""
 
+    @property
+    def without_effect(self) -> bool:
+        """True if the server ignores the flag. --config-file sets no field either, but it has a description."""
+        return self.support is Support.ACCEPTED and not self.text
+
 
 _T, _L, _B, _I, _U, _F, _D = Kind.TEXT, Kind.LIST, Kind.BOOL, Kind.INT, Kind.UINT, Kind.FLOAT, Kind.DURATION
 _OK = Support.ACCEPTED
@@ -477,7 +482,7 @@ _SET = (
     Flag("feature-gates", _T, "", "Gate=true,…: InitialCorruptCheck, LeaseCheckpoint, …", support=_OK),
     Flag("log-level", _T, "info", "debug, info, warn or error", "log_level"),
     Flag("log-format", _T, "json", "json or console", "log_format", choices=("json", "console")),
-    Flag("log-outputs", _L, "default", "stdout, stderr, default or files", "log_outputs"),
+    Flag("log-outputs", _L, "default", "stdout, stderr, systemd/journal or files", "log_outputs"),
     Flag("unsafe-no-fsync", _B, "false", "never sync the disk; a crash loses data", "unsafe_no_fsync"),
     Flag("watch-progress-notify-interval", _D, "10m", "interval for idle watchers", "watch_progress_interval_s"),
     Flag("warning-apply-duration", _D, "100ms", "log commands that apply slower", "warning_apply_ms", scale=1000),

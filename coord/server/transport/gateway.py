@@ -111,7 +111,7 @@ _INLINE_BYTES = 1 << 10
 """Larger messages are converted by a thread: 16 KiB of JSON can take 100 ms."""
 
 _MEDIUM_BYTES = 1 << 16
-"""Larger messages have a thread of their own. Behind five large ranges, a read of 2 KB waited for three seconds."""
+"""Larger messages share a second thread. Behind five large ranges, a read of 2 KB waited for three seconds."""
 
 _VALUES_MAX = 20_000
 """JSON values in a request. A megabyte of ``{},{},…`` took ten seconds to convert."""

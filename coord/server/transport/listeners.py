@@ -18,6 +18,7 @@ import socket
 import ssl
 import stat
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -32,6 +33,9 @@ _log = logger(__name__)
 
 _ANY_ADDRESS = ("0.0.0.0", "::")
 _BACKLOG = 1024
+
+_LOOKUPS = ThreadPoolExecutor(4, "coord-dns")
+"""In the threads of the loop, a slow DNS server delayed snapshots by seconds."""
 
 
 class ListenError(OSError):
@@ -316,7 +320,9 @@ async def address_mismatch(transport: Any) -> str:
     if not (addresses or names) or not isinstance(caller, tuple):  # a Unix socket has no address
         return ""
     address = _parse_ip(caller[0])
-    if address in map(_parse_ip, addresses) or (names and await asyncio.to_thread(_has_name, address, names)):
+    if address in map(_parse_ip, addresses):
+        return ""
+    if len(names) > 0 and await asyncio.wrap_future(_LOOKUPS.submit(_has_name, address, names)):
         return ""
     return (
         f"the certificate is valid for {', '.join(addresses + names)}, not {address}; "

@@ -1,19 +1,23 @@
-"""Many clients that connect with TLS at the same time."""
+"""New connections with TLS: many at the same time, silent ones, and those whose address is being verified."""
 
 from __future__ import annotations
 
 import asyncio
 import socket
 import ssl
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
 from coord.server.http2 import KeepalivePolicy
-from coord.server.settings.config import Url
+from coord.server.settings.config import Security, Url
+from coord.server.transport import listeners
 from coord.server.transport.grpc_server import GrpcServer
 from coord.server.transport.handler_table import Table
 from coord.server.transport.listeners import Certificates
+from coord.wire import frames
+from tests.authority import Authority
 
 CLIENTS = 50
 
@@ -70,5 +74,35 @@ def test_a_silent_client_does_not_delay_the_stop(turns: int) -> None:
                 await asyncio.sleep(0)
             await server.stop(3600)
             assert client.recv(1) == b""
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("reason", ["", "not valid for this address"])
+def test_nothing_is_answered_before_the_address_is_verified(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    authority = Authority(tmp_path / "ca")
+    cert, key = authority.issue("server")
+    certificates = Certificates(Security(str(cert), str(key)))
+
+    async def main() -> None:
+        verdict: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        monkeypatch.setattr(listeners, "address_mismatch", lambda transport: verdict)
+        server = GrpcServer(Table([]), receive_bytes_max=1000, keepalive=KeepalivePolicy(), verify_addresses=True)
+        url = server.listen(Url("https", "127.0.0.1", 0), certificates)
+        await server.start()
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", url.port, ssl=ssl.create_default_context(cafile=authority.ca)
+        )
+        writer.write(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0))
+        answer = asyncio.create_task(reader.read(1))
+        for _ in range(100):
+            await asyncio.sleep(0)
+        assert not answer.done()
+        verdict.set_result(reason)
+        assert bool(await answer) == (not reason)
+        writer.transport.abort()
+        await server.stop(0)
 
     asyncio.run(main())
