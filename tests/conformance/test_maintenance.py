@@ -246,7 +246,8 @@ def test_snapshot_is_a_database_and_its_hash(wire, prefix):
     assert last.remaining_bytes == left == 0
 
 
-def test_hash_of_the_database(wire, prefix):
+def test_hash_of_the_database(fresh, prefix):
+    wire = fresh()  # the shared server has megabytes, which take seconds to hash
     before = wire.call(methods.HASH, rpc_pb2.HashRequest())
     assert wire.call(methods.HASH, rpc_pb2.HashRequest()).hash == before.hash
     wire.put(prefix)

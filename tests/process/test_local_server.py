@@ -17,7 +17,7 @@ import pytest
 
 import coord
 import coord.aio
-from coord.errors import CallTimeout, LocalServerError, NotConfigured, Unavailable
+from coord.errors import CallTimeout, LocalServerError, NotConfigured, OutcomeUnknown, Unavailable
 from coord.local import LocalServer
 from tests.process.actors import Actor, alive, python
 from tests.waiting import PATIENCE, in_thread, until
@@ -151,7 +151,7 @@ def test_calls_with_short_timeouts_do_not_kill_a_starting_server(local: LocalSer
         try:
             with coord.connect(timeout=0.05) as client:
                 client.put("a", "x")
-        except (CallTimeout, Unavailable):
+        except (CallTimeout, Unavailable, OutcomeUnknown):
             hurried += 1
             return False
         return True

@@ -143,7 +143,6 @@ def upward_imports(source: Source) -> Iterator[str]:
         where = f"{source.path}:{line}: {source.module} imports {name}"
         if name == "coord" and below(source.module, ("coord.integrations",)):
             continue  # its public functions; `private_names` checks the modules below it
-            continue  # the public names alone, as users import them
         if below(name, ("coord",)):
             if not below(name, layer.coord):
                 yield f"{where}; row {layer.pattern!r} lets it know {', '.join(layer.coord) or 'nothing of coord'}"

@@ -7,14 +7,11 @@ Source: Prometheus, "Exposition formats"; etcd server/etcdserver/metrics.go.
 
 from __future__ import annotations
 
-import os
-import resource
-import time
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
 from coord.server.member.member import Member
-from coord.server.member.metrics import Histogram
+from coord.server.member.metrics import Histogram, process_numbers
 from coord.server.transport.handler_table import Table
 from coord.server.version import ETCD_VERSION
 from coord.wire.methods import Kind
@@ -22,7 +19,6 @@ from coord.wire.methods import Kind
 Labels = dict[str, str]
 Sample = tuple[Labels, float]
 
-_START_TIME = time.time()
 _GAUGE, _COUNTER = "gauge", "counter"
 _KINDS = {Kind.UNARY: "unary", Kind.SERVER_STREAM: "server_stream", Kind.BIDI: "bidi_stream"}
 _CODES = (
@@ -46,7 +42,8 @@ def metrics_text(member: Member, table: Table, checks: Mapping[tuple[str, str, b
     lines += _histogram("etcd_disk_backend_commit_duration_seconds", member.metrics.flush_seconds)
     lines += _checks(checks)
     lines += _calls(table)
-    lines += _process()
+    for name, value in process_numbers().items():
+        lines += _family(f"process_{name}", _COUNTER if name.endswith("_total") else _GAUGE, [({}, value)])
     return "\n".join(lines) + "\n"
 
 
@@ -99,17 +96,6 @@ def _calls(table: Table) -> Iterator[str]:
     yield from _family("grpc_server_handled_total", _COUNTER, handled)
     versions = (({"client_api_version": version}, count) for version, count in table.client_versions.items())
     yield from _family("etcd_server_client_requests_total", _COUNTER, versions)
-
-
-def _process() -> Iterator[str]:
-    with open("/proc/self/statm", encoding="ascii") as file:
-        size, resident = (int(pages) * resource.getpagesize() for pages in file.read().split()[:2])
-    yield from _family("process_cpu_seconds_total", _COUNTER, [({}, time.process_time())])
-    yield from _family("process_resident_memory_bytes", _GAUGE, [({}, resident)])
-    yield from _family("process_virtual_memory_bytes", _GAUGE, [({}, size)])
-    yield from _family("process_open_fds", _GAUGE, [({}, len(os.listdir("/proc/self/fd")))])
-    yield from _family("process_max_fds", _GAUGE, [({}, resource.getrlimit(resource.RLIMIT_NOFILE)[0])])
-    yield from _family("process_start_time_seconds", _GAUGE, [({}, _START_TIME)])
 
 
 def _family(name: str, kind: str, samples: Iterable[Sample]) -> Iterator[str]:

@@ -1,11 +1,15 @@
-"""Counters and histograms of a replica: plain numbers that an exporter may read at any time."""
+"""Counters and histograms of a replica and its process: plain numbers that an exporter may read at any time."""
 
 from __future__ import annotations
 
+import os
+import resource
+import time
 from bisect import bisect_left
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
 
+_START_TIME = time.time()
 _SECONDS = tuple(0.0001 * 2**n for n in range(17))
 _COUNTS = tuple(float(2**n) for n in range(15))
 
@@ -98,3 +102,17 @@ class Metrics:
     flush_seconds: Histogram = field(default_factory=_seconds)
     loop_lag_seconds: Histogram = field(default_factory=_seconds)
     batch_entries: Histogram = field(default_factory=_counts)
+
+
+def process_numbers() -> dict[str, float]:
+    """Return what this process uses, by the names of Prometheus' client libraries."""
+    with open("/proc/self/statm", encoding="ascii") as file:
+        size, resident = (int(pages) * resource.getpagesize() for pages in file.read().split()[:2])
+    return {
+        "cpu_seconds_total": time.process_time(),
+        "resident_memory_bytes": resident,
+        "virtual_memory_bytes": size,
+        "open_fds": len(os.listdir("/proc/self/fd")),
+        "max_fds": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
+        "start_time_seconds": _START_TIME,
+    }
