@@ -9,8 +9,6 @@ import statistics
 import sys
 import threading
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -18,6 +16,7 @@ from pathlib import Path
 
 import grpc
 import pytest
+import requests
 
 import coord
 from coord import Client
@@ -468,12 +467,8 @@ def test_a_range_stream_needs_a_quorum_unless_it_is_serializable() -> None:
 
 def test_a_member_without_a_quorum_is_alive_but_not_ready() -> None:
     def page(path: str) -> tuple[int, str]:
-        try:
-            response = urllib.request.urlopen(f"{alone.endpoint}{path}", timeout=30)
-        except urllib.error.HTTPError as error:
-            response = error
-        with response:
-            return response.status, response.read().decode()
+        response = requests.get(alone.endpoint + path, timeout=30)
+        return response.status_code, response.text
 
     with running_cluster("bundled", 2, flags=FAST) as (alone, other):
         other.close()
