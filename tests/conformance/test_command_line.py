@@ -28,9 +28,9 @@ def test_version(run):
     assert log.startswith("etcd Version: 3.")
 
 
-def test_the_bundled_server_knows_every_flag_in_the_help(run):
+def test_the_bundled_server_knows_every_flag_in_the_help(run, server_kind):
     names = re.findall(r"^  --([a-z0-9-]+)", run("--help")[1], re.MULTILINE)
-    assert len(names) >= 80
+    assert len(names) >= {"bundled": 80, "etcd34": 80}.get(server_kind, 101)
     assert [name for name in names if find(name) is None] == []
 
 

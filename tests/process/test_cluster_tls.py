@@ -96,7 +96,7 @@ def test_etcdctl_speaks_tls(cluster: Cluster) -> None:
     assert ctl.run(files[0], "put", "a", "b", "--command-timeout=2s").returncode != 0, "without a certificate"
 
 
-def ask(member: ServerProcess, tls: Tls | None) -> bool:
+def ask(member: ServerProcess, tls: Tls | None, members: int = 3) -> bool:
     """The peers' side of the member tells who is a member."""
     target = member.peer_url.removeprefix("https://")
     options = [("grpc.use_local_subchannel_pool", 1)]
@@ -108,7 +108,7 @@ def ask(member: ServerProcess, tls: Tls | None) -> bool:
     with made as channel:
         call = channel.unary_unary(MEMBERS.path, MEMBERS.request.SerializeToString, MEMBERS.response.FromString)
         try:
-            return bool(call(MembersRequest(), timeout=5).members)
+            return len(call(MembersRequest(), timeout=5).members) == members
         except grpc.RpcError:
             return False
 
@@ -142,9 +142,9 @@ def test_the_certificate_of_a_member_must_be_valid_for_its_address(tmp_path: Pat
         member.peer_url = member.peer_url.replace("http:", "https:")
         flags = [f"--initial-cluster=default={member.peer_url}", f"--peer-skip-client-san-verification={skip}"]
         member.start(flags=[*flags, *only("member", authority, "default")])
-        assert ask(member, caller("IP:127.0.0.1"))
-        assert ask(member, caller("IP:127.0.0.2,DNS:localhost"))
-        assert ask(member, caller("IP:127.0.0.2")) is skip
+        assert ask(member, caller("IP:127.0.0.1"), members=1)
+        assert ask(member, caller("IP:127.0.0.2,DNS:localhost"), members=1)
+        assert ask(member, caller("IP:127.0.0.2"), members=1) is skip
         assert ("the certificate is valid for 127.0.0.2, not 127.0.0.1" in member.log()) is not skip
 
 
