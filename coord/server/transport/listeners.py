@@ -319,8 +319,8 @@ async def address_mismatch(transport: Any) -> str:
     caller = transport.get_extra_info("peername")
     if not (addresses or names) or not isinstance(caller, tuple):  # a Unix socket has no address
         return ""
-    address = _parse_ip(caller[0])
-    if address in map(_parse_ip, addresses):
+    address = parse_ip(caller[0])
+    if address in map(parse_ip, addresses):
         return ""
     if len(names) > 0 and await asyncio.wrap_future(_LOOKUPS.submit(_has_name, address, names)):
         return ""
@@ -330,7 +330,7 @@ async def address_mismatch(transport: Any) -> str:
     )
 
 
-def _parse_ip(text: str) -> IPv4Address | IPv6Address:
+def parse_ip(text: str) -> IPv4Address | IPv6Address:
     """Parse an address without its zone. A socket for IPv4 and IPv6 reports 10.0.0.1 as ``::ffff:10.0.0.1``."""
     address = ip_address(text.partition("%")[0])
     return getattr(address, "ipv4_mapped", None) or address
@@ -349,7 +349,7 @@ def _has_name(address: IPv4Address | IPv6Address, names: Sequence[str]) -> bool:
             return True
     for name in exact:
         with contextlib.suppress(OSError, UnicodeError):  # the name is unknown or invalid
-            if any(_parse_ip(str(found[4][0])) == address for found in socket.getaddrinfo(name, None)):
+            if any(parse_ip(str(found[4][0])) == address for found in socket.getaddrinfo(name, None)):
                 return True
     return False
 

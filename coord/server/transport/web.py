@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from coord.server.logs import logger
 from coord.server.settings.config import ServerConfig, parse_url
 from coord.server.transport.http1 import Exchange, Handler
+from coord.server.transport.listeners import parse_ip
 
 _log = logger(__name__)
 
@@ -104,7 +105,7 @@ def _is_loopback(exchange: Exchange) -> bool:
     address = exchange.transport.get_extra_info("sockname")
     if not isinstance(address, tuple):
         return False
-    return ipaddress.ip_address(str(address[0]).removeprefix("::ffff:").partition("%")[0]).is_loopback
+    return parse_ip(address[0]).is_loopback
 
 
 def _is_address(host: str) -> bool:
