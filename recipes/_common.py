@@ -14,8 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from types import MethodType
-from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, overload
+from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from coord.errors import PASSING, TRANSIENT, CallTimeout, Compacted, CoordError, LeaseLost, OutcomeUnknown, UsageError
 from coord.keys import as_text, to_bytes
@@ -31,17 +30,6 @@ T = TypeVar("T")
 PARSE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 """What reading a stored value can raise. Other programs may have written it: a number may be 1e999, there may be text
 instead of an object, and JSON may be nested a million times."""
-
-
-class recipe(Generic[P, R]):  # noqa: N801  # reads like a decorator
-    """Makes a recipe a method of the clients: ``lock = recipe(AsyncLock)``. The client is its first argument."""
-
-    def __init__(self, make: Callable[Concatenate[Any, P], R]) -> None:
-        self._make = make
-
-    def __get__(self, client: object, owner: type | None = None) -> Callable[P, R]:
-        """The recipe for this client, with its own signature and documentation."""
-        return self._make if client is None else MethodType(self._make, client)  # type: ignore[return-value]  # of a class
 
 
 # --- Durations

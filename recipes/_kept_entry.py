@@ -12,16 +12,16 @@ import threading
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Generator
-from functools import partial, wraps
+from functools import partial
 from operator import attrgetter
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from coord.errors import CallTimeout, ClosedError, ForkedError
 from coord.model import DEFAULT
 from coord.port import Declared
 from coord.program import run_blocking
-from coord.recipes._common import HasPrograms, Seconds, Timeout, client_deadline, lifetime, recipe
+from coord.recipes._common import HasPrograms, Seconds, Timeout, client_deadline, lifetime
 
 
 class Entry(Protocol):
@@ -257,19 +257,3 @@ class AsyncKeptEntry(KeptEntryBase[V]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self._end()
-
-
-class kept_recipe(recipe[P, R]):  # noqa: N801  # as `recipe`
-    """A `recipe` that makes an entry and calls its `keep`.
-
-    The constructor of the entry cannot do it: Python runs signal handlers when a class has been called, but not when a
-    function returns. If a handler raised there, the key would stay stored, and nobody could close the entry.
-    """
-
-    def __init__(self, make: Callable[Concatenate[Any, P], R]) -> None:
-        @wraps(make, updated=())
-        def function(client: Any, /, *args: P.args, **kwargs: P.kwargs) -> R:
-            entry: Any = make(client, *args, **kwargs)
-            return entry.keep()  # type: ignore[no-any-return]  # `keep` returns the entry
-
-        super().__init__(function)

@@ -335,34 +335,71 @@ def tidy(paths: Iterable[Path]) -> None:
     subprocess.run([*ruff, "format", "--quiet", "--no-cache", *files], check=True, cwd=ROOT)
 
 
+def table() -> str:
+    """The blocking form of the table of recipes."""
+    text = (PACKAGES["coord.recipes"] / "__init__.py").read_text(encoding="utf-8")
+    text = re.sub(r"coord\.recipes\.(?=[a-z])", "coord.recipes.blocking.", text[text.index("\nfrom __future__") :])
+    return HEADER.format(source="coord.recipes").splitlines()[0] + re.sub(r"\b(?:Async|async_)", "", text)
+
+
+def recipes(blocking: bool) -> dict[str, tuple[str, str]]:
+    """For each recipe, the module and the name of what implements it."""
+    text = table() if blocking else (PACKAGES["coord.recipes"] / "__init__.py").read_text(encoding="utf-8")
+    rows = re.findall(r"(\w+) = \w*recipe\(lambda: ([\w.]+)\.(\w+)\)", text)
+    return {name: (module, made) for name, module, made in rows}
+
+
+def classes(blocking: bool) -> dict[str, tuple[str, str]]:
+    """For the public name of each recipe's class, its module and its name there."""
+    return {plain_name(made): (module, made) for module, made in recipes(blocking).values() if made[0].isupper()}
+
+
 def functions(blocking: bool) -> str:
     """The module with all recipes as functions of the default client, and with their classes."""
-    listed = source("coord.recipes")
-    assert listed is not None
-    recipes = {
-        node.targets[0].id: ast.unparse(node.value.args[0])
-        for node in listed.defined["AsyncRecipes"].body  # type: ignore[attr-defined]  # it is a class
-        if isinstance(node, ast.Assign) and isinstance(node.value, ast.Call) and isinstance(node.targets[0], ast.Name)
-    }
-    classes = {plain_name(made): made for made in recipes.values() if made.startswith("Async")}
     default, client = ("coord.sync", "default_client") if blocking else ("coord.aio_client", "default_or_later")
     lines = [
         f'"""The recipes as functions of the default client{"" if blocking else " for asyncio"}; generated."""\n',
+        "from typing import TYPE_CHECKING",
         f"from {default} import default, {client}",
         "from coord.defaults import bound_at_call",
+        "if TYPE_CHECKING:",
         *(
-            f"from {blocking_module(listed.imported[made][0])} import {plain}"
-            if blocking
-            else f"from {listed.imported[made][0]} import {made} as {plain}"
-            for plain, made in classes.items()
+            f"    from {module} import {made}{'' if made == name else f' as {name}'}"
+            for name, (module, made) in classes(blocking).items()
         ),
-        f"\n__all__ = {sorted([*recipes, *classes])}\n",
+        f"\n    __all__: list[str] = {sorted([*recipes(blocking), *classes(blocking)])}\n",
         *(
-            f"{name} = default.{name}" if name in DECORATORS else f"{name} = bound_at_call(default.{name}, {client})"
-            for name in recipes
+            f"    {name} = " + (f"default.{name}" if name in DECORATORS else f"bound_at_call(default.{name}, {client})")
+            for name in recipes(blocking)
         ),
+        "else:",
+        "    def __getattr__(name: str) -> object:",
+        f"        if name in {tuple(sorted(DECORATORS))}:",
+        "            return getattr(default, name)",
+        f"        if name in {tuple(sorted(recipes(blocking).keys() - DECORATORS))}:",
+        f"            return bound_at_call(getattr(default, name), {client})",
+        '        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")',
     ]
     return "\n".join(lines) + "\n"
+
+
+def origins(path: Path, blocking: bool) -> dict[str, str]:
+    """Where each name is defined that a public module imports for type checkers."""
+    found: dict[str, str] = {}
+    for node in Source(path.stem, path).for_types:
+        for alias in node.names:
+            if alias.name == "*":
+                found |= {name: f"{node.module}:{name}" for name in recipes(blocking)}
+                found |= {name: ":".join(origin) for name, origin in classes(blocking).items()}
+            elif not alias.name.endswith("recipe_functions"):
+                found[alias.asname or alias.name] = f"{node.module}{'.' if node.module == 'coord' else ':'}{alias.name}"
+    return dict(sorted(found.items()))
+
+
+def exports() -> str:
+    """The module with the tables from which `coord` and `coord.aio` import their names on first use."""
+    tables = {"coord": origins(ROOT / "coord/__init__.py", True), "coord.aio": origins(ROOT / "coord/aio.py", False)}
+    return f'"""Where the names of `coord` and `coord.aio` are defined; generated."""\n\nORIGINS = {tables}\n'
 
 
 def outputs() -> dict[Path, str]:
@@ -370,10 +407,12 @@ def outputs() -> dict[Path, str]:
     made = {
         ROOT / "coord" / "recipe_functions.py": functions(True),
         ROOT / "coord" / "aio_recipe_functions.py": functions(False),
+        ROOT / "coord" / "exports.py": exports(),
+        ROOT / "recipes" / "blocking" / "__init__.py": table(),
     }
     for package, folder in PACKAGES.items():
-        for path in sorted(folder.glob("*.py")):
-            found = source(package if path.name == "__init__.py" else f"{package}.{path.stem}")
+        for path in sorted(set(folder.glob("*.py")) - {folder / "__init__.py"}):
+            found = source(f"{package}.{path.stem}")
             if found is not None and found.name not in TWINS and found.to_generate():
                 made[folder / "blocking" / path.name] = generate(found)
     with tempfile.TemporaryDirectory(dir=ROOT) as scratch:

@@ -11,8 +11,6 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar
 
-import tenacity
-
 from coord import events
 from coord.client import fork
 from coord.client.address import Endpoint
@@ -228,6 +226,8 @@ class AsyncConnection(_AsyncOwner):
 
     async def _try_again(self, pending: Pending, delay: float) -> Any:
         """Make further attempts, the first one after `delay` seconds, and return the result of the call."""
+        import tenacity  # on first use: it imports Tornado if that is installed
+
         await self._pause(delay)
         async for attempt in tenacity.AsyncRetrying(
             retry=tenacity.retry_if_exception_type(TryAgain),

@@ -20,9 +20,8 @@ import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-import tenacity
 from google.protobuf.message import DecodeError
 
 from coord import events, statuses
@@ -37,6 +36,9 @@ from coord.errors import AuthenticationFailed, ClosedError, CoordError, HistoryL
 from coord.statuses import Status
 from coord.wire import status as wire_status
 from coord.wire.methods import Method
+
+if TYPE_CHECKING:
+    import tenacity
 
 REST_FIRST: Final = 0.5
 """Seconds that an endpoint is avoided after its first failure. A member restarts in about that time."""

@@ -2,86 +2,93 @@
 
 from __future__ import annotations
 
-from coord.recipes._common import recipe
-from coord.recipes._kept_entry import kept_recipe
-from coord.recipes.blocking.barrier import Barrier
-from coord.recipes.blocking.cache import KeyCache
-from coord.recipes.blocking.config import Config
-from coord.recipes.blocking.counter import Counter
-from coord.recipes.blocking.cyclic_barrier import CyclicBarrier
-from coord.recipes.blocking.discover import View, instances
-from coord.recipes.blocking.double_barrier import DoubleBarrier
-from coord.recipes.blocking.election import Election
-from coord.recipes.blocking.every import Every
-from coord.recipes.blocking.latch import Latch
-from coord.recipes.blocking.lock import Lock
-from coord.recipes.blocking.lock_graph import lock_graph
-from coord.recipes.blocking.locks import Locks
-from coord.recipes.blocking.monitor import Monitor
-from coord.recipes.blocking.once import Once
-from coord.recipes.blocking.partitioner import Partitioner
-from coord.recipes.blocking.party import Party
-from coord.recipes.blocking.progress import Progress
-from coord.recipes.blocking.queue import DelayQueue, GatedQueue, PriorityQueue, Queue
-from coord.recipes.blocking.rate_limit import RateLimit
-from coord.recipes.blocking.register import Registration, Service
-from coord.recipes.blocking.rlock import RLock
-from coord.recipes.blocking.rwlock import RWLock
-from coord.recipes.blocking.semaphore import Semaphore
-from coord.recipes.blocking.sequence import Sequence
-from coord.recipes.blocking.serving import Serving
-from coord.recipes.blocking.stm import stm
-from coord.recipes.blocking.synchronized import synchronized
-from coord.recipes.blocking.topic import Topic
-from coord.recipes.blocking.unique import Unique
+from functools import partial
+from typing import TYPE_CHECKING
+
+import coord.lazy
+from coord.recipes._method import kept_recipe, recipe
+
+if TYPE_CHECKING:
+    import coord.recipes.blocking.barrier
+    import coord.recipes.blocking.cache
+    import coord.recipes.blocking.config
+    import coord.recipes.blocking.counter
+    import coord.recipes.blocking.cyclic_barrier
+    import coord.recipes.blocking.discover
+    import coord.recipes.blocking.double_barrier
+    import coord.recipes.blocking.election
+    import coord.recipes.blocking.every
+    import coord.recipes.blocking.latch
+    import coord.recipes.blocking.lock
+    import coord.recipes.blocking.lock_graph
+    import coord.recipes.blocking.locks
+    import coord.recipes.blocking.monitor
+    import coord.recipes.blocking.once
+    import coord.recipes.blocking.partitioner
+    import coord.recipes.blocking.party
+    import coord.recipes.blocking.progress
+    import coord.recipes.blocking.queue
+    import coord.recipes.blocking.rate_limit
+    import coord.recipes.blocking.register
+    import coord.recipes.blocking.rlock
+    import coord.recipes.blocking.rwlock
+    import coord.recipes.blocking.semaphore
+    import coord.recipes.blocking.sequence
+    import coord.recipes.blocking.serving
+    import coord.recipes.blocking.stm
+    import coord.recipes.blocking.synchronized
+    import coord.recipes.blocking.topic
+    import coord.recipes.blocking.unique
+else:
+    __getattr__ = partial(coord.lazy.load_attribute, __name__)
 
 
 class Recipes:
     """What a client has besides etcd's own calls."""
 
     # one at a time
-    lock = recipe(Lock)
-    rlock = recipe(RLock)
-    rwlock = recipe(RWLock)
-    semaphore = recipe(Semaphore)
-    locks = recipe(Locks)
-    synchronized = recipe(synchronized)
-    lock_graph = recipe(lock_graph)
+    lock = recipe(lambda: coord.recipes.blocking.lock.Lock)
+    rlock = recipe(lambda: coord.recipes.blocking.rlock.RLock)
+    rwlock = recipe(lambda: coord.recipes.blocking.rwlock.RWLock)
+    semaphore = recipe(lambda: coord.recipes.blocking.semaphore.Semaphore)
+    locks = recipe(lambda: coord.recipes.blocking.locks.Locks)
+    synchronized = recipe(lambda: coord.recipes.blocking.synchronized.synchronized)
+    lock_graph = recipe(lambda: coord.recipes.blocking.lock_graph.lock_graph)
 
     # one of many
-    election = recipe(Election)
-    once = recipe(Once)
-    unique = recipe(Unique)
-    every = recipe(Every)
-    partitioner = recipe(Partitioner)
+    election = recipe(lambda: coord.recipes.blocking.election.Election)
+    once = recipe(lambda: coord.recipes.blocking.once.Once)
+    unique = recipe(lambda: coord.recipes.blocking.unique.Unique)
+    every = recipe(lambda: coord.recipes.blocking.every.Every)
+    partitioner = recipe(lambda: coord.recipes.blocking.partitioner.Partitioner)
 
     # services
-    register = kept_recipe(Registration)
-    service = recipe(Service)
-    serving = recipe(Serving)
-    discover = recipe(View)
-    instances = recipe(instances)
-    party = recipe(Party)
-    monitor = recipe(Monitor)
+    register = kept_recipe(lambda: coord.recipes.blocking.register.Registration)
+    service = recipe(lambda: coord.recipes.blocking.register.Service)
+    serving = recipe(lambda: coord.recipes.blocking.serving.Serving)
+    discover = recipe(lambda: coord.recipes.blocking.discover.View)
+    instances = recipe(lambda: coord.recipes.blocking.discover.instances)
+    party = recipe(lambda: coord.recipes.blocking.party.Party)
+    monitor = recipe(lambda: coord.recipes.blocking.monitor.Monitor)
 
     # configuration and data
-    config = recipe(Config)
-    cache = recipe(KeyCache)
-    stm = recipe(stm)
-    counter = recipe(Counter)
-    sequence = recipe(Sequence)
-    rate_limit = recipe(RateLimit)
+    config = recipe(lambda: coord.recipes.blocking.config.Config)
+    cache = recipe(lambda: coord.recipes.blocking.cache.KeyCache)
+    stm = recipe(lambda: coord.recipes.blocking.stm.stm)
+    counter = recipe(lambda: coord.recipes.blocking.counter.Counter)
+    sequence = recipe(lambda: coord.recipes.blocking.sequence.Sequence)
+    rate_limit = recipe(lambda: coord.recipes.blocking.rate_limit.RateLimit)
 
     # work and messages
-    queue = recipe(Queue)
-    priority_queue = recipe(PriorityQueue)
-    delay_queue = recipe(DelayQueue)
-    gated_queue = recipe(GatedQueue)
-    topic = recipe(Topic)
-    progress = recipe(Progress)
+    queue = recipe(lambda: coord.recipes.blocking.queue.Queue)
+    priority_queue = recipe(lambda: coord.recipes.blocking.queue.PriorityQueue)
+    delay_queue = recipe(lambda: coord.recipes.blocking.queue.DelayQueue)
+    gated_queue = recipe(lambda: coord.recipes.blocking.queue.GatedQueue)
+    topic = recipe(lambda: coord.recipes.blocking.topic.Topic)
+    progress = recipe(lambda: coord.recipes.blocking.progress.Progress)
 
     # waiting for each other
-    barrier = recipe(Barrier)
-    latch = recipe(Latch)
-    double_barrier = recipe(DoubleBarrier)
-    cyclic_barrier = recipe(CyclicBarrier)
+    barrier = recipe(lambda: coord.recipes.blocking.barrier.Barrier)
+    latch = recipe(lambda: coord.recipes.blocking.latch.Latch)
+    double_barrier = recipe(lambda: coord.recipes.blocking.double_barrier.DoubleBarrier)
+    cyclic_barrier = recipe(lambda: coord.recipes.blocking.cyclic_barrier.CyclicBarrier)

@@ -40,10 +40,26 @@ def loaded_by(statement: str) -> set[str]:
     return set(done.stdout.split())
 
 
-@pytest.mark.parametrize("statement", ["import coord", "import coord.client", "import coord.recipes"])
+@pytest.mark.parametrize("statement", ["from coord import *", "from coord.aio import *"])
 def test_import_is_light(statement):
     loaded = loaded_by(statement)
     report([name for name in sorted(loaded) if name in HEAVY or name.startswith(("coord.server.", "coord.testing."))])
+
+
+def test_the_pytest_plugin_loads_nothing_else():
+    """pytest loads it in every run of every project that has coord installed."""
+    loaded = {name for name in loaded_by("import coord.testing.plugin") if name.startswith("coord")}
+    assert loaded == {"coord", "coord.testing", "coord.testing.plugin"}
+
+
+def test_a_lock_loads_no_other_recipe():
+    loaded = loaded_by("import coord\nwith coord.connect('http://127.0.0.1:1') as client: coord.lock, client.lock('x')")
+    assert {name for name in loaded if name.startswith("coord.recipes.blocking.")} == {"coord.recipes.blocking.lock"}
+    assert not loaded & {"tenacity", "pydantic"}
+
+
+def test_the_server_loads_no_client():
+    assert not loaded_by("import coord.server.__main__") & {"coord.client", "coord.recipes"}
 
 
 def test_the_command_starts_without_the_server():

@@ -35,6 +35,8 @@ LAYERS = (
     # values: everybody may know them, they know nothing
     # queue and threading only for their errors, which programs catch
     Layer("coord.errors", (), ("asyncio", *NETWORK, *DISK, *CHANCE)),
+    Layer("coord.exports", ()),
+    Layer("coord.lazy", ("coord.exports",)),
     Layer("coord.statuses", (), (*TASKS, *NETWORK, *DISK, *CHANCE)),
     Layer("coord.clock", (), (*TASKS, *NETWORK, *DISK)),
     Layer("coord.events", ("coord.clock",), (*TASKS, *NETWORK, *DISK, *CHANCE)),
@@ -90,7 +92,7 @@ LAYERS = (
     Layer("coord.server.api*", (*VALUES, "coord.server", WIRE), (*NETWORK, *DISK, *FRAMEWORKS)),
     Layer("coord.server*", (*VALUES, "coord.server", WIRE), ("typer", "rich", "pytest", "fastapi", "django")),
     # recipes: programs over a port
-    Layer("coord.recipes", ("coord.recipes", *PROGRAMS)),
+    *(Layer(name, ("coord.recipes", "coord.lazy")) for name in ("coord.recipes", "coord.recipes.blocking")),
     Layer("coord.recipes._wait_queue", (*PROGRAMS, "coord.recipes"), ("grpc", *FRAMEWORKS)),  # asks for the host's name
     Layer("coord.recipes*.serving", (*PROGRAMS, "coord.listening", "coord.recipes"), (*NETWORK, *FRAMEWORKS)),
     Layer("coord.recipes.*", (*PROGRAMS, "coord.recipes"), (*NETWORK, *FRAMEWORKS, "lmdb")),
@@ -108,6 +110,7 @@ LAYERS = (
     Layer(
         "coord.aio*",
         (
+            "coord.lazy",
             "coord.aio_client",
             "coord.aio_recipe_functions",
             "coord.sync",
@@ -120,7 +123,15 @@ LAYERS = (
     ),
     Layer(
         "coord",
-        ("coord.sync", "coord.recipe_functions", "coord.aio", "coord.client", "coord.recipes", *PROGRAMS),
+        (
+            "coord.lazy",
+            "coord.sync",
+            "coord.recipe_functions",
+            "coord.aio",
+            "coord.client",
+            "coord.recipes",
+            *PROGRAMS,
+        ),
         FRAMEWORKS,
     ),
 )

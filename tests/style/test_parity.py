@@ -98,9 +98,9 @@ def test_types_for_annotations_are_public():
     coord = importlib.import_module("coord")
     offered = {getattr(coord, name) for name in coord.__all__ if inspect.isclass(getattr(coord, name))}
     made = {
-        value._make
+        value._load()
         for value in vars(importlib.import_module("coord.recipes.blocking").Recipes).values()
-        if hasattr(value, "_make")
+        if hasattr(value, "_load")
     }
     report([f"coord does not offer {kind.__name__}" for kind in made if inspect.isclass(kind) and kind not in offered])
 

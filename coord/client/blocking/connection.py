@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import tenacity
-
 from coord import events
 from coord.client.address import Endpoint
 from coord.client.calls import Call
@@ -171,6 +169,8 @@ class Connection(_Owner):
 
     def _try_again(self, pending: Pending, delay: float) -> Any:
         """Make further attempts, the first one after `delay` seconds, and return the result of the call."""
+        import tenacity  # on first use: it imports Tornado if that is installed
+
         self._pause(delay)
         for attempt in tenacity.Retrying(
             retry=tenacity.retry_if_exception_type(TryAgain),
