@@ -11,7 +11,6 @@ but leases expire. This also limits how late a signal is handled that arrives ju
 from __future__ import annotations
 
 import asyncio
-import inspect
 import queue
 import threading
 from collections.abc import Callable, Coroutine
@@ -194,17 +193,6 @@ async def async_acquire_lock(lock: asyncio.Lock, seconds: float | None = None) -
             return await lock.acquire()
     except TimeoutError:
         return False
-
-
-def call(function: Callable[..., Any], *args: Any) -> Any:
-    """Call a function of the user."""
-    return function(*args)
-
-
-async def async_call(function: Callable[..., Any], *args: Any) -> Any:
-    """Call a function of the user, and await the result if it is a coroutine function."""
-    answer = function(*args)
-    return await answer if inspect.isawaitable(answer) else answer
 
 
 def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import inspect
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
@@ -16,7 +15,9 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar, cast
 
 from coord import aio
+from coord.callables import is_async
 from coord.errors import CoordError, LockTimeout, UsageError
+from coord.waiting import async_in_thread
 
 try:
     from starlette.exceptions import HTTPException
@@ -167,7 +168,7 @@ class Coord:
 
         def decorate(function: F) -> F:
             job = aio.every(every, name=self._name(function, name), **options)
-            work = function if inspect.iscoroutinefunction(function) else _in_thread(function)
+            work = function if is_async(function) else _in_thread(function)
             self._jobs[job.name] = job(cast(Any, work)).start
             return function
 
@@ -182,7 +183,7 @@ class Coord:
             UsageError: If it is no coroutine function, or its name is missing or was used before.
         """
         name, call = self._name(function, None), cast(Any, function)
-        if not inspect.iscoroutinefunction(call):
+        if not is_async(call):
             raise UsageError(f"{function!r} must be a coroutine function: others cannot be cancelled")
 
         async def work(leader: aio.Leadership) -> object:
@@ -205,7 +206,9 @@ class Coord:
     def _name(self, function: Callable[..., object], name: str | None) -> str:
         if name is None and self._service is None:
             raise UsageError(f"{function!r} needs a name of its own in the cluster: name the service, Coord('orders')")
-        name = name or f"{self._service}.{getattr(function, '__name__', function)}"
+        if name is None and not hasattr(function, "__name__"):
+            raise UsageError(f"{function!r} has no __name__ to name the job after; wrap it in a function")
+        name = name or f"{self._service}.{function.__name__}"
         if name in self._jobs:
             raise UsageError(f"there are two jobs with the name {name!r}")
         return name
@@ -214,10 +217,6 @@ class Coord:
 def _in_thread(function: Callable[..., object]) -> Callable[..., Awaitable[object]]:
     @functools.wraps(function)  # `coord.every` looks for the parameter of the guard
     async def call(**guard: object) -> object:
-        running = asyncio.ensure_future(asyncio.to_thread(function, **guard))
-        try:
-            return await asyncio.shield(running)
-        finally:
-            await asyncio.wait([running])  # a thread cannot be cancelled, and runs must not overlap
+        return await async_in_thread(function, **guard)  # outlasts cancellation, so that runs never overlap
 
     return call

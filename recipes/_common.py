@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import os
 import re
-import string
 import threading
 import zlib
 from collections.abc import Awaitable, Callable, Sequence
@@ -17,10 +15,11 @@ from functools import partial
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from coord.errors import PASSING, TRANSIENT, CallTimeout, Compacted, CoordError, LeaseLost, OutcomeUnknown, UsageError
-from coord.keys import as_text, to_bytes
+from coord.keys import as_text
 from coord.model import LONGEST_TIMEOUT, LONGEST_TTL, Default, Event, Joined, RangeResult, TxnResult
 from coord.ops import Get, Join, Txn
 from coord.port import Port, Session, Ticket, WatchTarget
+from coord.recipes._names import encode_name
 
 logger = logging.getLogger("coord.background")
 P = ParamSpec("P")
@@ -181,9 +180,7 @@ class Named:
     """What it is, such as "counter"."""
 
     def __init__(self, client: HasPrograms, name: str | bytes) -> None:
-        self._key = to_bytes(name)
-        if not self._key:
-            raise UsageError(f"the name of a {self.what} is empty")
+        self._key = encode_name(name, f"a {self.what}")
         self._client = client
 
     def __repr__(self) -> str:
@@ -394,47 +391,6 @@ async def back_off(port: Port, conflicts: int, salt: bytes, session: Session | N
 # --- Functions that callers give
 
 
-def check_function(function: Callable[..., Any] | None) -> None:
-    """Check a function for blocking code.
-
-    Raises:
-        UsageError: If it is a coroutine function, which nobody would await.
-    """
-    if inspect.iscoroutinefunction(function):
-        raise UsageError(f"{function!r} is a coroutine function; use coord.aio for it")
-
-
-def async_check_function(function: Callable[..., Any]) -> None:
-    """Check a function for asyncio code.
-
-    Raises:
-        UsageError: If it is no coroutine function, and would block the event loop.
-    """
-    if not inspect.iscoroutinefunction(function):
-        raise UsageError(f"{function!r} is no coroutine function; use coord instead of coord.aio for it")
-
-
-def check_callback(callback: Callable[..., Any] | None) -> None:
-    """Check a callback for blocking code, see `check_function`."""
-    check_function(callback)
-
-
-def async_check_callback(callback: Callable[..., Any] | None) -> None:
-    """Accept any callback: in asyncio, coroutine functions are awaited and others are called on the event loop."""
-
-
-def check_runs_when_called(function: Callable[..., Any]) -> None:
-    """Check a function that is decorated to run under a lock, or while an instance is registered.
-
-    Raises:
-        UsageError: If it is no function, or a generator function, whose body would run after the lock was released.
-    """
-    if not callable(function):
-        raise UsageError(f"{function!r} is no function; call the decorator first: @synchronized(name)")
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise UsageError(f"{function!r} is a generator function; its body would run too late")
-
-
 def ended_itself(error: BaseException) -> bool:
     """Whether `error` ends only the function that raised it, and not the program that calls it again and again.
 
@@ -450,62 +406,3 @@ def ended_itself(error: BaseException) -> bool:
     if isinstance(error, SystemExit):
         return threading.current_thread() is not threading.main_thread()
     return isinstance(error, Exception)
-
-
-class CallName:
-    """A name that may refer to the arguments of a call: ``"user/{user_id}"``.
-
-    Args:
-        name: Text, or bytes, which are used as they are.
-        function: The function that is called.
-        guard: A parameter of the function that the caller does not give.
-
-    Raises:
-        UsageError: If the name is malformed, or refers to something that is no argument of the function.
-    """
-
-    def __init__(self, name: str | bytes, function: Callable[..., Any], guard: str | None = None) -> None:
-        self._name = name
-        self._fields = name_fields(name)
-        if not self._fields:
-            return
-        self._signature = inspect.signature(function)
-        for field in self._fields:
-            if field == guard or field not in self._signature.parameters:
-                what = getattr(function, "__qualname__", repr(function))
-                raise UsageError(f"the name {name!r} refers to {field!r}, but {what}() has no such parameter")
-
-    def fill(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | bytes:
-        """The name for a call with these arguments.
-
-        Raises:
-            UsageError: If the arguments lack what the name refers to.
-        """
-        if isinstance(self._name, bytes):
-            return self._name
-        if not self._fields:
-            return self._name.format()  # {{ stands for {
-        bound = self._signature.bind_partial(*args, **kwargs)
-        bound.apply_defaults()
-        try:
-            return self._name.format_map(bound.arguments)
-        except (LookupError, AttributeError, TypeError, ValueError) as error:
-            raise UsageError(f"the name {self._name!r} cannot be filled in: {error!r}") from error
-
-
-def name_fields(name: str | bytes) -> list[str]:
-    """The arguments that a name refers to: ``user`` for ``"{user.id}"``.
-
-    Raises:
-        UsageError: If the name is malformed, or refers to an argument by its position.
-    """
-    if isinstance(name, bytes):
-        return []
-    try:
-        parts = [field for _, field, _, _ in string.Formatter().parse(name) if field is not None]
-    except ValueError as error:
-        raise UsageError(f"the name {name!r} is malformed: {error}") from None
-    fields = [part.replace("[", ".").partition(".")[0] for part in parts]
-    if any(not field or field.isdigit() for field in fields):
-        raise UsageError(f"use the names of arguments in {name!r}: {{user_id}}, not {{}} or {{0}}")
-    return fields

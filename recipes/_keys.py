@@ -13,6 +13,7 @@ from urllib.parse import quote, unquote_to_bytes
 
 from coord.errors import UsageError
 from coord.model import KeyValue
+from coord.recipes._names import check_stable
 
 ROOT: Final = b"coord/"
 """Prefix of the keys of all recipes, except for those that are shared with other clients."""
@@ -45,6 +46,7 @@ def quoted(what: str, name: object) -> bytes:
         raise UsageError(f"{what} must be text, not {name!r}")
     if not name:
         raise UsageError(f"{what} is empty")
+    check_stable(name)
     try:
         return quote(name, safe="").encode()
     except UnicodeEncodeError as error:

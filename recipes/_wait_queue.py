@@ -28,6 +28,7 @@ from functools import lru_cache, partial
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 from weakref import WeakKeyDictionary
 
+from coord.callables import check_callback
 from coord.errors import (
     CallTimeout,
     ClosedError,
@@ -38,22 +39,13 @@ from coord.errors import (
     LockTimeout,
     UsageError,
 )
-from coord.keys import prefix_end, to_bytes
+from coord.keys import prefix_end
 from coord.model import DEFAULT, Default, Joined, KeyValue, RangeResult, TxnResult
 from coord.ops import Get, Join, Order, Target, Txn
 from coord.port import Port, Session, Ticket, WatchTarget
-from coord.recipes._common import (
-    PARSE_ERRORS,
-    HasPort,
-    Retrier,
-    Seconds,
-    Timeout,
-    call_deadline,
-    check_callback,
-    lifetime,
-    seconds,
-)
+from coord.recipes._common import PARSE_ERRORS, HasPort, Retrier, Seconds, Timeout, call_deadline, lifetime, seconds
 from coord.recipes._keys import RESERVED, ROOT, both_of, is_contender, permits_of, readers_of, writers_of
+from coord.recipes._names import encode_name
 
 logger = logging.getLogger("coord.lock")
 G = TypeVar("G")
@@ -478,9 +470,7 @@ class Contended:
         on_lost: Callable[[Any], object] | None = None,
     ) -> None:
         self._given_name = name  # may refer to the arguments of a decorated function
-        self._key = to_bytes(name)
-        if not self._key:
-            raise UsageError(f"the name of {self.what} is empty")
+        self._key = encode_name(name, self.what)
         if (self._key + b"/").startswith(ROOT):
             raise UsageError(f"the name of {self.what} is {name!r}: {RESERVED}")
         self.name = self._key.decode("utf-8", "backslashreplace")
@@ -489,8 +479,7 @@ class Contended:
         self._timeout = timeout
         if not isinstance(timeout, Default) and timeout is not None:
             seconds(timeout, "timeout")
-        if on_lost is not None:
-            self._check_callback(on_lost)
+        self._check_callback(on_lost)
         self._on_lost = on_lost
 
     def _named(self, name: str | bytes) -> Self:

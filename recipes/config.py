@@ -16,10 +16,11 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from coord.callables import async_call, async_check_callback
 from coord.errors import CallTimeout, ClosedError, ConfigConflict, ConfigInvalid, CoordError, UsageError
 from coord.model import DEFAULT, Default
 from coord.port import Port
-from coord.recipes._common import Background, HasPrograms, Timeout, async_check_callback, client_deadline, ended_itself
+from coord.recipes._common import Background, HasPrograms, Timeout, client_deadline, ended_itself
 from coord.recipes._config_model import UNTYPED, Record, find_field, schema_of
 from coord.recipes._config_sources import (
     MODEL_ORIGIN,
@@ -63,7 +64,7 @@ from coord.recipes._config_update import (
     text_differences,
 )
 from coord.recipes._live_view import AsyncLiveView, FollowTask, StateFile, StateFollower
-from coord.waiting import AsyncMailbox, async_call, async_caller, async_in_thread
+from coord.waiting import AsyncMailbox, async_caller, async_in_thread
 
 logger = logging.getLogger("coord.config")
 if TYPE_CHECKING:

@@ -21,16 +21,16 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
+from coord.callables import async_call, async_check_callback
 from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown, UsageError
 from coord.keys import as_text, prefix_end
 from coord.model import DEFAULT, Event, EventKind, KeyValue, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missing, unchanged
 from coord.port import Port, Ticket, WatchTarget
-from coord.recipes._common import CALL_SECONDS, HasPrograms, Retrier, Seconds, Timeout, async_check_callback
+from coord.recipes._common import CALL_SECONDS, HasPrograms, Retrier, Seconds, Timeout
 from coord.recipes._keys import cyclic_of, cyclic_round_of
 from coord.recipes._wait_queue import Waiter
 from coord.recipes.barrier import MeetingBase, WaitLimit, places_below, would_wait
-from coord.waiting import async_call
 
 LEAVE_SECONDS: Final = 1.0
 """How long a call that timed out tries to learn whether its round was met."""

@@ -16,9 +16,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from functools import partial, wraps
-from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from coord import events
+from coord.callables import async_call, async_check_callback, parameters
 from coord.errors import (
     CallTimeout,
     Compacted,
@@ -38,12 +39,10 @@ from coord.ops import Attribute, Compare, Delete, Get, Order, Relation, Target, 
 from coord.port import Port, Session, Ticket, Watching, WatchTarget
 from coord.recipes._common import (
     Background,
-    CallName,
     HasPrograms,
     Retrier,
     Seconds,
     Timeout,
-    async_check_callback,
     call_deadline,
     client_deadline,
     enduring,
@@ -53,6 +52,7 @@ from coord.recipes._common import (
 from coord.recipes._guard import AsyncHeld, GuardBase, async_lost_on_close
 from coord.recipes._keys import is_contender
 from coord.recipes._live_view import RangeFollower
+from coord.recipes._names import CallName
 from coord.recipes._wait_queue import (
     AcquireOptions,
     Contended,
@@ -68,6 +68,7 @@ from coord.signals import exit_on_sigterm
 
 P = ParamSpec("P")
 R = TypeVar("R")
+S = TypeVar("S")
 R_co = TypeVar("R_co", covariant=True)
 L = TypeVar("L", bound="LeadershipBase")
 
@@ -842,14 +843,23 @@ class AsyncElection(Contended):
         finally:
             await candidacy.leave()
 
+    @overload
     def leader_only(
         self, function: Callable[Concatenate[AsyncLeadership, P], Awaitable[R]]
-    ) -> LeaderOnly[P, Coroutine[Any, Any, R]]:
+    ) -> LeaderOnly[P, Coroutine[Any, Any, R]]: ...
+
+    @overload
+    def leader_only(
+        self, function: Callable[Concatenate[S, AsyncLeadership, P], Awaitable[R]]
+    ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, R]]: ...
+
+    def leader_only(self, function: Callable[..., Awaitable[R]]) -> Callable[..., Coroutine[Any, Any, R]]:
         """Decorator: each call waits to lead, runs the function, resigns and returns the function's result.
 
-        The function gets the guard as its first argument and should stop when ``leader.lost`` is set, which happens
-        before another process can lead. If leadership was lost, the call campaigns and runs the function again. The
-        name of the election may refer to arguments of the call: ``"shard/{number}"``.
+        The function gets the guard as its first argument, after ``self`` or ``cls`` in a method. It should stop when
+        ``leader.lost`` is set, which happens before another process can lead. If leadership was lost, the call
+        campaigns and runs the function again. The name of the election may refer to arguments of the call:
+        ``"shard/{number}"``.
 
         A call raises what `campaign` and the function raise.
 
@@ -859,14 +869,20 @@ class AsyncElection(Contended):
         """
         async_check_callback(function)
         name = CallName(self._given_name, function)
+        position = 1 if parameters(function)[:1] in (["self"], ["cls"]) else 0
 
         @wraps(function)
-        async def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            election = self._named(name.fill((None, *args), kwargs))
-            port, value = self._client.port, self._stored_value(None)
-            return await election._work(port, value, lambda leader: function(leader, *args, **kwargs), endures=False)
+        async def leading(*args: Any, **kwargs: Any) -> R:
+            before, after = args[:position], args[position:]
+            election = self._named(name.fill((*before, None, *after), kwargs))
 
-        return _with_run(call)
+            @wraps(function)
+            async def work(leader: AsyncLeadership) -> R:
+                return await async_call(function, *before, leader, *after, **kwargs)
+
+            return await election._work(self._client.port, self._stored_value(None), work, endures=False)
+
+        return _with_run(leading)
 
     def run_while_leader(
         self, function: Callable[[AsyncLeadership], Awaitable[object]], *, value: CandidateValue = None
@@ -904,7 +920,7 @@ class AsyncElection(Contended):
                 async with leader:
                     with async_lost_on_close(port, leader):
                         try:
-                            result = await function(leader)
+                            result = await async_call(function, leader)
                         finally:
                             # Read inside the block: leaving it resigns. Closing the client sets `lost`, not `state`.
                             lost = bool(leader.lost) or leader.state is LeaseState.LOST

@@ -15,7 +15,6 @@ Due times are instants of the wall clock, in whole milliseconds since the epoch.
 from __future__ import annotations
 
 import functools
-import inspect
 import logging
 import time
 from abc import ABC, abstractmethod
@@ -27,8 +26,9 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
+from coord.callables import async_call, async_check_function, parameters
 from coord.errors import LeaseLost, OutcomeUnknown, UsageError
-from coord.keys import prefix_end, to_bytes
+from coord.keys import prefix_end
 from coord.model import DEFAULT
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
 from coord.port import Port
@@ -38,16 +38,15 @@ from coord.recipes._common import (
     Retrier,
     Seconds,
     Timeout,
-    async_check_function,
     client_deadline,
     ended_itself,
     enduring,
     lifetime,
-    name_fields,
     period,
 )
 from coord.recipes._guard import AsyncHeld, GuardBase, async_lost_on_close
 from coord.recipes._keys import own_range
+from coord.recipes._names import encode_name, name_fields
 from coord.recipes._wait_queue import (
     AcquireOptions,
     Ownership,
@@ -437,9 +436,7 @@ class AsyncEvery:
         guard: str | None = None,
     ) -> None:
         self._client = client
-        self._key = to_bytes(name)
-        if not self._key:
-            raise UsageError("the name of a periodic job is empty")
+        self._key = encode_name(name, "a periodic job")
         if name_fields(name):
             text = f"the name {name!r} refers to arguments, but a periodic job is called without arguments"
             raise UsageError(text)
@@ -518,18 +515,16 @@ class AsyncEvery:
         await self._job(self._client.port).reset(client_deadline(self._client, timeout))
 
     def _check(self, function: Callable[..., Any]) -> None:
-        if not callable(function):
-            raise UsageError(f"{function!r} is not a function")
-        if self._guard is not None and self._guard not in inspect.signature(function).parameters:
-            raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
         async_check_function(function)
+        if self._guard is not None and self._guard not in parameters(function):
+            raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
 
     async def _program(self, port: Port, function: Callable[..., Awaitable[object]]) -> None:
         job, by = self._job(port), describe_caller(self._client)
 
         async def body(held: AsyncHeld, run: Run) -> Run:
             try:
-                await function(**({} if self._guard is None else {self._guard: held}))
+                await async_call(function, **({} if self._guard is None else {self._guard: held}))
             except BaseException as error:
                 if not ended_itself(error):
                     raise

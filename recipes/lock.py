@@ -20,10 +20,11 @@ from functools import partial
 from types import TracebackType
 from typing import Final, Generic, TypeVar
 
+from coord.callables import async_check_callback
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner
 from coord.model import DEFAULT, KeyValue
 from coord.port import Port
-from coord.recipes._common import HasPort, Seconds, Timeout, async_check_callback, call_deadline
+from coord.recipes._common import HasPort, Seconds, Timeout, call_deadline
 from coord.recipes._guard import AsyncHeld
 from coord.recipes._keys import writers_of
 from coord.recipes._wait_queue import (

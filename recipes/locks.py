@@ -11,13 +11,13 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
 
 from coord.errors import CallTimeout, UsageError
-from coord.keys import to_bytes
 from coord.model import DEFAULT, KeyValue
 from coord.ops import Attribute, Compare, Relation, Txn
 from coord.port import Port, Session
 from coord.recipes._common import HasPort, Retrier, Seconds, Timeout, call_deadline
 from coord.recipes._guard import AsyncHeld, GuardBase
 from coord.recipes._keys import RESERVED, is_reserved
+from coord.recipes._names import encode_name
 from coord.recipes._wait_queue import (
     AcquireOptions,
     Ownership,
@@ -222,9 +222,9 @@ def in_order(names: Sequence[str | bytes]) -> list[bytes]:
     Raises:
         UsageError: If there is none, one is empty or reserved, or there are too many.
     """
-    found = sorted({to_bytes(name) for name in names})
-    if not found or not found[0]:
-        raise UsageError("the name of a lock is empty" if found else "give at least one name")
+    found = sorted({encode_name(name, "a lock") for name in names})
+    if not found:
+        raise UsageError("give at least one name")
     for name in found:
         if is_reserved(name):
             raise UsageError(f"the name of a lock is {name.decode(errors='backslashreplace')!r}: {RESERVED}")

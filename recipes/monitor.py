@@ -14,6 +14,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, Final
 
+from coord.callables import async_call, async_check_callback
 from coord.errors import UsageError
 from coord.model import DEFAULT, Event, KeyValue
 from coord.model import EventKind as StoreEvent
@@ -22,7 +23,6 @@ from coord.recipes._common import HasPrograms, Timeout, ended_itself
 from coord.recipes._live_view import AsyncOpenable
 from coord.recipes._roster import by_age
 from coord.recipes.party import Member, MembersBase, MembersFollower, Seen, party_prefix
-from coord.waiting import async_call
 
 logger = logging.getLogger("coord.membership")
 
@@ -245,8 +245,7 @@ class AsyncMonitor(AsyncOpenable[MonitorEvent, Seen]):
     ) -> None:
         party_prefix(party)  # checks the name
         MassExpiryDetector(mass)  # checks the share
-        if on_event is not None and not callable(on_event):
-            raise UsageError(f"on_event must be a function, not {on_event!r}")
+        async_check_callback(on_event)
         self._party = party
         self._on_event = on_event
         self._mass = mass

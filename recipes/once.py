@@ -22,25 +22,16 @@ from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar
 
+from coord.callables import async_call, async_check_callback, async_check_function
 from coord.errors import CallTimeout, CoordError, LeaseLost, LockLost, LockTimeout, NotOwner, OnceFailed, UsageError
 from coord.keys import prefix_end
 from coord.model import DEFAULT, Default, KeyValue
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
 from coord.port import Port, Session
-from coord.recipes._common import (
-    PARSE_ERRORS,
-    CallName,
-    HasPrograms,
-    Retrier,
-    Seconds,
-    Timeout,
-    async_check_callback,
-    async_check_function,
-    check_runs_when_called,
-    client_deadline,
-)
+from coord.recipes._common import PARSE_ERRORS, HasPrograms, Retrier, Seconds, Timeout, client_deadline
 from coord.recipes._guard import AsyncHeld, GuardBase
 from coord.recipes._keys import own_range
+from coord.recipes._names import CallName
 from coord.recipes._wait_queue import (
     AcquireOptions,
     Contended,
@@ -560,7 +551,7 @@ class AsyncOnce(Contended):
         async with await once.begin() as attempt:
             if not attempt:
                 return attempt.result
-            attempt.result = await function(*args, **kwargs)
+            attempt.result = await async_call(function, *args, **kwargs)
         return json.loads(json.dumps(attempt.result))  # as other processes get it
 
     def __call__(self, function: Callable[P, Awaitable[object]]) -> Callable[P, Coroutine[Any, Any, Any]]:
@@ -569,7 +560,6 @@ class AsyncOnce(Contended):
         Raises:
             UsageError: If the function cannot be decorated, or lacks an argument to which the name refers.
         """
-        check_runs_when_called(function)
         async_check_function(function)
         CallName(self._given_name, function)
 

@@ -30,25 +30,17 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from coord import events
+from coord.callables import async_call, async_check_callback
 from coord.errors import PASSING, TRANSIENT, CallTimeout, ClosedError, ForkedError, LeaseLost, ShardLost, UsageError
 from coord.keys import prefix_end
 from coord.model import DEFAULT, Event, EventKind, KeyValue, LeaseState
 from coord.ops import Attribute, Compare, Put, Relation, Txn
 from coord.port import Declared, Port, Ticket
-from coord.recipes._common import (
-    ATTEMPT_SECONDS,
-    HasPrograms,
-    Seconds,
-    Timeout,
-    async_check_callback,
-    lifetime,
-    seconds,
-)
+from coord.recipes._common import ATTEMPT_SECONDS, HasPrograms, Seconds, Timeout, lifetime, seconds
 from coord.recipes._guard import AsyncHeld, GuardBase
 from coord.recipes._keys import looks_like_place, quoted
 from coord.recipes._live_view import AsyncLiveView, RangeFollower
 from coord.recipes._wait_queue import Ownership, Waiter
-from coord.waiting import async_call
 
 logger = logging.getLogger("coord.partitions")
 

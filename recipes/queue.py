@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from coord import events
+from coord.callables import async_check_callback
 from coord.errors import CoordError, JobLost, LeaseLost, QueueEmpty, UsageError
 from coord.keys import to_bytes
 from coord.model import DEFAULT, Default, LeaseState
@@ -31,7 +32,6 @@ from coord.recipes._common import (
     Retrier,
     Seconds,
     Timeout,
-    async_check_callback,
     call_deadline,
     client_deadline,
     lifetime,

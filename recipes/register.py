@@ -32,22 +32,14 @@ from typing import Any, ClassVar, Final, ParamSpec, TypedDict, TypeVar, Unpack, 
 from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
 
+from coord.callables import async_call, async_check_callback, async_check_function, is_async
 from coord.errors import CallTimeout, CheckFailed, ClosedError, UsageError
 from coord.model import DEFAULT, KeyValue
 from coord.port import Port
-from coord.recipes._common import (
-    PARSE_ERRORS,
-    Background,
-    CallName,
-    HasPrograms,
-    Seconds,
-    Timeout,
-    async_check_function,
-    check_runs_when_called,
-    seconds,
-)
+from coord.recipes._common import PARSE_ERRORS, Background, HasPrograms, Seconds, Timeout, seconds
 from coord.recipes._kept_entry import AsyncKeptEntry
 from coord.recipes._layouts import FOREIGN_LAYOUTS, Layout
+from coord.recipes._names import CallName, check_stable
 from coord.signals import exit_on_sigterm
 
 logger = logging.getLogger("coord.registry")
@@ -212,6 +204,7 @@ def service_prefix(service: str, layout: Layout = "coord") -> bytes:
     """
     if not isinstance(service, str):
         raise UsageError(f"the name of a service is text, not {service!r}")
+    check_stable(service)
     if layout not in get_args(Layout):
         raise UsageError(f"layout is one of {', '.join(get_args(Layout))}, not {layout!r}")
     try:
@@ -326,6 +319,7 @@ def make_check(call: Callable[[], Any] | None, every: Seconds, timeout: Seconds,
         return None
     if not callable(call):
         raise UsageError(f"check must be a function without arguments, not {call!r}")
+    async_check_callback(call)
     return Check(call, period, limit, failures)
 
 
@@ -454,7 +448,7 @@ class HealthChecker(HealthCheckerBase):
     """Runs the checks of a registration in blocking code."""
 
     def __init__(self, check: Check, label: str, on_change: Callable[[bool], object]) -> None:
-        if _is_async(check.call):
+        if is_async(check.call):
             raise UsageError(f"{check.call!r} is a coroutine function; register with coord.aio instead")
         super().__init__(check, label, on_change)
 
@@ -467,7 +461,7 @@ class AsyncHealthChecker(HealthCheckerBase):
         self._loop = asyncio.get_running_loop()
 
     def _begin(self, run: CheckRun) -> None:
-        if _is_async(self._check.call):
+        if is_async(self._check.call):
             self._start_task(run, self._check.call)
         else:
             super()._begin(run)
@@ -508,10 +502,6 @@ def failure_of(answer: object) -> CheckFailed | None:
         answer.close()
         return CheckFailed("the check returned a coroutine, which has to be awaited: register with coord.aio")
     return CheckFailed("the check returned False") if answer is False else None
-
-
-def _is_async(call: Any) -> bool:
-    return inspect.iscoroutinefunction(call) or inspect.iscoroutinefunction(type(call).__call__)
 
 
 # --- Registrations
@@ -757,14 +747,13 @@ class AsyncService:
             UsageError: If it is not a function of the right kind, or the name of the service refers to a parameter that
                 it does not have.
         """
-        check_runs_when_called(function)
         async_check_function(function)
         name = CallName(self._service, function)
 
         @functools.wraps(function)
         async def registered(*args: P.args, **kwargs: P.kwargs) -> R:
             async with self._registered(str(name.fill(args, kwargs))):
-                return await function(*args, **kwargs)
+                return await async_call(function, *args, **kwargs)
 
         return registered
 

@@ -21,12 +21,13 @@ from dataclasses import dataclass
 from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
 from coord import ops
+from coord.callables import async_call, async_check_function
 from coord.errors import CallTimeout, Compacted, OutcomeUnknown, RequestRefused, TxnConflict, Unavailable, UsageError
 from coord.keys import to_bytes
 from coord.model import DEFAULT, KeyValue, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, unchanged
 from coord.port import Port
-from coord.recipes._common import HasPrograms, Retrier, Timeout, async_check_function, client_deadline
+from coord.recipes._common import HasPrograms, Retrier, Timeout, client_deadline
 
 T = TypeVar("T")
 T2 = TypeVar("T2")
@@ -367,7 +368,7 @@ async def async_stm(
         raise UsageError("prefetch is a list of keys")
 
     async def body(attempt: Attempt) -> T:
-        return await fn(AsyncTransaction(attempt))
+        return await async_call(fn, AsyncTransaction(attempt))
 
     keys = tuple(dict.fromkeys(to_bytes(key) for key in prefetch))
     runner = TransactionRunner(client.port, body, isolation_level(isolation), attempts, keys, _random.random)

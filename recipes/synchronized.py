@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, ParamSpec, TypeVar
 
+from coord.callables import async_call, async_check_function, parameters
 from coord.errors import UsageError
 from coord.model import DEFAULT
-from coord.recipes._common import CallName, HasPort, Seconds, Timeout, async_check_function, check_runs_when_called
+from coord.recipes._common import HasPort, Seconds, Timeout
 from coord.recipes._guard import AsyncHeld
+from coord.recipes._names import CallName
 from coord.recipes.lock import AsyncLock
 
 P = ParamSpec("P")
@@ -43,9 +44,8 @@ def async_synchronized(
     AsyncLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)  # checks the arguments now
 
     def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-        check_runs_when_called(function)
         async_check_function(function)
-        if guard is not None and guard not in inspect.signature(function).parameters:
+        if guard is not None and guard not in parameters(function):
             what = getattr(function, "__qualname__", repr(function))
             raise UsageError(f"{what} has no parameter {guard!r} for the guard")
         call_name = CallName(name, function, guard)
@@ -56,7 +56,7 @@ def async_synchronized(
             async with lock as held:
                 if guard is not None:
                     kwargs[guard] = held
-                return await function(*args, **kwargs)
+                return await async_call(function, *args, **kwargs)
 
         return locked
 

@@ -12,23 +12,15 @@ from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
 from typing import Any, ClassVar, Generic, Literal, ParamSpec, TypeVar
 
+from coord.callables import async_call, async_check_callback, async_check_function
 from coord.errors import CallTimeout, LeaseLost, LeaseNotFound, LockTimeout, NotOwner, UsageError
 from coord.model import DEFAULT, LONGEST_TTL
 from coord.ops import Get, Put, Txn
 from coord.port import Port, Session, WatchTarget
-from coord.recipes._common import (
-    CallName,
-    HasPort,
-    Retrier,
-    Seconds,
-    Timeout,
-    async_check_callback,
-    async_check_function,
-    check_runs_when_called,
-    period,
-)
+from coord.recipes._common import HasPort, Retrier, Seconds, Timeout, period
 from coord.recipes._guard import AsyncHeld, GuardBase
 from coord.recipes._keys import own_range
+from coord.recipes._names import CallName
 from coord.recipes._wait_queue import (
     AcquireOptions,
     Contended,
@@ -227,7 +219,7 @@ class AsyncUnique(Contended):
         """
         async_check_callback(function)
         async with self._named(CallName(self._given_name, function).fill(args, kwargs)) as held:
-            return None if held is None else await function(*args, **kwargs)
+            return None if held is None else await async_call(function, *args, **kwargs)
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R | None]]:
         """Decorator: each call is a call of `run`.
@@ -235,7 +227,6 @@ class AsyncUnique(Contended):
         Raises:
             UsageError: If the function cannot be decorated, or lacks an argument to which the name refers.
         """
-        check_runs_when_called(function)
         async_check_function(function)
         CallName(self._given_name, function)
 

@@ -7,11 +7,12 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self
 
+from coord.callables import call, check_callback
 from coord.errors import CallTimeout, ClosedError, ConfigConflict, ConfigInvalid, CoordError, UsageError
 from coord.model import DEFAULT, Default
 from coord.port import Port
 from coord.program import run_blocking
-from coord.recipes._common import Background, HasPrograms, Timeout, check_callback, client_deadline, ended_itself
+from coord.recipes._common import Background, HasPrograms, Timeout, client_deadline, ended_itself
 from coord.recipes._config_model import UNTYPED, Record, find_field, schema_of
 from coord.recipes._config_sources import (
     MODEL_ORIGIN,
@@ -57,7 +58,7 @@ from coord.recipes._config_update import (
 from coord.recipes._live_view import FollowTask, StateFile, StateFollower
 from coord.recipes.blocking._live_view import LiveView
 from coord.recipes.config import DEFAULT_KEEP, Changes, Labels, T, logger
-from coord.waiting import Mailbox, call, caller, in_thread
+from coord.waiting import Mailbox, caller, in_thread
 
 if TYPE_CHECKING:
     pass

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from coord.callables import call, check_callback
 from coord.errors import BarrierBroken, CallTimeout
 from coord.model import DEFAULT
 from coord.program import run_blocking
-from coord.recipes._common import HasPrograms, Seconds, Timeout, check_callback
+from coord.recipes._common import HasPrograms, Seconds, Timeout
 from coord.recipes.barrier import MeetingBase
 from coord.recipes.cyclic_barrier import StoredCyclicBarrier
-from coord.waiting import call
 
 
 class CyclicBarrier(MeetingBase):

@@ -5,26 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial, wraps
-from typing import ClassVar, Concatenate
+from typing import Any, ClassVar, Concatenate, overload
 
 from coord import events
+from coord.callables import call, check_callback, parameters
 from coord.errors import LeadershipLost, NotOwner, UsageError
 from coord.keys import to_bytes
 from coord.model import DEFAULT, LeaseState
 from coord.port import Port
 from coord.program import run_blocking
-from coord.recipes._common import (
-    Background,
-    CallName,
-    HasPrograms,
-    Seconds,
-    Timeout,
-    check_callback,
-    client_deadline,
-    enduring,
-    seconds,
-)
+from coord.recipes._common import Background, HasPrograms, Seconds, Timeout, client_deadline, enduring, seconds
 from coord.recipes._guard import Held, lost_on_close
+from coord.recipes._names import CallName
 from coord.recipes._wait_queue import Contended, Ownership, describe_caller
 from coord.recipes.election import (
     Candidacy,
@@ -37,6 +29,7 @@ from coord.recipes.election import (
     Observer,
     P,
     R,
+    S,
     Transition,
     _with_run,
     as_leader,
@@ -272,12 +265,19 @@ class Election(Contended):
         finally:
             run_blocking(candidacy.leave())
 
-    def leader_only(self, function: Callable[Concatenate[Leadership, P], R]) -> LeaderOnly[P, R]:
+    @overload
+    def leader_only(self, function: Callable[Concatenate[Leadership, P], R]) -> LeaderOnly[P, R]: ...
+
+    @overload
+    def leader_only(self, function: Callable[Concatenate[S, Leadership, P], R]) -> Callable[Concatenate[S, P], R]: ...
+
+    def leader_only(self, function: Callable[..., R]) -> Callable[..., R]:
         """Decorator: each call waits to lead, runs the function, resigns and returns the function's result.
 
-        The function gets the guard as its first argument and should stop when ``leader.lost`` is set, which happens
-        before another process can lead. If leadership was lost, the call campaigns and runs the function again. The
-        name of the election may refer to arguments of the call: ``"shard/{number}"``.
+        The function gets the guard as its first argument, after ``self`` or ``cls`` in a method. It should stop when
+        ``leader.lost`` is set, which happens before another process can lead. If leadership was lost, the call
+        campaigns and runs the function again. The name of the election may refer to arguments of the call:
+        ``"shard/{number}"``.
 
         A call raises what `campaign` and the function raise.
 
@@ -287,14 +287,20 @@ class Election(Contended):
         """
         check_callback(function)
         name = CallName(self._given_name, function)
+        position = 1 if parameters(function)[:1] in (["self"], ["cls"]) else 0
 
         @wraps(function)
-        def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            election = self._named(name.fill((None, *args), kwargs))
-            port, value = self._client.port, self._stored_value(None)
-            return election._work(port, value, lambda leader: function(leader, *args, **kwargs), endures=False)
+        def leading(*args: Any, **kwargs: Any) -> R:
+            before, after = args[:position], args[position:]
+            election = self._named(name.fill((*before, None, *after), kwargs))
 
-        return _with_run(call)
+            @wraps(function)
+            def work(leader: Leadership) -> R:
+                return call(function, *before, leader, *after, **kwargs)
+
+            return election._work(self._client.port, self._stored_value(None), work, endures=False)
+
+        return _with_run(leading)
 
     def run_while_leader(self, function: Callable[[Leadership], object], *, value: CandidateValue = None) -> Background:
         """Run the function in the background whenever this process leads, until it returns as the leader.
@@ -328,7 +334,7 @@ class Election(Contended):
                 with leader:
                     with lost_on_close(port, leader):
                         try:
-                            result = function(leader)
+                            result = call(function, leader)
                         finally:
                             # Read inside the block: leaving it resigns. Closing the client sets `lost`, not `state`.
                             lost = bool(leader.lost) or leader.state is LeaseState.LOST

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import time
 from collections.abc import Callable
 from datetime import tzinfo
 from typing import Any, Generic
 
+from coord.callables import call, check_function, parameters
 from coord.errors import UsageError
-from coord.keys import to_bytes
 from coord.model import DEFAULT
 from coord.port import Port
 from coord.program import run_blocking
@@ -19,15 +18,14 @@ from coord.recipes._common import (
     HasPrograms,
     Seconds,
     Timeout,
-    check_function,
     client_deadline,
     ended_itself,
     enduring,
     lifetime,
-    name_fields,
     period,
 )
 from coord.recipes._guard import Held, lost_on_close
+from coord.recipes._names import encode_name, name_fields
 from coord.recipes._wait_queue import describe_caller
 from coord.recipes.every import (
     LEADERSHIP_ENDED,
@@ -90,9 +88,7 @@ class Every:
         guard: str | None = None,
     ) -> None:
         self._client = client
-        self._key = to_bytes(name)
-        if not self._key:
-            raise UsageError("the name of a periodic job is empty")
+        self._key = encode_name(name, "a periodic job")
         if name_fields(name):
             text = f"the name {name!r} refers to arguments, but a periodic job is called without arguments"
             raise UsageError(text)
@@ -171,18 +167,16 @@ class Every:
         run_blocking(self._job(self._client.port).reset(client_deadline(self._client, timeout)))
 
     def _check(self, function: Callable[..., Any]) -> None:
-        if not callable(function):
-            raise UsageError(f"{function!r} is not a function")
-        if self._guard is not None and self._guard not in inspect.signature(function).parameters:
-            raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
         check_function(function)
+        if self._guard is not None and self._guard not in parameters(function):
+            raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
 
     async def _program(self, port: Port, function: Callable[..., object]) -> None:
         job, by = self._job(port), describe_caller(self._client)
 
         async def body(held: Held, run: Run) -> Run:
             try:
-                function(**({} if self._guard is None else {self._guard: held}))
+                call(function, **({} if self._guard is None else {self._guard: held}))
             except BaseException as error:
                 if not ended_itself(error):
                     raise

@@ -8,11 +8,12 @@ from functools import partial
 from types import TracebackType
 from typing import Generic, TypeVar
 
+from coord.callables import check_callback
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner
 from coord.model import DEFAULT
 from coord.port import Port
 from coord.program import run_blocking
-from coord.recipes._common import HasPort, Seconds, Timeout, call_deadline, check_callback
+from coord.recipes._common import HasPort, Seconds, Timeout, call_deadline
 from coord.recipes._guard import Held
 from coord.recipes._wait_queue import AcquireOptions, Contended, WaitQueue, describe_caller, lock_rules
 from coord.recipes.lock import HOLDER_KEYS, HOLDER_SECONDS, Contender, Guards, anybody, has_ended, lock_contenders

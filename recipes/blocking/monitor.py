@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 
-from coord.errors import UsageError
+from coord.callables import check_callback
 from coord.model import DEFAULT
 from coord.program import run_blocking
 from coord.recipes._common import HasPrograms, Timeout
@@ -53,8 +53,7 @@ class Monitor(Openable[MonitorEvent, Seen]):
     ) -> None:
         party_prefix(party)  # checks the name
         MassExpiryDetector(mass)  # checks the share
-        if on_event is not None and not callable(on_event):
-            raise UsageError(f"on_event must be a function, not {on_event!r}")
+        check_callback(on_event)
         self._party = party
         self._on_event = on_event
         self._mass = mass

@@ -10,20 +10,13 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, ClassVar, Self
 
+from coord.callables import call, check_callback, check_function
 from coord.errors import CoordError, LockLost, NotOwner, UsageError
 from coord.model import DEFAULT, Default
 from coord.program import run_blocking
-from coord.recipes._common import (
-    CallName,
-    HasPrograms,
-    Seconds,
-    Timeout,
-    check_callback,
-    check_function,
-    check_runs_when_called,
-    client_deadline,
-)
+from coord.recipes._common import HasPrograms, Seconds, Timeout, client_deadline
 from coord.recipes._guard import Held
+from coord.recipes._names import CallName
 from coord.recipes._wait_queue import Contended, describe_caller
 from coord.recipes.lock import Guards, anybody
 from coord.recipes.once import MAX_RESULT_BYTES, OnceJob, Outcome, P, Run, logger
@@ -218,7 +211,7 @@ class Once(Contended):
         with once.begin() as attempt:
             if not attempt:
                 return attempt.result
-            attempt.result = function(*args, **kwargs)
+            attempt.result = call(function, *args, **kwargs)
         return json.loads(json.dumps(attempt.result))  # as other processes get it
 
     def __call__(self, function: Callable[P, object]) -> Callable[P, Any]:
@@ -227,7 +220,6 @@ class Once(Contended):
         Raises:
             UsageError: If the function cannot be decorated, or lacks an argument to which the name refers.
         """
-        check_runs_when_called(function)
         check_function(function)
         CallName(self._given_name, function)
 

@@ -7,9 +7,10 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
+from coord.callables import call, check_callback
 from coord.errors import ForkedError, UsageError
 from coord.model import DEFAULT
-from coord.recipes._common import HasPrograms, Seconds, Timeout, check_callback, lifetime, seconds
+from coord.recipes._common import HasPrograms, Seconds, Timeout, lifetime, seconds
 from coord.recipes._guard import Held
 from coord.recipes.blocking._live_view import LiveView
 from coord.recipes.partitioner import (
@@ -23,7 +24,6 @@ from coord.recipes.partitioner import (
     ShareOptions,
     differences,
 )
-from coord.waiting import call
 
 
 class Shard(ShardBase, Held):

@@ -9,6 +9,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
+from coord.callables import check_callback
 from coord.errors import QueueEmpty, UsageError
 from coord.keys import to_bytes
 from coord.model import DEFAULT, Default
@@ -21,7 +22,6 @@ from coord.recipes._common import (
     Seconds,
     Timeout,
     call_deadline,
-    check_callback,
     client_deadline,
     lifetime,
     seconds,

@@ -10,20 +10,14 @@ from dataclasses import replace
 from types import TracebackType
 from typing import ClassVar, Unpack
 
+from coord.callables import call, check_function
 from coord.errors import ClosedError, UsageError
 from coord.model import DEFAULT
 from coord.program import run_blocking
-from coord.recipes._common import (
-    Background,
-    CallName,
-    HasPrograms,
-    Seconds,
-    Timeout,
-    check_function,
-    check_runs_when_called,
-)
+from coord.recipes._common import Background, HasPrograms, Seconds, Timeout
 from coord.recipes._kept_entry import KeptEntry
 from coord.recipes._layouts import Layout
+from coord.recipes._names import CallName
 from coord.recipes.register import (
     CHECK_EVERY_SECONDS,
     CHECK_FAILURES,
@@ -266,14 +260,13 @@ class Service:
             UsageError: If it is not a function of the right kind, or the name of the service refers to a parameter that
                 it does not have.
         """
-        check_runs_when_called(function)
         check_function(function)
         name = CallName(self._service, function)
 
         @functools.wraps(function)
         def registered(*args: P.args, **kwargs: P.kwargs) -> R:
             with self._registered(str(name.fill(args, kwargs))):
-                return function(*args, **kwargs)
+                return call(function, *args, **kwargs)
 
         return registered
 

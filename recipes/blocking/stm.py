@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from coord import ops
+from coord.callables import call, check_function
 from coord.errors import UsageError
 from coord.keys import to_bytes
 from coord.model import DEFAULT, KeyValue
 from coord.program import run_blocking
-from coord.recipes._common import HasPrograms, Timeout, check_function, client_deadline
+from coord.recipes._common import HasPrograms, Timeout, client_deadline
 from coord.recipes.stm import Attempt, Isolation, T, TransactionRunner, _random, isolation_level
 
 
@@ -91,7 +92,7 @@ def stm(
         raise UsageError("prefetch is a list of keys")
 
     async def body(attempt: Attempt) -> T:
-        return fn(Transaction(attempt))
+        return call(fn, Transaction(attempt))
 
     keys = tuple(dict.fromkeys(to_bytes(key) for key in prefetch))
     runner = TransactionRunner(client.port, body, isolation_level(isolation), attempts, keys, _random.random)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable
 
+from coord.callables import call, check_function, parameters
 from coord.errors import UsageError
 from coord.model import DEFAULT
-from coord.recipes._common import CallName, HasPort, Seconds, Timeout, check_function, check_runs_when_called
+from coord.recipes._common import HasPort, Seconds, Timeout
 from coord.recipes._guard import Held
+from coord.recipes._names import CallName
 from coord.recipes.blocking.lock import Lock
 from coord.recipes.synchronized import P, R
 
@@ -40,9 +41,8 @@ def synchronized(
     Lock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)  # checks the arguments now
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
-        check_runs_when_called(function)
         check_function(function)
-        if guard is not None and guard not in inspect.signature(function).parameters:
+        if guard is not None and guard not in parameters(function):
             what = getattr(function, "__qualname__", repr(function))
             raise UsageError(f"{what} has no parameter {guard!r} for the guard")
         call_name = CallName(name, function, guard)
@@ -53,7 +53,7 @@ def synchronized(
             with lock as held:
                 if guard is not None:
                     kwargs[guard] = held
-                return function(*args, **kwargs)
+                return call(function, *args, **kwargs)
 
         return locked
 

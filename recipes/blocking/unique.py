@@ -7,20 +7,13 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import ClassVar
 
+from coord.callables import call, check_callback, check_function
 from coord.errors import LockTimeout, NotOwner, UsageError
 from coord.model import DEFAULT, LONGEST_TTL
 from coord.program import run_blocking
-from coord.recipes._common import (
-    CallName,
-    HasPort,
-    Seconds,
-    Timeout,
-    check_callback,
-    check_function,
-    check_runs_when_called,
-    period,
-)
+from coord.recipes._common import HasPort, Seconds, Timeout, period
 from coord.recipes._guard import Held
+from coord.recipes._names import CallName
 from coord.recipes._wait_queue import Contended, describe_caller
 from coord.recipes.lock import Guards, anybody
 from coord.recipes.unique import Entered, OnConflict, P, R, UniqueRuns
@@ -126,7 +119,7 @@ class Unique(Contended):
         """
         check_callback(function)
         with self._named(CallName(self._given_name, function).fill(args, kwargs)) as held:
-            return None if held is None else function(*args, **kwargs)
+            return None if held is None else call(function, *args, **kwargs)
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R | None]:
         """Decorator: each call is a call of `run`.
@@ -134,7 +127,6 @@ class Unique(Contended):
         Raises:
             UsageError: If the function cannot be decorated, or lacks an argument to which the name refers.
         """
-        check_runs_when_called(function)
         check_function(function)
         CallName(self._given_name, function)
 

@@ -18,7 +18,15 @@ CHANCE = ("time", "datetime", "random", "secrets", "uuid")
 FRAMEWORKS = ("fastapi", "django", "flask", "starlette", "celery", "typer", "rich", "click", "structlog", "pytest")
 
 VALUES = ("coord.errors", "coord.statuses", "coord.model", "coord.keys", "coord.ops", "coord.clock", "coord.events")
-PROGRAMS = (*VALUES, "coord.builder", "coord.port", "coord.program", "coord.signals", "coord.waiting")
+PROGRAMS = (
+    *VALUES,
+    "coord.builder",
+    "coord.callables",
+    "coord.port",
+    "coord.program",
+    "coord.signals",
+    "coord.waiting",
+)
 WIRE = "coord.wire"
 SERVER_VALUES = ("coord.errors", "coord.statuses", "coord.server.invariant", "coord.server.storage.backend")
 
@@ -46,6 +54,7 @@ LAYERS = (
     Layer("coord.builder", VALUES, (*TASKS, *NETWORK, *DISK, *CHANCE)),
     Layer("coord.port", VALUES, (*TASKS, *NETWORK, *DISK, *CHANCE)),
     Layer("coord.program", VALUES, (*TASKS, *NETWORK, *DISK, *CHANCE)),
+    Layer("coord.callables", ("coord.errors",), (*TASKS, *NETWORK, *DISK, *CHANCE)),
     Layer("coord.waiting", ("coord.clock",), (*NETWORK, *DISK, *CHANCE)),
     Layer("coord.signals", (), (*NETWORK, "io", "pathlib", *CHANCE)),
     Layer("coord.listening", ("coord.errors",), (*TASKS, *CHANCE)),
@@ -97,7 +106,10 @@ LAYERS = (
     Layer("coord.recipes*.serving", (*PROGRAMS, "coord.listening", "coord.recipes"), (*NETWORK, *FRAMEWORKS)),
     Layer("coord.recipes.*", (*PROGRAMS, "coord.recipes"), (*NETWORK, *FRAMEWORKS, "lmdb")),
     # integrations: public names
-    Layer("coord.integrations*", ("coord.aio", "coord.recipes", "coord.integrations", *VALUES)),
+    Layer(
+        "coord.integrations*",
+        ("coord.aio", "coord.callables", "coord.waiting", "coord.recipes", "coord.integrations", *VALUES),
+    ),
     # testing: everything; nobody imports it
     Layer("coord.testing*", ("coord",)),
     # the places that know client and server

@@ -388,7 +388,7 @@ def test_wrong_arguments() -> None:
         every(client, guard="held")(fails)
     with pytest.raises(UsageError, match="not a function"):
         every(client).run(3)  # type: ignore[arg-type]  # that is the point
-    with pytest.raises(UsageError, match="no coroutine function"):
+    with pytest.raises(UsageError, match="not a coroutine function"):
         AsyncEvery(client, "5m", name="cleanup")(fails)  # type: ignore[arg-type]  # that is the point
     with pytest.raises(UsageError, match="limit"):
         every(client).history(0)

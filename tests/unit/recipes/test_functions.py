@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import threading
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import pytest
@@ -13,6 +13,7 @@ import pytest
 import coord
 from coord.errors import UsageError
 from coord.recipes._common import ended_itself
+from tests.any_client import KINDS, any_client
 
 
 async def work(*_: object) -> None:
@@ -38,6 +39,7 @@ async def work(*_: object) -> None:
         lambda client: client.queue("x", on_lost=work),
         lambda client: client.config("x", on_change=work).__enter__(),
         lambda client: client.partitioner("x", 2, on_release=work).__enter__(),
+        lambda client: client.monitor("x", on_event=work),
         lambda client: client.cyclic_barrier("x", 2, action=work),
     ],
 )
@@ -133,3 +135,90 @@ def test_names_that_cannot_be_filled_in_are_refused(decorate: Any) -> None:
 def test_a_periodic_job_has_no_arguments_for_its_name() -> None:
     with coord.connect("memory://") as client, pytest.raises(UsageError, match="without arguments"):
         client.every("5m", name="sync-{user}")
+
+
+def generator(*_: object) -> Iterator[None]:
+    yield
+
+
+async def async_generator(*_: object) -> AsyncIterator[None]:
+    yield
+
+
+class GeneratorObject:
+    def __call__(self, *_: object) -> Iterator[None]:
+        yield
+
+
+async def forgets_to_await(*_: object) -> object:
+    return work()
+
+
+RUNNERS: dict[str, Callable[[Any, Any], Any]] = {
+    "once": lambda client, function: client.once("x").run(function),
+    "unique": lambda client, function: client.unique("x", expiry="1h").run(function),
+    "synchronized": lambda client, function: client.synchronized("x")(function)(),
+    "leader_only": lambda client, function: client.election("x").leader_only(function)(),
+    "run_while_leader": lambda client, function: client.election("x").run_while_leader(function).wait(),
+    "service": lambda client, function: client.service("x", address="a:1")(function)(),
+    "stm": lambda client, function: client.stm(function),
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("run", RUNNERS.values(), ids=RUNNERS)
+def test_work_whose_body_never_ran_is_an_error_and_can_be_repeated(run: Any, kind: str) -> None:
+    lazy: list[Any] = [generator, async_generator, GeneratorObject(), functools.partial(GeneratorObject())]
+    lazy += [lambda *_: generator(), forgets_to_await if kind == "asyncio" else lambda *_: work()]
+    ran: list[bool] = []
+
+    class Job:
+        async def __call__(self, *_: object) -> None:
+            ran.append(True)
+
+    with any_client(kind, "memory://") as f:
+
+        async def in_loop(function: Any) -> None:
+            await run(f.client, function)
+
+        def attempt(function: Any) -> None:
+            f.do(in_loop(function) if kind == "asyncio" else run(f.client, function))
+
+        for function in lazy:
+            with pytest.raises(UsageError, match=r"generator|coroutine"):
+                attempt(function)
+        attempt(Job() if kind == "asyncio" else lambda *_: ran.append(True))
+    assert ran == [True]
+
+
+def test_leader_only_passes_the_guard_after_self() -> None:
+    with coord.connect("memory://") as client:
+
+        class Worker:
+            region = "eu"
+
+            @client.election("{self.region}/{shard}").leader_only
+            def work(self, leader: coord.Leadership, shard: int) -> tuple[str, str, int]:
+                return self.region, leader.name, shard
+
+        worker = Worker()
+        assert worker.work(7) == ("eu", "eu/7", 7)
+
+
+@pytest.mark.parametrize("user", [object(), [generator], {"ann", "bob"}], ids=["object", "nested", "set"])
+def test_arguments_whose_text_differs_between_processes_are_refused(user: object) -> None:
+    def sync(*_: object, user: object) -> None:
+        raise AssertionError("it excludes no other process")
+
+    with coord.connect("memory://") as client:
+        for decorate in (*NAMED.values(), lambda client, name: client.unique(name)):
+            with pytest.raises(UsageError, match="differs between processes"):
+                decorate(client, "sync-{user}")(sync)(user=user)
+
+
+@pytest.mark.parametrize("recipe", ["lock", "locks", "election", "counter", "queue", "party"])
+def test_a_name_with_a_memory_address_is_refused(recipe: str) -> None:
+    with coord.connect("memory://") as client:
+        getattr(client, recipe)("payment at 0xdeadbeef")
+        with pytest.raises(UsageError, match="memory address"):
+            getattr(client, recipe)(f"sync-{object()}")

@@ -1,0 +1,110 @@
+"""Names of recipes: validation, and templates that refer to the arguments of a call.
+
+Processes coordinate only if they use the same name, so text that differs between processes is rejected.
+"""
+
+from __future__ import annotations
+
+import re
+import string
+from collections.abc import Callable
+from typing import Any, Final
+
+from coord.errors import UsageError
+from coord.keys import to_bytes
+
+_MEMORY_ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]{6,16}[>,;]")
+
+
+def check_stable(name: str | bytes) -> None:
+    """Reject a name that contains an object's default repr. Bytes are accepted as they are.
+
+    Raises:
+        UsageError: If the name contains a memory address.
+    """
+    if isinstance(name, str) and _MEMORY_ADDRESS.search(name):
+        raise UsageError(
+            f"the name {name!r} contains a memory address, which differs between processes; "
+            "use an attribute that identifies the object, as in '{account.id}'"
+        )
+
+
+def encode_name(name: str | bytes, what: str) -> bytes:
+    """Validate and encode the name of `what`, such as "a lock".
+
+    Raises:
+        UsageError: If the name is empty or contains a memory address.
+    """
+    key = to_bytes(name)
+    if not key:
+        raise UsageError(f"the name of {what} is empty")
+    check_stable(name)
+    return key
+
+
+class _Formatter(string.Formatter):
+    def convert_field(self, value: Any, conversion: str | None) -> Any:
+        if isinstance(value, (set, frozenset)):
+            raise TypeError("the order of a set differs between processes; pass a sorted list")
+        return super().convert_field(value, conversion)
+
+
+class CallName:
+    """A name that may refer to the arguments of a call: ``"user/{user_id}"``.
+
+    Args:
+        name: Text, or bytes, which are used as they are.
+        function: The function that is called.
+        guard: A parameter of the function that the caller does not give.
+
+    Raises:
+        UsageError: If the name is malformed, or refers to something that is no argument of the function.
+    """
+
+    def __init__(self, name: str | bytes, function: Callable[..., Any], guard: str | None = None) -> None:
+        self._name = name
+        self._fields = name_fields(name)
+        if not self._fields:
+            return
+        import inspect  # slow to import, and a plain lock does not need it
+
+        self._signature = inspect.signature(function)
+        for field in self._fields:
+            if field == guard or field not in self._signature.parameters:
+                what = getattr(function, "__qualname__", repr(function))
+                raise UsageError(f"the name {name!r} refers to {field!r}, but {what}() has no such parameter")
+
+    def fill(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | bytes:
+        """The name for a call with these arguments.
+
+        Raises:
+            UsageError: If the arguments lack what the name refers to, or it is a set.
+        """
+        if isinstance(self._name, bytes):
+            return self._name
+        if not self._fields:
+            return self._name.format()  # {{ stands for {
+        bound = self._signature.bind_partial(*args, **kwargs)
+        bound.apply_defaults()
+        try:
+            return _Formatter().vformat(self._name, (), bound.arguments)
+        except (LookupError, AttributeError, TypeError, ValueError) as error:
+            raise UsageError(f"the name {self._name!r} cannot be filled in: {error!r}") from error
+
+
+def name_fields(name: str | bytes) -> list[str]:
+    """The arguments that a name refers to: ``user`` for ``"{user.id}"``.
+
+    Raises:
+        UsageError: If the name is malformed, or refers to an argument by its position.
+    """
+    if isinstance(name, bytes):
+        return []
+    try:
+        parts = [field for _, field, _, _ in string.Formatter().parse(name) if field is not None]
+    except ValueError as error:
+        raise UsageError(f"the name {name!r} is malformed: {error}") from None
+    fields = [part.replace("[", ".").partition(".")[0] for part in parts]
+    if any(not field or field.isdigit() for field in fields):
+        raise UsageError(f"use the names of arguments in {name!r}: {{user_id}}, not {{}} or {{0}}")
+    return fields
