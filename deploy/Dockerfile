@@ -14,7 +14,7 @@ COPY --from=build /usr/local/coord /usr/local/coord
 ENV PATH=/usr/local/coord/bin:$PATH
 # The imports compile the standard library. On a read-only file system, every start would do that again.
 RUN python -c "import coord.cli.main, coord.server.process, http.client" \
-    && install -d -o 65532 -g 65532 /var/lib/coord
+    && install -d -m 700 -o 65532 -g 65532 /var/lib/coord
 
 # The health check has a port of its own, so that it also works if clients need TLS.
 # Web pages are refused: they can reach a port that is published on localhost.

@@ -23,7 +23,8 @@ class _PartialFile:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._path = Path(path)
         self._temporary = Path(f"{os.fspath(path)}.part")
-        self._file = self._temporary.open("wb")
+        self._temporary.unlink(missing_ok=True)  # an existing file would keep its mode, or be a link to another one
+        self._file = os.fdopen(os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
         self.size = 0
 
     def write(self, blob: bytes) -> None:

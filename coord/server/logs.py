@@ -12,6 +12,8 @@ import logging
 import os
 import sys
 from collections.abc import MutableMapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, TextIO
 
 import structlog
@@ -86,6 +88,8 @@ def configure(level: str, style: str, outputs: Sequence[str]) -> list[logging.Ha
         elif output == "/dev/null":
             handler = logging.NullHandler()
         else:
+            with suppress(FileExistsError):
+                Path(output).touch(0o600, exist_ok=False)
             handler = logging.FileHandler(output, encoding="utf-8")
         handler.setFormatter(formatter)
         handlers.append(handler)

@@ -97,7 +97,7 @@ class TrialCluster:
             Unavailable: A member ended, or was not ready in time. The message has the end of its log.
             OSError: The directory cannot be created.
         """
-        self.directory.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         deadline = time.monotonic() + seconds
         starting = [(member, self._spawn(member)) for member in self.members if not member.running]
         for member, fd in starting:

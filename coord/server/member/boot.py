@@ -176,6 +176,8 @@ def _open_on_disk(
     wal: Wal | None = None
     try:
         wal_path = _wal_path(config, directory, files)
+        warn_if_accessible(directory.root)
+        warn_if_accessible(wal_path)
         network.install_snapshot(files, directory, wal_path, log.segment)
         backend = LmdbBackend.open(files, directory.db, map_size=default_map_size(config.quota_bytes))
         if Wal.exists(files, wal_path):
@@ -190,6 +192,17 @@ def _open_on_disk(
             backend.close()
         directory.close()
         raise
+
+
+def warn_if_accessible(directory: Path) -> None:
+    """Warn if other users have any permission on a directory that holds the data."""
+    mode = directory.stat().st_mode & 0o777
+    if mode & 0o077:
+        _log.warning(
+            "other users have permissions on a directory with data; run chmod 700",
+            path=str(directory),
+            mode=f"{mode:o}",
+        )
 
 
 def _wal_path(config: ServerConfig, directory: DataDir, files: Files) -> Path:

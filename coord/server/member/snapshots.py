@@ -9,16 +9,19 @@ Source: etcd etcdutl/snapshot/v3_snapshot.go, server/storage/schema.
 from __future__ import annotations
 
 import json
-import struct
-from collections.abc import Iterable, Iterator
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
-from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Final
 
+from google.protobuf.message import DecodeError
+
 from coord.errors import CoordError
+from coord.server.machine.apply import StateMachine
 from coord.server.machine.members import conf_state_of, decode_members
 from coord.server.member.boot import create_with_data
 from coord.server.mvcc.store import (
@@ -34,6 +37,7 @@ from coord.server.settings.config import ServerConfig
 from coord.server.storage import bbolt
 from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, Bucket, LmdbBackend, MemoryBackend, SnapshotReader
 from coord.server.version import STORAGE_VERSION
+from coord.wire.mvcc_pb2 import KeyValue
 from coord.wire.rpc_pb2 import Member
 
 PART_BYTES: Final = 1 << 18
@@ -42,6 +46,8 @@ PART_BYTES: Final = 1 << 18
 _COPIED: Final = (Bucket.ALARM, Bucket.AUTH, Bucket.AUTH_ROLES, Bucket.AUTH_USERS, Bucket.KEY, Bucket.LEASE, Bucket.V2)
 _COMPACTIONS: Final = (FINISHED_COMPACTION, SCHEDULED_COMPACTION)
 _FLUSH_BYTES: Final = 16 << 20
+_KEY_BYTES_MAX: Final = 511  # LMDB's limit
+_REVISION_KEY: Final = re.compile(rb"[\0-\x7f].{7}_[\0-\x7f].{7}t?", re.DOTALL)
 
 
 class SnapshotRefused(CoordError):
@@ -102,22 +108,18 @@ def open_snapshot(path: Path, *, check_hash: bool = True) -> Iterator[bbolt.Data
         SnapshotRefused: If it is no snapshot, its SHA-256 is wrong or missing, or what the block reads is damaged.
         OSError: If it cannot be read.
     """
-    size = path.stat().st_size
-    if not size:
-        raise SnapshotRefused("this is not a snapshot of etcd")
-    with path.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-        if check_hash:
-            _check_hash(data, size)
+    with path.open("rb") as file:
+        data = bbolt.FileBytes(file.fileno())
+        if check_hash and data:
+            _check_hash(data)
         try:
             yield bbolt.Database(data)
         except bbolt.DamagedFile as error:
             raise SnapshotRefused(str(error)) from error
-        except (struct.error, IndexError) as error:  # from records that end too early
-            raise SnapshotRefused("the snapshot is damaged") from error
 
 
-def _check_hash(data: mmap, size: int) -> None:
-    length = size - sha256().digest_size
+def _check_hash(data: bbolt.FileBytes) -> None:
+    length = len(data) - sha256().digest_size
     if length % 512:  # pages are multiples of it
         raise SnapshotRefused("snapshot missing hash but --skip-hash-check=false")
     found = sha256()
@@ -125,6 +127,54 @@ def _check_hash(data: mmap, size: int) -> None:
         found.update(data[at : min(at + PART_BYTES, length)])
     if found.digest() != data[length:]:
         raise SnapshotRefused(f"expected sha256 {data[length:].hex()}, got {found.hexdigest()}")
+
+
+def check_records(database: bbolt.Database, on_record: Callable[[], None] = lambda: None) -> None:
+    """Check that a server can start with the records of a snapshot. `on_record` may raise to end the check.
+
+    Raises:
+        DamagedFile: If it cannot.
+    """
+    if not {b"key", b"meta"} <= set(database.buckets):
+        raise bbolt.DamagedFile("this is not a snapshot of etcd")
+    copied = {bucket.value.encode(): bucket for bucket in _COPIED}
+    rest = MemoryBackend()  # everything but the keys, which may not fit into memory
+    for name in database.buckets:
+        for key, value in database.scan(name):
+            on_record()
+            if not _is_valid_record(name, key, value):
+                raise bbolt.DamagedFile(f"the snapshot has an invalid record: {key[:32]!r} in bucket {name[:32]!r}")
+            if name != b"key" and name in copied:
+                rest.put(copied[name], key, value)
+    try:
+        StateMachine(rest, cluster_id=0, member_id=0, term=int, now=time.monotonic).restore()
+    except Exception as error:  # each part of the state has its own decoder, and they trust their input
+        raise bbolt.DamagedFile(f"the snapshot's leases, users, alarms or v2 keys are invalid: {error!r}") from error
+
+
+def _is_valid_record(bucket: bytes, key: bytes, value: bytes) -> bool:
+    if bucket == b"key":
+        return _is_valid_change(key, value)
+    if bucket == b"meta" and key in _COMPACTIONS:
+        return _REVISION_KEY.fullmatch(value) is not None
+    return len(key) <= _KEY_BYTES_MAX
+
+
+def _is_valid_change(revision: bytes, record: bytes) -> bool:
+    """The store decodes records by hand, so they must have exactly the encoding that it and etcd write."""
+    if not _REVISION_KEY.fullmatch(revision):
+        return False
+    if not record:  # from ``etcdutl snapshot restore --bump-revision``
+        return True
+    try:
+        change = KeyValue.FromString(record)
+    except DecodeError:
+        return False
+    change.DiscardUnknownFields()
+    if not change.key or change.SerializeToString() != record:
+        return False
+    is_put = change.version > 0 and 0 < change.create_revision <= change.mod_revision == main_revision(revision)
+    return is_put or is_tombstone(revision)
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +202,7 @@ def read_status(database: bbolt.Database) -> SnapshotStatus:
     Raises:
         DamagedFile: If it is damaged.
     """
+    check_records(database)
     crc = revision = 0
     keys: set[bytes] = set()
     for bucket in database.buckets:
@@ -161,7 +212,7 @@ def read_status(database: bbolt.Database) -> SnapshotStatus:
             if bucket == b"key":
                 revision = main_revision(key)
                 (keys.discard if is_tombstone(key) else keys.add)(record_key(value))
-    version = dict(database.scan(b"meta")).get(b"storageVersion", b"").decode()
+    version = dict(database.scan(b"meta")).get(b"storageVersion", b"").decode(errors="replace")
     return SnapshotStatus(crc, revision, len(keys), database.size, version)
 
 
@@ -179,7 +230,7 @@ def restore(path: Path, config: ServerConfig, *, check_hash: bool = True, bump_r
             seen later revisions than those of the snapshot would miss changes.
 
     Raises:
-        SnapshotRefused: If the directory is not empty, or the snapshot is damaged.
+        SnapshotRefused: If the directory is not empty, or the snapshot is damaged. Nothing was written then.
         ConfigError: If the members are not valid.
         BootRefused, OSError: If the directory cannot be written.
     """
@@ -190,6 +241,7 @@ def restore(path: Path, config: ServerConfig, *, check_hash: bool = True, bump_r
         raise SnapshotRefused(f'wal-dir "{config.wal_dir}" exists')
     config.validate()
     with open_snapshot(path, check_hash=check_hash) as database:
+        check_records(database)
         create_with_data(config, lambda backend: _copy(database, backend, bump_revision))
 
 

@@ -312,8 +312,9 @@ class LmdbBackend:
         copy = self._database_files.directory / _COPY
         try:
             shutil.rmtree(copy, ignore_errors=True)  # left by a crash
-            copy.mkdir()
+            copy.mkdir(mode=0o700)
             self._environment.copy(str(copy), compact=True)
+            (copy / _DATA).chmod(0o600)  # LMDB ignores the mode of the environment
             with open(copy / _DATA, "rb") as file:
                 os.fsync(file.fileno())
         except (lmdb.Error, OSError) as error:

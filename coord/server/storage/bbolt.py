@@ -9,10 +9,10 @@ Source: bbolt internal/common (page.go, meta.go, bucket.go), node.go.
 
 from __future__ import annotations
 
+import os
 import struct
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from mmap import mmap
 from typing import Final
 
 from coord.server.storage.files import StorageError
@@ -35,6 +35,8 @@ _MAGIC: Final = 0xED0CDAED
 _VERSION: Final = 2
 _NO_FREE_PAGES: Final = (1 << 64) - 1
 _CHILDREN: Final = 100  # of a branch page: with etcd's keys for revisions, they fill it
+_PAGE_SIZES: Final = frozenset(1024 << n for n in range(15))
+_BUCKETS_MAX: Final = 64  # etcd has about a dozen; thousands that share one tree would take hours to read
 
 
 class DamagedFile(StorageError):
@@ -137,6 +139,21 @@ def _fnv64(data: bytes) -> int:
 # --- Reading
 
 
+class FileBytes:
+    """Slices of an open file. With mmap, a slow disk blocks all threads and an I/O error ends the process."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._size = os.fstat(descriptor).st_size
+
+    def __len__(self) -> int:
+        return self._size
+
+    def __getitem__(self, part: slice) -> bytes:
+        start, stop, _ = part.indices(self._size)
+        return os.pread(self._descriptor, stop - start, start)
+
+
 class Database:
     """Reads a bbolt file.
 
@@ -144,20 +161,28 @@ class Database:
         size: Size in bytes.
     """
 
-    def __init__(self, data: bytes | mmap) -> None:
-        """Find the newest description of the file.
+    def __init__(self, data: bytes | FileBytes) -> None:
+        """Read the meta pages and the list of buckets.
 
         Raises:
-            DamagedFile: If there is none.
+            DamagedFile: If they are damaged, or the file is truncated.
         """
         self._data = data
-        # The second description is at the start of the second page, whose position only the descriptions tell.
-        found = [meta for at in (0, *(1024 << n for n in range(15))) if (meta := self._meta(at))]
-        if not found:
+        # Only the first meta page says where the second one is. Any other offset may lie in a stored value, and a
+        # value can look like a meta page.
+        first = self._meta(0)
+        if first is None:
             raise DamagedFile("this is not a snapshot of etcd")
-        _, self._page_size, root, pages = max(found)
+        second = self._meta(first[1])
+        if second is None or second[1] != first[1]:
+            raise DamagedFile("page 1 of the snapshot is damaged or missing")
+        _, self._page_size, root, pages = max(first, second)
         self.size = pages * self._page_size
-        self._buckets = {key: value for flags, key, value in self._elements(root) if flags == _BUCKET}
+        if self.size > len(data):
+            raise DamagedFile(f"the snapshot is truncated: it has {len(data)} of {self.size} bytes")
+        self._buckets = dict(_in_order(self._leaves(root), _BUCKET))
+        if len(self._buckets) > _BUCKETS_MAX or any(len(each) < _BUCKET_VALUE.size for each in self._buckets.values()):
+            raise DamagedFile("the snapshot's list of buckets is damaged")
 
     def _meta(self, at: int) -> tuple[int, int, int, int] | None:
         """Read the meta page at `at`: transaction, page size, root page and number of pages. None if it is invalid."""
@@ -167,7 +192,8 @@ class Database:
         if len(fields) < _META_FIELDS.size or _CHECKSUM.pack(_fnv64(fields)) != self._data[end : end + _CHECKSUM.size]:
             return None
         magic, version, page_size, _, root, _, _, pages, transaction = _META_FIELDS.unpack(fields)
-        return (transaction, page_size, root, pages) if (magic, version) == (_MAGIC, _VERSION) else None
+        valid = (magic, version) == (_MAGIC, _VERSION) and page_size in _PAGE_SIZES
+        return (transaction, page_size, root, pages) if valid else None
 
     @property
     def buckets(self) -> list[bytes]:
@@ -185,36 +211,52 @@ class Database:
             return
         root, _ = _BUCKET_VALUE.unpack_from(value)
         # The only page of a small bucket is not in the file, but here.
-        found = self._elements(root) if root else _read_leaf(value[_BUCKET_VALUE.size :])
-        for _, key, stored in found:
-            yield key, stored
+        yield from _in_order(self._leaves(root) if root else [value[_BUCKET_VALUE.size :]], 0)
 
-    def _elements(self, root: int) -> Iterator[tuple[int, bytes, bytes]]:
-        """Yield flags, key and value of everything below a page."""
-        unread = len(self._data)  # the branches of a damaged file may form a circle
+    def _leaves(self, root: int) -> Iterator[bytes]:
+        """Yield the leaf pages below a page."""
+        unread = self.size  # the branches of a damaged file may form a cycle
         waiting = [root]
         while waiting:
             number = waiting.pop()
             at = number * self._page_size
             header = self._data[at : at + _HEADER.size]
             stored, kind, elements, more = _HEADER.unpack(header) if len(header) == _HEADER.size else (0, 0, 0, 0)
-            page = self._data[at : at + (more + 1) * self._page_size]
-            unread -= len(page)
-            if stored != number or kind not in (_BRANCH, _LEAF) or unread < 0:
+            size = (more + 1) * self._page_size
+            unread -= size
+            fits = at + size <= self.size and unread >= 0 and _HEADER.size + elements * _BRANCH_ELEMENT.size <= size
+            if stored != number or not fits or not (kind == _LEAF or (kind == _BRANCH and elements)):
                 raise DamagedFile(f"page {number} of the snapshot is damaged or missing")
+            page = self._data[at : at + size]
             if kind == _LEAF:
-                yield from _read_leaf(page)
+                yield page
                 continue
             children = page[_HEADER.size : _HEADER.size + elements * _BRANCH_ELEMENT.size]
             waiting += [child for _, _, child in _BRANCH_ELEMENT.iter_unpack(children)][::-1]
 
 
+def _in_order(leaves: Iterable[bytes], flags: int) -> Iterator[Pair]:
+    """Yield the pairs of leaf pages. All must have `flags`, and their keys must ascend."""
+    previous = b""
+    for page in leaves:
+        for found, key, value in _read_leaf(page):
+            if found != flags or key <= previous:
+                raise DamagedFile("a record of the snapshot is out of place")
+            previous = key
+            yield key, value
+
+
 def _read_leaf(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    _, _, elements, _ = _HEADER.unpack_from(page)
-    fields = page[_HEADER.size : _HEADER.size + elements * _LEAF_ELEMENT.size]
-    for element, (flags, distance, key_size, value_size) in enumerate(_LEAF_ELEMENT.iter_unpack(fields)):
+    """Yield flags, key and value of each record. Records follow each other without gaps and never overlap."""
+    elements = _HEADER.unpack_from(page)[2] if len(page) >= _HEADER.size else 0
+    end = _HEADER.size + elements * _LEAF_ELEMENT.size
+    if end > len(page):
+        raise DamagedFile("a page of the snapshot is too short for its records")
+    fields = _LEAF_ELEMENT.iter_unpack(page[_HEADER.size : end])
+    for element, (flags, distance, key_size, value_size) in enumerate(fields):
         key = _HEADER.size + element * _LEAF_ELEMENT.size + distance
         value = key + key_size
-        if value + value_size > len(page):
-            raise DamagedFile("a record of the snapshot is longer than its page")
-        yield flags, page[key:value], page[value : value + value_size]
+        if key != end or value + value_size > len(page):
+            raise DamagedFile("a record of the snapshot does not fit its page")
+        end = value + value_size
+        yield flags, page[key:value], page[value:end]

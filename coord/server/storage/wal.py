@@ -742,7 +742,10 @@ class LogReader:
 
 
 def _has_later_frame(data: bytes, position: int, segment: int, salt: int) -> bool:
-    found = data.find(VERSIONED_MAGIC, position + 1)
+    # Clients choose the bytes of a body, so it is skipped. If the header that gives its length is lost too, only the
+    # salt, which clients never see, tells a frame from a value that imitates one.
+    damaged = parse_header(data, position, segment, salt)
+    found = data.find(VERSIONED_MAGIC, position + 1 if damaged is None else damaged.end)
     while found >= 0:
         if parse_header(data, found, segment, salt) is not None:
             return True

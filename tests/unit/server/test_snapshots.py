@@ -13,6 +13,7 @@ from coord.server.settings.config import ServerConfig
 from coord.server.storage import bbolt
 from coord.server.storage.backend import Bucket, LmdbBackend, MemoryBackend
 from coord.server.storage.files import RealFiles
+from coord.wire.auth_pb2 import User
 
 
 def snapshot_of(backend: MemoryBackend) -> bytes:
@@ -31,7 +32,7 @@ def backend() -> MemoryBackend:
         store.commit()
     store.delete(b"k1")
     store.commit()
-    made.put(Bucket.AUTH_USERS, b"ann", b"record")
+    made.put(Bucket.AUTH_USERS, b"ann", User(name=b"ann").SerializeToString())
     return made
 
 
@@ -66,21 +67,26 @@ def test_what_is_damaged_or_in_the_way_is_refused(tmp_path: Path) -> None:
         restore(file, config, check_hash=False)
 
 
-def test_damage_without_a_hash_is_explained(backend: MemoryBackend, tmp_path: Path) -> None:
-    """The command line shows such an error without a traceback."""
-    data, file = snapshot_of(backend)[:-32], tmp_path / "snapshot"
-    short_keys = data.replace(b"\x11\0\0\0", b"\x03\0\0\0")  # of revisions
-    for damaged in (b"x" * len(data), data[: 50 * bbolt.PAGE], short_keys):
-        file.write_bytes(damaged)
-        with pytest.raises(SnapshotRefused), open_snapshot(file, check_hash=False) as database:
-            read_status(database)
-
-
-def test_missing_pages_are_noticed(backend: MemoryBackend) -> None:
-    data = snapshot_of(backend)
-    for size in (100, 50 * bbolt.PAGE):
+@pytest.mark.parametrize("first_page_damaged", [False, True])
+def test_a_value_cannot_imitate_a_meta_page(first_page_damaged: bool) -> None:
+    fields = bbolt._META_FIELDS.pack(bbolt._MAGIC, 2, bbolt.PAGE, 0, 2, 0, 0, 3, 1 << 60)
+    meta = (bytes(16) + fields + bbolt._CHECKSUM.pack(bbolt._fnv64(fields))).ljust(1024, b"\0")
+    value = (meta * 300)[33:]  # page header, element and key come first
+    tree = b"".join(bbolt.tree_pages([(b"key", [(b"k", value)])]))
+    data = bbolt.first_pages(len(tree)) + tree
+    assert data[8 * bbolt.PAGE :].startswith(meta)
+    if first_page_damaged:
         with pytest.raises(bbolt.DamagedFile):
-            bbolt.Database(data[:size])
+            bbolt.Database(bytes(100) + data[100:])
+    else:
+        assert list(bbolt.Database(data).scan(b"key")) == [(b"k", value)]
+
+
+def test_a_cycle_of_branches_is_refused() -> None:
+    branch = bbolt._branch_page(2, [(b"", 2)] * 100)
+    tree = branch + bbolt._leaf_page(3, [(b"key", bytes((2, *bytes(15))))], bbolt._BUCKET)
+    with pytest.raises(bbolt.DamagedFile):
+        list(bbolt.Database(bbolt.first_pages(len(tree)) + tree).scan(b"key"))
 
 
 @pytest.mark.parametrize("leaves", [1, 2, 100, 101, 102, 201])

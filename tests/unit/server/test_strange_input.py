@@ -1,4 +1,4 @@
-"""What strangers send, and files that are damaged: each is read or refused, and never causes another error."""
+"""What strangers send, and settings that are damaged: each is read or refused, and never causes another error."""
 
 from __future__ import annotations
 
@@ -16,12 +16,8 @@ from hypothesis import example, given
 from hypothesis import strategies as some
 
 from coord.server.http2 import KeepalivePolicy
-from coord.server.member.snapshots import SnapshotRefused, open_snapshot, read_status, tree_parts
-from coord.server.mvcc.store import Store
 from coord.server.settings import flags
 from coord.server.settings.config import ConfigError
-from coord.server.storage import bbolt
-from coord.server.storage.backend import MemoryBackend
 from coord.server.transport import gateway, http1
 from coord.server.transport.grpc_server import GrpcServer
 from coord.server.transport.handler_table import Row, Table
@@ -193,41 +189,3 @@ def test_configuration_files(file: Path, text: str) -> None:
     file.write_text(text, errors="replace")
     with suppress(ConfigError):
         flags.build(flags.from_file(str(file)))
-
-
-# --- Snapshots
-
-
-def _snapshot() -> bytes:
-    backend = MemoryBackend()
-    store = Store(backend)
-    for number in range(200):
-        store.put(b"k%d" % number, b"x" * 100, 0)
-        store.commit()
-    tree = b"".join(tree_parts(backend))
-    return bbolt.first_pages(len(tree)) + tree
-
-
-SNAPSHOT = _snapshot()
-POSITIONS = some.builds(
-    lambda page, at: page * bbolt.PAGE + at,
-    some.integers(0, len(SNAPSHOT) // bbolt.PAGE - 1),
-    some.integers(0, 100) | some.integers(0, bbolt.PAGE - 1),
-)
-
-
-@given(damage=some.lists(some.tuples(POSITIONS, some.integers(0, 255)), min_size=1, max_size=5))
-def test_damaged_snapshots(file: Path, damage: list[tuple[int, int]]) -> None:
-    data = bytearray(SNAPSHOT)
-    for at, byte in damage:
-        data[at] = byte
-    file.write_bytes(data)
-    with suppress(SnapshotRefused), open_snapshot(file, check_hash=False) as database:
-        read_status(database)
-
-
-def test_branches_in_a_circle() -> None:
-    branch = bbolt._branch_page(2, [(b"", 2)] * 100)
-    tree = branch + bbolt._leaf_page(3, [(b"key", bytes((2, *bytes(15))))], bbolt._BUCKET)
-    with pytest.raises(bbolt.DamagedFile):
-        list(bbolt.Database(bbolt.first_pages(len(tree)) + tree).scan(b"key"))

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from coord.server.consensus import ConfState, Entry, HardState, SnapshotMetadata
 from coord.server.storage.faults import FDATASYNC, Fault, FaultyFiles, LossyFiles, sectors
 from coord.server.storage.files import SECTOR, RealFiles, UnsupportedFormat, WalCorrupted, WalFailed
-from coord.server.storage.wal import Wal
+from coord.server.storage.wal import Wal, build_frame
 from tests.unit.storage.wal_tools import Model, entry, new_log, open_log
 
 
@@ -221,6 +221,27 @@ def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
     path.write_bytes(histories[0][:middle] + histories[1][middle:])
     with pytest.raises(WalCorrupted, match="does not continue the one before"):
         open_log(RealFiles(), tmp_path)
+
+
+@pytest.mark.parametrize("header_lost", [False, True])
+def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool) -> None:
+    """Otherwise a client could turn a power failure into a log that is refused."""
+    wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
+    written = _grow(wal, 2, 300, seed=1)
+    path = next(tmp_path.glob("*.wal"))
+    start = len(path.read_bytes().rstrip(b"\0"))
+    wal.write(Wal.encode(None, [entry(3, 1, b"x" * 10 * SECTOR)]))
+    wal.close()
+    # Even the right salt must not help while the header says where the value ends.
+    forged = b"".join(build_frame([], 6 * SECTOR, 0, 0, 0 if header_lost else wal.metadata.salt)[0])
+    data = bytearray(path.read_bytes())
+    data[6 * SECTOR : 6 * SECTOR + len(forged)] = forged
+    lost = start if header_lost else 4 * SECTOR
+    data[lost : 5 * SECTOR] = bytes(5 * SECTOR - lost)
+    path.write_bytes(data)
+    wal, recovered = open_log(RealFiles(), tmp_path)
+    wal.close()
+    assert recovered.entries == written
 
 
 @pytest.mark.parametrize("garbage", [b"\x01", b"garbage", b"\xff" * 31, b"cwl", b"\xff" * 600])

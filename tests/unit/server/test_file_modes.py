@@ -1,0 +1,37 @@
+"""Files with stored data are private, whatever the umask is."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+import coord
+from coord.server.embedded import EmbeddedServer
+from coord.server.member.snapshots import restore
+from coord.server.settings.config import ServerConfig
+
+
+def test_all_files_are_private(tmp_path: Path) -> None:
+    (tmp_path / "saved.part").touch(0o644)  # left by an interrupted save
+    umask = os.umask(0)
+    try:
+        with (
+            EmbeddedServer(tmp_path / "data", wal_dir=str(tmp_path / "wal")) as server,
+            coord.connect(server.url) as client,
+        ):
+            client.put("key", "secret")
+            client.maintenance.defragment(server.url)
+            client.maintenance.snapshot(tmp_path / "saved")
+        restore(tmp_path / "saved", ServerConfig(data_dir=str(tmp_path / "new" / "data")))
+    finally:
+        os.umask(umask)
+    assert [path for path in tmp_path.rglob("*") if path.stat().st_mode & 0o077] == []
+
+
+@pytest.mark.parametrize("mode", [0o700, 0o750, 0o701])
+def test_an_open_data_directory_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: int) -> None:
+    tmp_path.chmod(mode)
+    with EmbeddedServer(tmp_path):
+        assert ("chmod 700" in caplog.text) == (mode != 0o700)

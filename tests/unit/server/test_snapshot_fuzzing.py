@@ -1,0 +1,99 @@
+"""Damaged and hostile snapshots are refused without a trace, or give a data directory that a server can use.
+
+``COORD_FUZZ_INPUTS=100000 pytest -s tests/unit/server/test_snapshot_fuzzing.py`` tries more inputs.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import Counter
+from contextlib import closing
+from hashlib import sha256
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import coord
+from coord.server.embedded import EmbeddedServer
+from coord.server.machine.apply import StateMachine
+from coord.server.member.snapshots import SnapshotRefused, open_snapshot, read_status, restore
+from coord.server.settings.config import ServerConfig
+from coord.server.storage.backend import LmdbBackend
+from coord.server.storage.bbolt import PAGE
+from coord.server.storage.files import RealFiles
+from coord.wire.rpc_pb2 import RangeRequest, RangeResponse
+
+INPUTS = int(os.environ.get("COORD_FUZZ_INPUTS", "300"))
+
+
+@pytest.fixture
+def original(tmp_path: Path) -> bytes:
+    with EmbeddedServer() as server, coord.connect(server.url) as client:
+        lease = client.lease.grant(600).id
+        for number in range(60):
+            client.put(f"k{number % 40}", "x" * (5000 if number == 30 else 100), lease=lease if number % 2 else 0)
+        client.compact(10)
+        client.delete("k1")
+        client.auth.add_role("readers")
+        client.auth.add_user("ann", None)
+        client.maintenance.snapshot(tmp_path / "original")
+    return (tmp_path / "original").read_bytes()
+
+
+def mutate(original: bytes, random: Random) -> bytes:
+    data = bytearray(original[:-32])
+    pages = range(0, len(data), PAGE)
+    for _ in range(random.choice((1, 1, 2, 5))):
+        page = random.choice(pages)
+        at = page + random.randrange(random.choice((16, 100, PAGE)))
+        match random.randrange(5):
+            case 0:
+                data[at] ^= 1 << random.randrange(8)
+            case 1:
+                data[at] = random.choice((0, 1, 2, 0x7F, 0x80, 0xFF, random.randrange(len(pages))))
+            case 2:
+                data[at : at + 4] = random.choice((bytes(4), b"\xff" * 4, random.randbytes(4)))
+            case 3:  # another page, under the right number
+                other = random.choice(pages)
+                data[page + 8 : page + PAGE] = data[other + 8 : other + PAGE]
+            case _:
+                data[at : page + PAGE] = bytes(page + PAGE - at)
+    return bytes(data if random.randrange(20) else data[: random.randrange(len(data))])
+
+
+def read_all_keys(directory: Path) -> None:
+    with closing(LmdbBackend.open(RealFiles(), directory / "member" / "db")) as backend:
+        state = StateMachine(backend, cluster_id=1, member_id=1, term=int, now=float)
+        state.restore()
+        RangeResponse.FromString(state.range(RangeRequest(key=b"\0", range_end=b"\0")))
+
+
+def test_mutated_snapshots(original: bytes, tmp_path: Path) -> None:
+    file, target = tmp_path / "snapshot", tmp_path / "new" / "data"
+    config = ServerConfig(data_dir=str(target))
+    outcomes: Counter[str] = Counter()
+    for seed in range(INPUTS):
+        data = mutate(original, Random(seed))
+        try:
+            if data != original[:-32]:
+                file.write_bytes(data + original[-32:])
+                with pytest.raises(SnapshotRefused):
+                    restore(file, config)
+            file.write_bytes(data + sha256(data).digest())  # an attacker can compute the hash too
+            restore(file, config)
+        except SnapshotRefused:
+            assert not target.parent.exists(), f"seed {seed}"
+            outcomes["refused"] += 1
+        except BaseException as error:
+            error.add_note(f"seed {seed}")
+            raise
+        else:
+            with open_snapshot(file) as database:
+                read_status(database)
+            read_all_keys(target)
+            shutil.rmtree(target.parent)
+            outcomes["restored"] += 1
+    print(outcomes)
+    assert len(outcomes) == 2
