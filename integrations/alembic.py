@@ -13,6 +13,7 @@ import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import coord
@@ -39,7 +40,8 @@ def upgrade_once(
     If the database is at the revision already, no lock is taken, and coord's server need not be reachable.
 
     Args:
-        config: Path of the configuration file, or Alembic's own object.
+        config: Path of ``alembic.ini`` or ``pyproject.toml``, or Alembic's own object. Both files are read if they are
+            in the same directory.
         revision: The revision to upgrade to.
         lock: Name of the lock. By default it contains the host and the name of the database.
         timeout: Seconds to wait while another process migrates. None means no limit.
@@ -51,7 +53,7 @@ def upgrade_once(
             rolled back.
         Exception: Whatever a migration raises. The next process tries again.
     """
-    settings = config if isinstance(config, Config) else Config(config)
+    settings = config if isinstance(config, Config) else _read_config(Path(config))
     script = ScriptDirectory.from_config(settings)
     behind: dict[str, bool] = {}  # by database, as env.py may connect to several
 
@@ -76,6 +78,17 @@ def upgrade_once(
     if any(behind.values()):
         with coord.lock(lock or f"migrations/{','.join(behind)}", timeout=timeout, ttl=ttl) as held:
             run(upgrade)
+
+
+def _read_config(path: Path) -> Config:
+    ini, toml = (
+        (path.with_name("alembic.ini"), path) if path.suffix == ".toml" else (path, path.with_name("pyproject.toml"))
+    )
+    if hasattr(Config, "toml_alembic_config"):  # Alembic 1.16 and later
+        return Config(ini, toml_file=toml if toml.exists() else "pyproject.toml")
+    if path == toml:
+        raise coord.UsageError(f"reading {path} requires Alembic 1.16 or later")
+    return Config(ini)
 
 
 @contextmanager
