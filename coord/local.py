@@ -267,6 +267,7 @@ class LocalServer:
                 time.sleep(_POLL_SECONDS)
             yield
         finally:
+            fcntl.flock(handle, fcntl.LOCK_UN)  # a child that was forked in the meantime would keep it locked
             os.close(handle)
 
     def _data_locked(self) -> bool:
@@ -319,6 +320,11 @@ class LocalServer:
             )
 
     def _spawn(self, log: Path) -> subprocess.Popen[bytes]:
+        if getattr(sys, "frozen", False) or "__compiled__" in globals():  # PyInstaller and cx_Freeze; Nuitka
+            raise LocalServerError(
+                "a frozen program cannot start the local server, because sys.executable is not a Python interpreter; "
+                "set COORD_ENDPOINTS, or use coord.configure('embedded://PATH') if it has only one process"
+            )
         # The server must not report its state to systemd in the name of this process.
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "NOTIFY_SOCKET"))

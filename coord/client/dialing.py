@@ -309,6 +309,7 @@ def not_made(error: OSError) -> OSError:
 def new_socket(family: int) -> socket.socket:
     """A socket with the options that connections need."""
     made = socket.socket(family, socket.SOCK_STREAM)
+    fork.close_in_child(made)
     if family != socket.AF_UNIX:
         made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if hasattr(socket, "TCP_USER_TIMEOUT"):  # on Linux; otherwise a dead connection is detected only after minutes

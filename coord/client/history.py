@@ -12,14 +12,13 @@ arrives would be wrong, because the responses of concurrent requests arrive in a
 from __future__ import annotations
 
 import logging
-import os
 import threading
 import time
-import weakref
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from coord.client import fork
 from coord.errors import TRANSIENT, CoordError, HistoryLost
 from coord.model import ConnectionState, Health
 
@@ -28,8 +27,6 @@ logger = logging.getLogger("coord.connection")
 
 SUSPENDED_SECONDS: Final = 3.0
 """The client is SUSPENDED after 3 seconds without a response. A restart or a leader election takes less time."""
-
-_monitors: Final[weakref.WeakSet[HealthMonitor]] = weakref.WeakSet()
 
 
 class HealthMonitor:
@@ -41,10 +38,11 @@ class HealthMonitor:
     """
 
     def __init__(self) -> None:
-        self._reset()
-        _monitors.add(self)
+        self.after_fork()
+        fork.reset_in_child(self)
 
-    def _reset(self) -> None:
+    def after_fork(self) -> None:
+        """Start in the state NEW: a forked child has neither the connections nor the listeners of its parent."""
         self.health = Health(ConnectionState.NEW, time.time())
         self.steady = False
         self._failing_since: float | None = None
@@ -110,15 +108,6 @@ class HealthMonitor:
 
     def _forget(self, token: object) -> None:
         self._listeners.pop(token, None)
-
-
-def _after_fork() -> None:
-    # A child process makes its own connections, and does not inherit the threads of the listeners.
-    for monitor in list(_monitors):
-        monitor._reset()
-
-
-os.register_at_fork(after_in_child=_after_fork)
 
 
 class Mark(NamedTuple):

@@ -25,14 +25,14 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from coord import clock
-from coord.client import calls
+from coord.client import calls, fork
 from coord.client.blocking.connection import Connection
 from coord.client.calls import Call
 from coord.client.endpoints import Settings
 from coord.client.history import History
 from coord.client.keeper import Keeper
 from coord.client.lease_session import Commit, Grant, Renew, Request, Revoke
-from coord.client.transport_threads import Waker
+from coord.client.transport_threads import Waker, check_poll
 from coord.errors import ClosedError, CoordError, HistoryLost, Unavailable
 from coord.statuses import Status
 from coord.wire import methods, status
@@ -128,6 +128,7 @@ class _Driver:
         self._on_end: list[Callable[[], None]] = []
         self._stop_listening: Callable[[], None] | None = None
         _drivers.add(self)
+        fork.reset_in_child(self)
 
     def _reset(self) -> None:
         self._events: deque[Callable[[], None]] = deque()  # to be called in the thread, in order
@@ -156,6 +157,8 @@ class _Driver:
             return
         if self._closing:
             raise ClosedError("the client was closed")
+        check_poll()
+        self._waker.fileno()  # if no descriptor is left, the caller gets the error, not the thread
         # Exit handlers run in reverse order. Ours is registered again to run before that of an embedded server, which
         # the keeper still needs.
         atexit.unregister(_revoke_at_exit)
@@ -183,7 +186,7 @@ class _Driver:
         """Whether the thread is running."""
         return self.thread is not None and self.thread.is_alive()
 
-    def reset_after_fork(self) -> None:
+    def after_fork(self) -> None:
         """Start again in a forked child: thread, connections and leases belong to the parent."""
         inherited = self.keeper
         self._reset()
@@ -359,7 +362,7 @@ class _Workers:
         self._work.put(None)  # for the next thread
 
 
-# --- at the end of the process, and in forked children
+# --- at the end of the process
 
 _drivers: Final[weakref.WeakSet[_Driver]] = weakref.WeakSet()
 _finalized_child = 0  # id of the process in which multiprocessing was told to call `_revoke_at_end_of_child`
@@ -393,10 +396,4 @@ def _revoke_at_end_of_child() -> None:
     _revoke_at_exit()
 
 
-def _reset_after_fork() -> None:
-    for driver in list(_drivers):
-        driver.reset_after_fork()
-
-
 atexit.register(_revoke_at_exit)
-os.register_at_fork(after_in_child=_reset_after_fork)

@@ -48,6 +48,7 @@ from coord.client.http2 import (
     reason,
 )
 from coord.clock import now
+from coord.errors import UsageError
 from coord.statuses import Status
 from coord.waiting import Mailbox, next_sleep
 from coord.wire import status
@@ -271,6 +272,7 @@ class PooledConnection:
             Broken: If that was not possible until then, or within `CONNECT_SECONDS` after the name was looked up.
             UsageError: If a certificate cannot be read.
         """
+        check_poll()
         self.connector = connector
         self.exhausted = False
         self.heard = now()
@@ -520,26 +522,37 @@ class RawStream:
 
 
 class Waker:
-    """Ends a thread's wait for a socket. `post` may be called from any thread, signal handler or garbage collection."""
+    """Ends a thread's wait for a socket. `post` may be called from any thread, signal handler or garbage collection.
+
+    The descriptor is opened on first use. It starts out posted, so that no earlier post is lost.
+    """
 
     def __init__(self) -> None:
-        self._event = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._events: list[int] = []  # if two threads open one at the same time, both use the first
+        fork.reset_in_child(self)
 
-    def __del__(self) -> None:
-        os.close(self._event)
+    def after_fork(self) -> None:
+        """Close the descriptor."""
+        while self._events:
+            os.close(self._events.pop())
+
+    __del__ = after_fork
 
     def fileno(self) -> int:
         """The descriptor, to be polled for input."""
-        return self._event
+        if not self._events:
+            self._events.append(os.eventfd(1, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
+        return self._events[0]
 
     def post(self) -> None:
         """Wake the thread."""
-        os.eventfd_write(self._event, 1)
+        if self._events:
+            os.eventfd_write(self._events[0], 1)
 
     def clear(self) -> None:
         """Forget earlier posts."""
         try:
-            os.eventfd_read(self._event)
+            os.eventfd_read(self.fileno())
         except BlockingIOError:
             return  # there were none
 
@@ -623,20 +636,14 @@ class Connector:
             self._shut_down()
 
     def close(self) -> None:
-        """Close the socket. Called by its user, and in a forked child."""
+        """Close the socket."""
         self.closed = True
         if self.generation != fork.generation:
-            self._detach()
-            return
+            return  # the fork hook has closed it, and a thread of the parent may have held the lock
         with self._closing:
             self._shut_down()  # A forked child may have the socket too. Closing alone would not tell the server.
             if self._socket is not None:
                 self._socket.close()
-
-    def _detach(self) -> None:
-        """Close the copy of a child without telling the server, and without the lock, which a lost thread may hold."""
-        if self._socket is not None and self._socket.fileno() >= 0:
-            os.close(self._socket.detach())
 
     def _shut_down(self) -> None:
         if self._socket is not None:
@@ -646,6 +653,16 @@ class Connector:
     def _check_aborted(self) -> None:
         if self._aborted:
             raise OSError(errno.ECANCELED, "the client was closed")
+
+
+def check_poll() -> None:
+    """Check that `select.poll` exists.
+
+    Raises:
+        UsageError: If eventlet has removed it.
+    """
+    if not hasattr(select, "poll"):
+        raise UsageError("coord does not support eventlet, which removes select.poll; use gevent or threads instead")
 
 
 def _poll_time(instant: float, until: float | None) -> float:

@@ -12,15 +12,14 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-import os
 import threading
-import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
 from coord import clock
+from coord.client import fork
 from coord.client.blocking.connection import Connection, Stream
 from coord.client.connection import AsyncConnection, AsyncStream
 from coord.client.endpoints import StreamEnded
@@ -306,7 +305,7 @@ class BlockingHub(_Hub):
 
     def __init__(self, connection: Connection, *, namespace: bytes, authenticated: bool) -> None:
         super().__init__(connection, namespace=namespace, authenticated=authenticated)
-        _hubs.add(self)
+        fork.reset_in_child(self)
 
     def _reset(self) -> None:
         super()._reset()
@@ -350,17 +349,6 @@ class BlockingHub(_Hub):
         self._reset()
         for inbox in inboxes:
             inbox.fail(ForkedError("the watch was opened in the parent process"))
-
-
-_hubs: Final[weakref.WeakSet[BlockingHub]] = weakref.WeakSet()
-
-
-def _after_fork() -> None:
-    for hub in list(_hubs):
-        hub.after_fork()
-
-
-os.register_at_fork(after_in_child=_after_fork)
 
 
 class AsyncHub(_Hub):

@@ -474,3 +474,42 @@ with coord.connect(url) as client:
     assert client.instances() == ()
 """,
     )
+
+
+def test_a_child_that_closes_all_descriptors_keeps_its_files_intact(forked_server: ServerProcess) -> None:
+    """As daemons do. The numbers of coord's descriptors then belong to files of the program."""
+    run(
+        forked_server,
+        """
+import gc, tempfile
+
+def descriptors():
+    return set(os.listdir("/proc/self/fd"))
+
+async def connect():
+    client = AsyncClient(endpoint)
+    await client.get("daemon")
+    return client
+
+before = descriptors()
+clients = [Client(endpoint), asyncio.run(connect())]
+held, watch = clients[0].lock("daemon/parent").acquire(), clients[0].watch("daemon").__enter__()
+
+def work():
+    assert descriptors() == before
+    os.closerange(3, 256)
+    files = [tempfile.TemporaryFile() for _ in range(40)]
+    with clients[0].lock("daemon/child"), clients[0].watch("daemon") as changes:
+        clients[0].put("daemon", "1")
+        changes.next()
+    clients[0].close()
+    asyncio.run(clients[1].close())
+    clients.clear()
+    gc.collect()
+    assert [os.fstat(file.fileno()).st_size for file in files] == [0] * 40
+
+check(forked(work))
+watch.next()
+held.check()
+""",
+    )

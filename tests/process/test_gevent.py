@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
+import coord
 from tests.conftest import make_server
 from tests.servers import ROOT, ServerProcess
 
@@ -93,3 +94,10 @@ def test_greenlets_lock_and_watch_while_others_run(shared: ServerProcess, begin:
         check=False,
     )
     assert (done.returncode, done.stdout) == (0, "[0, 1, 2] ['x']\n"), done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("use", ["client.get('a')", "client.lock('a').acquire()", "client.watch('a').__enter__()"])
+def test_eventlet_gets_a_clear_error(shared: ServerProcess, use: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("select.poll")  # as eventlet.monkey_patch() does
+    with coord.connect(shared.endpoint) as client, pytest.raises(coord.UsageError, match="eventlet"):
+        eval(use, {"client": client})

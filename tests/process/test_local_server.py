@@ -334,3 +334,9 @@ def test_a_directory_shared_by_two_hosts_is_reported(local: LocalServer) -> None
             with pytest.raises(LocalServerError, match=r"runs on node-7.*COORD_ENDPOINTS"):
                 call()
         assert elsewhere.running
+
+
+def test_a_frozen_program_does_not_start_itself(local: LocalServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    with pytest.raises(LocalServerError, match="frozen program"):
+        local.ensure()

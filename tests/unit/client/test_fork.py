@@ -77,13 +77,6 @@ def test_the_thread_that_forks_may_use_the_resolver() -> None:
     fork._after_fork_in_parent()
 
 
-@pytest.fixture
-def _as_in_a_child(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("generation", "reset_lock"):
-        monkeypatch.setattr(fork, name, getattr(fork, name))
-
-
-@pytest.mark.usefixtures("_as_in_a_child")
 def test_no_thread_of_a_child_finds_the_parents_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     """Several threads may use the client for the first time at once, and they check its generation."""
     connection = Connection(Settings((Endpoint("127.0.0.1:1"),)))
@@ -96,7 +89,7 @@ def test_no_thread_of_a_child_finds_the_parents_connections(monkeypatch: pytest.
         found.extend(connection._pools.values())
 
     monkeypatch.setattr(Core, "reset_after_fork", watched)
-    fork._after_fork_in_child()
+    monkeypatch.setattr(fork, "generation", fork.generation + 1)
     connection.close()
     assert found == []
     assert parents.closed

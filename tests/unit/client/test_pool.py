@@ -377,17 +377,6 @@ def test_a_pool_that_is_closed_in_the_midst_of_a_call(server: Answering) -> None
         assert not calls._open_connectors()
 
 
-def test_a_child_lets_go(server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    call(calls)
-    monkeypatch.setattr(fork, "generation", fork.generation + 1)
-    (used,) = calls._idle
-    number = used._socket.fileno()
-    calls.close()
-    with pytest.raises(OSError, match="Bad file"):
-        os.fstat(number)
-    calls.close()
-
-
 def test_the_server_hears_of_the_end_though_a_child_has_the_socket(server: Answering, calls: Pool) -> None:
     server.answer = silent
     pipe_used = calls._connect(None)
@@ -406,6 +395,7 @@ def test_a_child_that_is_forked_in_the_midst_of_a_call(server: Answering, monkey
     with pytest.raises(Broken, match="forked"):
         parents.call(calls._dialer.headers.of(PATH, None, None), b"", now() + 20)
     parents.connector.close()
+    parents._socket.close()  # as the fork hook does
     os.write(copy, parents.exchange.ping())
     os.close(copy)
 
