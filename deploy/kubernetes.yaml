@@ -107,7 +107,7 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          startupProbe: # half an hour: a starting member may have to wait for the others
+          startupProbe: # half an hour: a large database takes long to load
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5

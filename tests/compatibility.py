@@ -107,7 +107,7 @@ _DIFFERENT_FLAGS = {
     "feature-gates": "`AllAlpha` and `AllBeta` are refused, and these have no effect: "
     + ", ".join(f"`{gate}`" for gate, flag in GATES.items() if not flag),
 }
-_OWN = {"idle-stop", "ready-fd", "discovery-srv-resolver"}
+_OWN = {"backup-dir", "backup-interval", "backup-keep", "idle-stop", "ready-fd", "discovery-srv-resolver"}
 
 
 def document() -> str:

@@ -22,12 +22,14 @@ from coord.server.api.watch import WatchApi
 from coord.server.http2 import KeepalivePolicy
 from coord.server.invariant import InvariantBroken
 from coord.server.logs import logger
+from coord.server.member.backups import Backups
 from coord.server.member.boot import open_member
 from coord.server.member.credentials import JsonWebTokens, Passwords
 from coord.server.member.housekeeping import AutoCompactor, Periodic, make_compaction_policy
 from coord.server.member.member import Member
 from coord.server.peers.discovery import discover_cluster
 from coord.server.peers.joining import contact_cluster
+from coord.server.peers.prober import probe_peers
 from coord.server.peers.service import PeerService, StateSender
 from coord.server.settings.config import ServerConfig, Url, parse_url
 from coord.server.transport import listeners
@@ -107,6 +109,9 @@ class Server:
         self._urls: list[Url] = []
         self._timers: list[Periodic] = []
         self._leaderless_checks = 0
+        self._backups: Backups | None = None
+        self._prober: asyncio.Task[None] | None = None
+        self._serving_clients = asyncio.Event()
         self._stopping = asyncio.Event()
 
     @property
@@ -175,13 +180,19 @@ class Server:
             await discover_cluster(config)
             joining = None if self._memory else await contact_cluster(config)
             self._member = open_member(config, loop, memory=self._memory, joining=joining, on_fatal=self.fail)
+            self._backups = Backups(self._member)
             self._table = self._make_table(self._member)
             self._grpc = self._make_grpc(self._table)
             self._urls = [self._grpc.listen(url, certificates) for url in urls]
             self._listen_http(self._member, self._table, self._grpc, certificates)
             await self._serve_peers(self._member)
-            await self._member.start()
+            # Probes and metrics must respond while the member waits for a quorum. Clients must not be served yet.
+            self._grpc.holding = True
             await self._grpc.start()
+            await self._member.start()
+            self._serving_clients.set()
+            self._grpc.release()
+            self._backups.start()
         except OSError as error:
             raise StartError(str(error)) from error
         except Exception as error:
@@ -242,10 +253,13 @@ class Server:
         """Serve HTTP/1.1 on the addresses for gRPC, or on addresses of its own if there are any."""
         config = self.config
         access = Access.of(config)
-        pages = Pages(member, table)
+        assert self._backups is not None
+        pages = Pages(member, table, self._backups, self._serving_clients)
         gateway = Gateway(table, receive_bytes_max=config.receive_bytes_max, handler_failed=grpc.handler_failed)
         v3 = gateway.handle if config.enable_grpc_gateway else None
-        handler = web_handler(access, pages.find, v3, V2Api(member, table, self._passwords).handle)
+        handler = web_handler(
+            access, pages.find, v3, V2Api(member, table, self._passwords).handle, self._serving_clients
+        )
         if not config.listen_client_http_urls:
             grpc.http = handler
         for url in config.listen_client_http_urls:
@@ -280,6 +294,7 @@ class Server:
             self._peers.listen(url, certificates)
         network.listening = True
         await self._peers.start()
+        self._prober = asyncio.create_task(probe_peers(member), name="prober")
 
     def _reopen(self) -> None:
         _log.info("restarting with a snapshot from another member")
@@ -378,12 +393,18 @@ class Server:
         if table is not None:
             table.serving = False
             table.end_streams(statuses.STOPPED)
+        self._serving_clients.set()  # requests that wait for the start are refused now
         try:
+            if self._prober is not None:
+                self._prober.cancel()
+                await asyncio.wait((self._prober,))
             if member is not None and not self.reopening:
                 await member.network.resign(self.config.election_timeout_ms / 1000)
             if member is not None:
                 # A removed member does not wait: it had time before, and the others ignore its proposals.
                 await member.drain(0 if self.reopening or member.network.is_removed else STOP_GRACE_S)
+            if self._backups is not None:
+                await self._backups.stop()
             if self._sender is not None:
                 await self._sender.stop()
             if self._peers is not None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
+from coord.server.member.backups import Backups
 from coord.server.member.member import Member
 from coord.server.member.metrics import Histogram, process_numbers
 from coord.server.transport.handler_table import Table
@@ -28,7 +29,7 @@ _CODES = (
 )
 
 
-def metrics_text(member: Member, table: Table, checks: Mapping[tuple[str, str, bool], int]) -> str:
+def metrics_text(member: Member, table: Table, backups: Backups, checks: Mapping[tuple[str, str, bool], int]) -> str:
     """Return the page. `checks` counts health checks by page, name and result."""
     lines: list[str] = []
     for name, kind, value in _server_numbers(member):
@@ -38,8 +39,13 @@ def metrics_text(member: Member, table: Table, checks: Mapping[tuple[str, str, b
     lines += _family("etcd_server_version", _GAUGE, [({"server_version": ETCD_VERSION}, 1)])
     cluster = ETCD_VERSION.rpartition(".")[0]
     lines += _family("etcd_cluster_version", _GAUGE, [({"cluster_version": cluster}, 1)])
-    lines += _histogram("etcd_disk_wal_fsync_duration_seconds", member.metrics.fsync_seconds)
-    lines += _histogram("etcd_disk_backend_commit_duration_seconds", member.metrics.flush_seconds)
+    lines += _histogram("etcd_disk_wal_fsync_duration_seconds", [({}, member.metrics.fsync_seconds)])
+    lines += _histogram("etcd_disk_backend_commit_duration_seconds", [({}, member.metrics.flush_seconds)])
+    lines += _peers(member)
+    if member.config.backup_dir:
+        lines += _family("coord_backup_age_seconds", _GAUGE, [({}, backups.age)])
+        lines += _family("coord_backup_interval_seconds", _GAUGE, [({}, member.config.backup_interval_s)])
+        lines += _family("coord_backup_failures_total", _COUNTER, [({}, backups.failures)])
     lines += _checks(checks)
     lines += _calls(table)
     for name, value in process_numbers().items():
@@ -73,6 +79,17 @@ def _server_numbers(member: Member) -> Iterator[tuple[str, str, float]]:
     yield "etcd_debugging_server_lease_expired_total", _COUNTER, metrics.leases_expired
 
 
+def _peers(member: Member) -> Iterator[str]:
+    own, metrics = member.identity.member_id, member.metrics
+    others = {each.ID: f"{each.ID:x}" for each in member.state.members.list() if own != each.ID}
+    active = (({"Local": f"{own:x}", "Remote": name}, member.network.connected(peer)) for peer, name in others.items())
+    yield from _family("etcd_network_active_peers", _GAUGE, active)
+    failures = (({"To": name}, metrics.send_failures[peer]) for peer, name in others.items())
+    yield from _family("etcd_network_peer_sent_failures_total", _COUNTER, failures)
+    round_trips = (({"To": name}, metrics.round_trip_seconds[peer]) for peer, name in others.items())
+    yield from _histogram("etcd_network_peer_round_trip_time_seconds", round_trips)
+
+
 def _checks(counts: Mapping[tuple[str, str, bool], int]) -> Iterator[str]:
     yield from _family("etcd_server_health_success", _COUNTER, [({}, counts.get(("health", "", True), 0))])
     yield from _family("etcd_server_health_failures", _COUNTER, [({}, counts.get(("health", "", False), 0))])
@@ -87,11 +104,15 @@ def _checks(counts: Mapping[tuple[str, str, bool], int]) -> Iterator[str]:
 def _calls(table: Table) -> Iterator[str]:
     started: list[Sample] = []
     handled: list[Sample] = []
+    durations: list[tuple[Labels, Histogram]] = []
     for row in table:
         service, name = row.method.path[1:].split("/")
         labels = {"grpc_method": name, "grpc_service": service, "grpc_type": _KINDS[row.method.kind]}
         started.append((labels, row.metrics.started))
         handled += [({"grpc_code": _CODES[code]} | labels, count) for code, count in sorted(row.metrics.codes.items())]
+        if row.metrics.seconds.count:
+            durations.append((labels, row.metrics.seconds))
+    yield from _histogram("grpc_server_handling_seconds", durations)
     yield from _family("grpc_server_started_total", _COUNTER, started)
     yield from _family("grpc_server_handled_total", _COUNTER, handled)
     versions = (({"client_api_version": version}, count) for version, count in table.client_versions.items())
@@ -104,12 +125,13 @@ def _family(name: str, kind: str, samples: Iterable[Sample]) -> Iterator[str]:
         yield f"{name}{_labels(labels)} {value:.17g}"
 
 
-def _histogram(name: str, histogram: Histogram) -> Iterator[str]:
+def _histogram(name: str, series: Iterable[tuple[Labels, Histogram]]) -> Iterator[str]:
     yield f"# TYPE {name} histogram"
-    for bound, count in zip((*histogram.bounds, "+Inf"), accumulate(histogram.counts), strict=True):
-        yield f'{name}_bucket{{le="{bound}"}} {count}'
-    yield f"{name}_sum {histogram.total}"
-    yield f"{name}_count {histogram.count}"
+    for labels, histogram in series:
+        for bound, count in zip((*histogram.bounds, "+Inf"), accumulate(histogram.counts), strict=True):
+            yield f"{name}_bucket{_labels(labels | {'le': str(bound)})} {count}"
+        yield f"{name}_sum{_labels(labels)} {histogram.total}"
+        yield f"{name}_count{_labels(labels)} {histogram.count}"
 
 
 def _labels(labels: Labels) -> str:

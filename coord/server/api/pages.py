@@ -5,6 +5,7 @@ Source: etcd server/etcdserver/api/etcdhttp/health.go and version.go.
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -12,6 +13,7 @@ from functools import partial
 
 from coord.server.api.maintenance import ALARM_NAMES
 from coord.server.api.metrics import metrics_text
+from coord.server.member.backups import Backups
 from coord.server.member.member import Member
 from coord.server.transport.handler_table import Table
 from coord.server.transport.web import Page, PageMaker, Query
@@ -29,7 +31,9 @@ _TEXT = "text/plain; charset=utf-8"
 class Pages:
     """The pages of one server."""
 
-    def __init__(self, member: Member, table: Table) -> None:
+    def __init__(self, member: Member, table: Table, backups: Backups, started: asyncio.Event) -> None:
+        self._backups = backups
+        self._started = started
         self._member = member
         self._table = table
         self._counts: Counter[tuple[str, str, bool]] = Counter()  # health checks by page, name and result
@@ -75,7 +79,8 @@ class Pages:
         return 200, _JSON, json.dumps({"raft.status": status})
 
     async def _metrics(self, query: Query) -> Page:
-        return 200, "text/plain; version=0.0.4; charset=utf-8", metrics_text(self._member, self._table, self._counts)
+        text = metrics_text(self._member, self._table, self._backups, self._counts)
+        return 200, "text/plain; version=0.0.4; charset=utf-8", text
 
     async def _health(self, query: Query) -> Page:
         reason = await self._problem(query.get("exclude", []), "true" in query.get("serializable", [])[:1])
@@ -115,6 +120,8 @@ class Pages:
     async def _read(self, *, serializable: bool) -> str:
         if not self._table.serving:
             return STOPPED.text  # its files may be closed
+        if not serializable and not self._started.is_set():
+            return "the member is starting and waits for its cluster"
         try:
             if not serializable and (barrier := self._member.replica.read_barrier()) is not None:
                 await barrier

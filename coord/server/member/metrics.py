@@ -6,7 +6,7 @@ import os
 import resource
 import time
 from bisect import bisect_left
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
 
 _START_TIME = time.time()
@@ -98,6 +98,8 @@ class Metrics:
     leader_changes: int = 0
     appends_received: int = 0
     appends: defaultdict[int, Appends] = field(default_factory=lambda: defaultdict(Appends))
+    send_failures: Counter[int] = field(default_factory=Counter)  # by recipient
+    round_trip_seconds: defaultdict[int, Histogram] = field(default_factory=lambda: defaultdict(_seconds))
     fsync_seconds: Histogram = field(default_factory=_seconds)
     flush_seconds: Histogram = field(default_factory=_seconds)
     loop_lag_seconds: Histogram = field(default_factory=_seconds)

@@ -204,6 +204,7 @@ class Network:
         self._peers.send(messages)
 
     def _message_lost(self, message: Message) -> None:
+        self._replica.metrics.send_failures[message.to] += 1
         if message.kind is Kind.APP:
             self._replica.metrics.appends[message.to].on_loss()
         if message.kind is Kind.SNAP:

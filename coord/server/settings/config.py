@@ -322,6 +322,9 @@ class ServerConfig:
         log_level: debug, info, warn or error.
         log_format: "json" or "console".
         log_outputs: "default", "stderr", "stdout" or file paths.
+        backup_dir: The directory for periodic snapshots; empty for none.
+        backup_interval_s: The time between two backups.
+        backup_keep: The number of backups to keep.
         idle_stop_s: Stop after this time without connections and leases; 0 for never. Used by the local server.
         ready_fd: A file descriptor to which ``ready`` and a newline are written when clients are served; -1 for none.
         warnings: Problems found in the configuration that are worth a log line.
@@ -384,6 +387,9 @@ class ServerConfig:
     log_level: str = "info"
     log_format: str = "json"
     log_outputs: Sequence[str] = ("default",)
+    backup_dir: str = ""
+    backup_interval_s: float = 3600.0
+    backup_keep: int = 24
     idle_stop_s: float = 0.0
     ready_fd: int = -1
     warnings: list[str] = field(default_factory=list)
@@ -582,6 +588,8 @@ class ServerConfig:
             ("--max-txn-ops", self.max_txn_ops),
             ("--max-request-bytes", self.max_request_bytes),
             ("--max-concurrent-streams", self.max_concurrent_streams),
+            ("--backup-interval", self.backup_interval_s),
+            ("--backup-keep", self.backup_keep),
             ("--snapshot-count", self.snapshot_count),
             ("--snapshot-catchup-entries", self.snapshot_catchup_entries),
             ("--lease-checkpoint-interval", self.lease_checkpoint_interval_s),

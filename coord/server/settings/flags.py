@@ -147,6 +147,8 @@ def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfi
             (groups[group] if group else fields)[field] = value
     if "listen-client-urls" in given and "advertise-client-urls" not in given and given.get("proxy", "off") == "off":
         raise ConfigError("--advertise-client-urls is required when --listen-client-urls is set explicitly")
+    if given.keys() & {"backup-interval", "backup-keep"} and not given.get("backup-dir"):
+        ignored.append("no backups are saved: --backup-dir is not set")
     fields |= {group: _GROUPS[group](**values) for group, values in groups.items()}
     config = ServerConfig(**fields)
     if config.discovery.domain and not config.peer_security.trusted_ca_file:
@@ -531,6 +533,9 @@ _SET = (
     Flag("tls-min-version", _T, "TLS1.2", "TLS1.2 or TLS1.3", "tls.min_version"),
     Flag("tls-max-version", _T, "", "TLS1.2 or TLS1.3", "tls.max_version"),
     Flag("cipher-suites", _L, "", "allowed cipher suites of TLS 1.2", "tls.cipher_suites"),
+    Flag("backup-dir", _T, "", "directory for periodic snapshots; none are saved without it", "backup_dir"),
+    Flag("backup-interval", _D, "1h", "time between two backups", "backup_interval_s"),
+    Flag("backup-keep", _U, "24", "number of backups to keep", "backup_keep"),
     Flag("idle-stop", _F, "0", "stop after this many seconds without clients and leases", "idle_stop_s"),
     Flag("config-file", _T, "", "YAML file that replaces all other settings", support=_OK),
     Flag("ready-fd", _I, "-1", "file descriptor to write to when clients are served", "ready_fd"),

@@ -34,7 +34,7 @@ from coord.server.transport.http1 import Handler, HttpConnection
 from coord.server.transport.listeners import Certificates
 from coord.statuses import STOPPED, Refused, Status
 from coord.wire import frames
-from coord.wire.frames import PREFIX, PREFIX_BYTES
+from coord.wire.frames import PREFACE, PREFIX, PREFIX_BYTES
 from coord.wire.hpack import Header
 from coord.wire.methods import Kind
 
@@ -57,6 +57,7 @@ class GrpcServer:
     Attributes:
         keepalive: limits and keepalive settings of its connections.
         http: answers HTTP/1.1 requests on the addresses for gRPC; without it such connections are closed.
+        holding: gRPC connections get no response until `release`, so that their clients choose another member.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class GrpcServer:
         """
         self.keepalive = keepalive
         self.http: Handler | None = None
+        self.holding = False
         self._table = table
         self._on_error = on_error
         self._verify_addresses = verify_addresses
@@ -125,6 +127,13 @@ class GrpcServer:
         for listener in self._listening:
             for listening in listener.sockets:
                 _run(self._accept(listener, listening), self._accepting)
+
+    def release(self) -> None:
+        """Serve the gRPC connections that were held."""
+        self.holding = False
+        for connection in tuple(self._connections):
+            if isinstance(connection, GrpcConnection):
+                connection.data_received(b"")
 
     async def stop(self, grace: float) -> None:
         """Stop accepting connections, let calls finish for at most `grace` seconds, and abort the rest."""
@@ -312,6 +321,9 @@ _UNSENT_BYTES = 256 << 20
 _SMALL_BUFFER_BYTES = 4 << 10
 """Neither limit applies to less than this, so that a client's large messages do not end its lease renewals."""
 
+_HELD_BYTES = 1 << 20
+"""Limit for the input of a held connection. Flow control allows a client far less before the server's settings."""
+
 _TOO_SLOW = Status(statuses.UNAVAILABLE, "coord: the client reads its streams too slowly")
 
 
@@ -328,6 +340,14 @@ class GrpcConnection(Connection):
         self.shared: dict[Callable[[], Any], Any] = {}
         self.unsent_bytes = 0
         self._unchecked_bytes = 0
+        self._grpc_server = server
+
+    def _read_preface(self) -> bool:
+        if not (self._grpc_server.holding and self._input.startswith(PREFACE)):
+            return super()._read_preface()
+        if len(self._input) > _HELD_BYTES:
+            self.transport.abort()
+        return False
 
     def count_buffered(self, size: int) -> None:
         """A call has buffered more bytes. The total is only checked now and then, because that visits every call."""

@@ -9,6 +9,7 @@ Source: etcd server/embed/serve.go accessController; CVE-2018-5702.
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from urllib.parse import urlsplit
@@ -129,6 +130,7 @@ def web_handler(
     find_page: Callable[[str], PageMaker | None],
     gateway: Handler | None = None,
     v2: Handler | None = None,
+    started: asyncio.Event | None = None,
 ) -> Handler:
     """Return the handler for the requests of an address.
 
@@ -137,6 +139,7 @@ def web_handler(
         find_page: Returns the function that makes the page of a path, None for an unknown path.
         gateway: Answers the requests below /v3/.
         v2: Answers the requests below /v2/.
+        started: Requests below /v2/ and /v3/ wait for it.
     """
 
     async def handle(exchange: Exchange) -> None:
@@ -144,6 +147,8 @@ def web_handler(
             return
         if exchange.path.startswith("/v3beta/"):  # etcd still accepts the URLs of its release 3.3
             exchange.path = exchange.path.replace("/v3beta/", "/v3/", 1)
+        if started is not None and exchange.path.startswith(("/v2/", "/v3/")):
+            await started.wait()
         if exchange.method == "OPTIONS":
             await exchange.respond(200)
         elif gateway is not None and exchange.path.startswith("/v3/"):

@@ -1,0 +1,155 @@
+"""Periodic backups: snapshots of this member in a directory (``--backup-dir``).
+
+A backup gets its final name only after it was synced, read back and checked like a file that is about to be restored.
+Old backups are deleted only after that. A failure is logged and counted, and has no other effect on the server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import math
+import os
+import shutil
+import threading
+import time
+from datetime import UTC, datetime
+from hashlib import file_digest
+from pathlib import Path
+from typing import Final
+
+from coord.server.logs import logger
+from coord.server.member.boot import warn_if_accessible
+from coord.server.member.journal import run_in_thread
+from coord.server.member.member import Member
+from coord.server.member.snapshots import check_records, open_snapshot, tree_parts
+from coord.server.storage import bbolt
+from coord.server.storage.backend import MemoryBackend, SnapshotReader
+from coord.server.storage.files import RealFiles, make_directories
+
+_log = logger(__name__)
+
+_RETRY_SECONDS: Final = 300.0
+_SYNC_BYTES: Final = 16 << 20
+"""A backup is synced in portions. On a shared disk, one sync of gigabytes would delay those of the log for seconds."""
+_RESERVE_BYTES: Final = 256 << 20
+"""Space that a backup leaves free on a file system that also holds the data or the log."""
+
+
+class Backups:
+    """Writes and rotates the backups of one member.
+
+    Attributes:
+        failures: Number of failed attempts.
+    """
+
+    def __init__(self, member: Member) -> None:
+        self.failures = 0
+        self._member = member
+        self._config = member.config
+        self._directory = Path(member.config.backup_dir)
+        self._prefix = f"{member.identity.member_id:x}-"  # members may share a directory
+        self._partial = self._directory / f"{self._prefix}backup.part"
+        self._last_success = -math.inf
+        self._stopping = threading.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def age(self) -> float:
+        """Seconds since the last good backup, also from before a restart. Infinite if there is none."""
+        return max(time.time() - self._last_success, 0)
+
+    def start(self) -> None:
+        """Begin, if a directory is configured."""
+        if self._config.backup_dir:
+            self._task = asyncio.create_task(self._run(), name="backups")
+
+    async def stop(self) -> None:
+        """Abandon a backup that is in progress."""
+        self._stopping.set()
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait((self._task,))
+
+    async def _run(self) -> None:
+        interval = self._config.backup_interval_s
+        # The schedule continues across restarts. Otherwise a crash loop would replace all backups within minutes.
+        with contextlib.suppress(OSError):  # the first attempt reports it
+            self._last_success = await run_in_thread(self._newest_time)
+        delay = max(interval - self.age, 0)
+        while not self._stopping.is_set():  # an error during cleanup may have replaced the cancellation
+            await asyncio.sleep(delay)
+            try:
+                await self._back_up()
+                delay = interval
+            except Exception as error:  # noqa: BLE001 - no failure may end the backups or the server
+                self.failures += 1
+                _log.error("backup failed", directory=str(self._directory), error=str(error))
+                delay = min(interval, _RETRY_SECONDS)
+
+    async def _back_up(self) -> None:
+        path = self._directory / f"{self._prefix}{datetime.now(UTC):%Y%m%dT%H%M%S.%f}Z.db"
+        try:
+            async with self._member.open_state() as state:
+                await run_in_thread(self._write, state)
+            await run_in_thread(self._publish, path)
+        finally:
+            await run_in_thread(self._remove_partial)
+        self._last_success = time.time()
+        _log.info("saved a backup", path=str(path))
+        await run_in_thread(self._prune, path)
+
+    # These methods run in a thread.
+
+    def _write(self, state: SnapshotReader | MemoryBackend) -> None:
+        make_directories(RealFiles(), self._directory)
+        warn_if_accessible(self._directory)
+        self._remove_partial()  # left by a crash
+        shared = self._shares_disk()
+        with open(os.open(self._partial, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600), "r+b") as file:
+            synced = start = file.seek(2 * bbolt.PAGE)
+            for part in tree_parts(state):
+                self._check_stopping()
+                if shared and shutil.disk_usage(self._directory).free < _RESERVE_BYTES + len(part):
+                    raise OSError(errno.ENOSPC, "the remaining space on this disk is reserved for the server's data")
+                file.write(part)
+                if file.tell() - synced > _SYNC_BYTES:
+                    os.fsync(file.fileno())
+                    synced = file.tell()
+            first = bbolt.first_pages(file.tell() - start)
+            file.seek(0)
+            file.write(first)
+            file.seek(0)
+            file.write(file_digest(file, "sha256").digest())
+            file.flush()
+            os.fsync(file.fileno())
+
+    def _publish(self, path: Path) -> None:
+        with open_snapshot(self._partial) as database:
+            check_records(database, self._check_stopping)
+        self._partial.rename(path)
+        RealFiles().sync_directory(self._directory)
+
+    def _prune(self, newest: Path) -> None:
+        # By name, `newest` is not the last one if the clock was set back.
+        older = sorted((path for path in self._saved() if path != newest), reverse=True)
+        for path in older[self._config.backup_keep - 1 :]:
+            path.unlink(missing_ok=True)
+
+    def _saved(self) -> list[Path]:
+        return list(self._directory.glob(f"{self._prefix}????????T??????.??????Z.db"))
+
+    def _newest_time(self) -> float:
+        return max((path.stat().st_mtime for path in self._saved()), default=-math.inf)
+
+    def _shares_disk(self) -> bool:
+        used = [Path(path) for path in (self._config.directory, self._config.wal_dir) if path]
+        return any(path.exists() and path.stat().st_dev == self._directory.stat().st_dev for path in used)
+
+    def _remove_partial(self) -> None:
+        self._partial.unlink(missing_ok=True)
+
+    def _check_stopping(self) -> None:
+        if self._stopping.is_set():
+            raise asyncio.CancelledError

@@ -1,0 +1,93 @@
+"""Probes and metrics of a cluster, and the alert rules in deploy/."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
+
+import pytest
+import yaml
+
+import coord
+from coord.wire.frames import PREFACE, SETTINGS
+from tests.servers import ROOT, Port, ServerProcess, running_cluster
+from tests.waiting import until
+
+pytestmark = pytest.mark.process
+
+ALERTS = ROOT / "deploy" / "alerts.yaml"
+
+
+def fetch(address: str, path: str, body: str | None = None) -> tuple[int, str]:
+    """Status and body of the response; status 0 if nothing listens."""
+    with closing(HTTPConnection(address, timeout=30)) as connection:
+        try:
+            connection.request("GET" if body is None else "POST", path, body)
+        except ConnectionRefusedError:
+            return 0, ""
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+@pytest.fixture(scope="module")
+def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[ServerProcess]]:
+    with running_cluster("bundled", 2, flags=[f"--backup-dir={tmp_path_factory.mktemp('backups')}"]) as started:
+        yield started
+
+
+def test_alerts_use_metrics_that_exist(members: list[ServerProcess]) -> None:
+    with coord.connect(members[0].endpoint) as client:
+        client.put("key", "value")
+    measured = re.compile(r"^etcd_network_peer_round_trip_time_seconds_count\{To=\S+ [1-9]", re.M)
+    until(lambda: measured.search(fetch(members[0].target, "/metrics")[1]), "a round trip is measured")
+    page = fetch(members[0].target, "/metrics")[1]
+    for rule in yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]:
+        labels = set(re.findall(r"\$labels\.(\w+)", str(rule)) + re.findall(r'(\w+)[=!]~?=?"', rule["expr"]))
+        for name in set(re.findall(r"(\w+)\{", rule["expr"])) - {"up"}:
+            sample = re.search(rf"^{name}[{{ ].*", page, re.M)
+            assert sample, name
+            assert labels - {"job", "instance"} <= set(re.findall(r'(\w+)="', sample[0])), name
+
+
+def test_promtool_accepts_the_alerts_and_the_metrics(members: list[ServerProcess]) -> None:
+    if shutil.which("promtool") is None:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)("no promtool: apt-get install prometheus")
+    subprocess.run(["promtool", "check", "rules", ALERTS], check=True, timeout=60)
+    page = fetch(members[0].target, "/metrics")[1]
+    done = subprocess.run(["promtool", "check", "metrics"], input=page, text=True, timeout=60, check=False)
+    assert done.returncode in (0, 3)  # 3 is for remarks on style, which etcd's names cause
+
+
+def test_a_member_that_starts_without_a_quorum_responds_only_to_probes(members: list[ServerProcess]) -> None:
+    first, second = members
+    for member in members:
+        member.kill()
+    with closing(Port()) as port, ThreadPoolExecutor() as threads:
+        metrics = f"127.0.0.1:{port.number}"
+        first.start(flags=[*first.flags, f"--listen-metrics-urls=http://{metrics}"], wait=False)
+        until(lambda: fetch(metrics, "/livez")[0] == 200, "the member is alive")
+        read = threads.submit(fetch, first.target, "/v3/kv/range", '{"key": "AA==", "serializable": true}')
+        with socket.create_connection(("127.0.0.1", first.ports[0].number), timeout=30) as grpc:
+            grpc.sendall(PREFACE)
+            settings = threads.submit(grpc.recv, 100)
+            expected = {
+                "/livez": 200,
+                "/health?serializable=true": 200,
+                "/metrics": 200,
+                "/health": 503,
+                "/readyz": 503,
+            }
+            for address in (metrics, first.target):
+                assert {path: fetch(address, path)[0] for path in expected} == expected
+            assert "\netcd_server_has_leader 0\n" in fetch(metrics, "/metrics")[1]
+            assert (read.done(), settings.done()) == (False, False)
+            second.start()
+            assert (read.result()[0], settings.result()[3]) == (200, SETTINGS)
+        assert fetch(metrics, "/readyz")[0] == 200

@@ -1,0 +1,119 @@
+"""Periodic backups of a server in this process."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import coord
+from coord.server.embedded import EmbeddedServer
+from coord.server.member import backups
+from coord.server.member.snapshots import restore, tree_parts
+from coord.server.settings.config import ServerConfig
+from tests.servers import Port
+from tests.waiting import until
+
+
+class Site:
+    """The directories and the metrics port of a server."""
+
+    def __init__(self, home: Path, port: int) -> None:
+        self.home, self.port = home, port
+
+    def server(self, interval: float) -> EmbeddedServer:
+        return EmbeddedServer(
+            self.home / "data",
+            backup_dir=str(self.home / "backups"),
+            backup_interval_s=interval,
+            backup_keep=2,
+            listen_metrics_urls=[f"http://127.0.0.1:{self.port}"],
+        )
+
+    def files(self, pattern: str = "*") -> list[Path]:
+        return sorted((self.home / "backups").glob(pattern))
+
+    def metric(self, name: str) -> float:
+        with closing(HTTPConnection("127.0.0.1", self.port, timeout=20)) as connection:
+            connection.request("GET", "/metrics")
+            lines = connection.getresponse().read().decode().splitlines()
+        return next(float(line.split()[1]) for line in lines if line.startswith(f"coord_backup_{name} "))
+
+    def save_one(self) -> list[Path]:
+        with self.server(3600):
+            until(lambda: self.metric("age_seconds") < 3600, "a backup")
+        return self.files()
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with closing(Port()) as port:
+        yield Site(tmp_path, port.number)
+
+
+def test_backups_are_rotated_and_can_be_restored(site: Site, tmp_path: Path) -> None:
+    [first] = site.save_one()
+    foreign = first.with_name("0" + first.name)
+    foreign.touch()
+    with site.server(0.02) as server, coord.connect(server.url) as client:
+        client.put("key", "value")
+        before = set(site.files("*.db")) - {foreign}
+        until(lambda: not before & set(site.files()), "the backups from before the write are deleted")
+    foreign.unlink()
+    assert len(site.files()) in (2, 3)  # the server may have stopped before it deleted the oldest
+    newest = site.files()[-1]
+    assert (newest.stat().st_mode & 0o777, newest.parent.stat().st_mode & 0o777) == (0o600, 0o700)
+    restore(newest, ServerConfig(data_dir=str(tmp_path / "restored")))
+    with EmbeddedServer(tmp_path / "restored") as server, coord.connect(server.url) as client:
+        assert [each.value for each in client.range("key").items] == [b"value"]
+
+
+def test_a_restart_continues_the_schedule(site: Site) -> None:
+    assert site.save_one() == site.save_one()
+
+
+def full_disk(state: Any) -> Iterator[bytes]:
+    yield bytes(4096)
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "replacement"),
+    [
+        (backups, "tree_parts", full_disk),
+        (backups, "tree_parts", lambda state: (bytes(4096) + part[4096:] for part in tree_parts(state))),
+        (shutil, "disk_usage", lambda path: SimpleNamespace(free=100 << 20)),
+    ],
+    ids=["full disk", "damaged file", "data disk nearly full"],
+)
+def test_a_failure_leaves_server_and_backups_alone(site: Site, module: Any, name: str, replacement: Any) -> None:
+    saved = site.save_one()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(module, name, replacement)
+        with site.server(0.02) as server, coord.connect(server.url) as client:
+            until(lambda: site.metric("failures_total") >= 3, "repeated attempts")
+            client.put("key", "value")
+    assert site.files() == saved
+
+
+def test_stopping_abandons_a_backup(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    writing = threading.Event()
+
+    def endless(state: Any) -> Iterator[bytes]:
+        while True:
+            writing.set()
+            yield b""
+
+    monkeypatch.setattr(backups, "tree_parts", endless)
+    with site.server(3600):
+        assert writing.wait(20)
+        assert site.metric("age_seconds") == float("inf")
+    assert site.files() == []
