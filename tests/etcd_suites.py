@@ -63,7 +63,7 @@ NOT_APPLICABLE = {
 """Tests that only etcd can pass, and that are not counted: why, and patterns of their names."""
 
 FAILING = {
-    "coord does not keep the hashes of compactions, and has no corruption check that compares them.": (
+    "coord does not keep the hashes of compactions. Its check after a compaction hashes all data.": (
         "TestVerifyHashKVAfterCompactAndDefrag TestCompactHashCheckDetectCorruptionInterrupt*"
     ),
     "One address cannot be both `http://` and `https://`.": "TestConnectionMultiplexing",
@@ -79,9 +79,6 @@ FAILING = {
     ),
     "It needs a route to the internet, and the feature gate `SetMemberLocalAddr`, which has no effect here.": (
         "TestEtcdPeerLocalAddr"
-    ),
-    "They fail now and then: they call a promoted learner at once, which may not have applied its promotion yet.": (
-        "TestRuntimeReconfigGrowClusterSize TestRuntimeReconfigRollingUpgrade"
     ),
     "They need `--discovery-insecure-skip-tls-verify`, which coord refuses.": "TestClusterOf3UsingV3Discovery_*",
     "It reads a file that the Go module of the tests does not contain.": "TestEtcdExampleConfig",

@@ -85,6 +85,15 @@ def test_a_falsified_member_is_found_and_the_cluster_refuses_until_it_is_replace
             client.put("late", "x")
 
 
+def test_members_are_compared_after_a_compaction() -> None:
+    flags = ["--compact-hash-check-enabled", "--compact-hash-check-time=50ms"]
+    with running_cluster("bundled", flags=flags) as members, Client(endpoints(members), timeout=20) as client:
+        revision = client.put("k", "v").header.revision
+        assert not any("finished peer corruption check" in member.log() for member in members)
+        client.compact(revision)
+        until(lambda: any("finished peer corruption check" in member.log() for member in members), "a comparison")
+
+
 def test_members_that_agree_raise_no_alarm_under_load_and_compaction() -> None:
     flags = ["--corrupt-check-time=50ms", "--feature-gates=InitialCorruptCheck=true"]
     with running_cluster("bundled", flags=flags) as members, Client(endpoints(members), timeout=20) as client:

@@ -97,7 +97,9 @@ def test_those_who_registered_first_are_the_founders():
         for member in "cba":
             keys(service, "PUT", f"{url.partition('/v2/keys')[2]}/{member}", value=f"m=http://{member}:1")
             client.put(f"/_etcd/registry/t/members/{member}", f"m=http://{member}:1")
-        for flags in (["--discovery", url], ["--discovery-token=t", "--discovery-endpoints", service.endpoint]):
+        v3 = ["--discovery-token=t", "--discovery-endpoints", service.endpoint]
+        login = ["--discovery-user=root", "--discovery-password=secret"]  # the service has no users
+        for flags in (["--discovery", url], v3, [*v3, *login]):
             assert asyncio.run(find_founders(configure([*flags, "--proxy=on"], {}))) == [
                 ("http://c:1",),
                 ("http://b:1",),

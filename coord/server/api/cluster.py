@@ -7,18 +7,23 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 
 from coord.server.member.commands import member_id
 from coord.server.member.member import Member
 from coord.server.member.network import Reconfiguration
 from coord.server.member.pending import Pending
-from coord.server.peers.links import PROMOTE
+from coord.server.peer_pb2 import HashRequest
+from coord.server.peers.links import HASH, PROMOTE
 from coord.server.settings.config import parse_url
 from coord.server.transport.grpc_server import after, pending_for
 from coord.server.transport.handler_table import Context, Row, Rule
 from coord.statuses import BAD_MEMBER_URLS, Refused
 from coord.wire import methods, rpc_pb2
+
+_FUTURE: Final = 2**63 - 1
+_CATCH_UP_SECONDS: Final = 2.0
 
 
 class ClusterApi:
@@ -95,22 +100,23 @@ class ClusterApi:
         return self._change(rpc_pb2.MemberUpdateResponse, lambda changes: changes.update(request.ID, urls))
 
     def member_promote(self, ctx: Context, request: rpc_pb2.MemberPromoteRequest) -> Any:
-        """Make a learner a voter.
+        """Make a learner a voter, and wait briefly until it serves clients.
 
         Raises:
             Refused: If the member is no learner, or is too far behind.
         """
-        return self._promote(request) if self._replica.is_leader else pending_for(self._promote_by_leader(request))
+        return pending_for(self._promote(request))
 
-    def _promote(self, request: rpc_pb2.MemberPromoteRequest) -> Any:
-        return self._change(rpc_pb2.MemberPromoteResponse, lambda changes: changes.promote(request.ID))
-
-    async def _promote_by_leader(self, request: rpc_pb2.MemberPromoteRequest) -> Any:
-        answer = await self._ask_leader(PROMOTE, request)
-        if answer is None:
-            return await self._promote(request)  # this member has become the leader
-        answer.header.CopyFrom(self._state.header(revision=0))
-        return answer
+    async def _promote(self, request: rpc_pb2.MemberPromoteRequest) -> Any:
+        response = None if self._replica.is_leader else await self._ask_leader(PROMOTE, request)
+        if response is None:  # this member leads
+            response = await self._change(rpc_pb2.MemberPromoteResponse, lambda changes: changes.promote(request.ID))
+        response.header.CopyFrom(self._state.header(revision=0))
+        # The member refuses clients until it has applied its promotion. A hash request makes a member of any version
+        # catch up, and for a future revision it is then refused without hashing anything.
+        with suppress(Refused):
+            await self._network.ask(request.ID, HASH, HashRequest(index=_FUTURE, revision=_FUTURE), _CATCH_UP_SECONDS)
+        return response
 
     def _change(self, response: Any, change: Callable[[Reconfiguration], Pending[Any]], **more: Any) -> Any:
         """Propose a change at once, or as soon as there is a leader: elections are short."""

@@ -40,6 +40,7 @@ class CorruptionCheck:
         self._network = network
         self._scheduler = CooperativeScheduler()
         self._task: asyncio.Task[None] | None = None
+        self._checked_compaction = -1
         replica.on_failure.append(self._scheduler.stop)
 
     async def check_at_start(self) -> None:
@@ -72,6 +73,11 @@ class CorruptionCheck:
         if self._replica.is_leader and (self._task is None or self._task.done()):
             self._task = asyncio.ensure_future(self._check())
 
+    def check_if_compacted(self) -> None:
+        """Like `check`, but only if there was a compaction since the last comparison."""
+        if self._replica.state.compact_revision > self._checked_compaction:
+            self.check()
+
     async def stop(self) -> None:
         """Cancel a running comparison."""
         self._scheduler.stop()
@@ -80,9 +86,11 @@ class CorruptionCheck:
             await asyncio.wait((self._task,))
 
     async def _check(self) -> None:
+        compacted = self._replica.state.compact_revision
         try:
             for member in await self.suspects():
                 await self._set_alarm(member)
+            self._checked_compaction = compacted
         except Refused as refused:
             _log.warning("could not compare the members; trying again later", error=str(refused))
         except Exception as error:  # noqa: BLE001 - the store cannot be read, and an error in a task would go unnoticed

@@ -127,6 +127,9 @@ class Member:
         ]
         if config.corrupt_check_s > 0:
             self._timers.append(Periodic(loop, config.corrupt_check_s, self._corruption.check, replica.fatal))
+        if config.compact_hash_check and config.compact_hash_check_s > 0:
+            check = self._corruption.check_if_compacted
+            self._timers.append(Periodic(loop, config.compact_hash_check_s, check, replica.fatal))
         if config.quota_bytes:
             largest = max_cost(config.max_request_bytes)
             # Free pages do not count: the database reuses them before it grows. Its file never shrinks, so otherwise a

@@ -25,6 +25,7 @@ from coord.server.member.commands import member_id
 from coord.server.peers.links import Dialer
 from coord.server.settings.config import Discovery, ServerConfig, parse_members, parse_url
 from coord.server.transport.listeners import Certificates
+from coord.statuses import AUTH_NOT_ENABLED
 from coord.wire import methods, rpc_pb2
 
 _log = logger(__name__)
@@ -221,13 +222,21 @@ class _V3Service:
     async def _call(self, method: methods.Method, **fields: Any) -> Any:
         try:
             if (login := self._discovery.login) and not self._metadata:
-                answer = await self._send(methods.AUTHENTICATE, name=login[0], password=login[1])
-                self._metadata = [("token", answer.token)]
+                await self._log_in(*login)
             return await self._send(method, **fields)
         except grpc.aio.AioRpcError as error:
             problem = f"the discovery service at {self._url}: {error.details()}"
             self._url, self._metadata = next(self._urls), []
             raise (DiscoveryError if error.code() in self._REFUSALS else NotYet)(problem) from error
+
+    async def _log_in(self, user: str, password: str) -> None:
+        try:
+            answer = await self._send(methods.AUTHENTICATE, name=user, password=password)
+        except grpc.aio.AioRpcError as error:
+            if error.details() != AUTH_NOT_ENABLED.text:
+                raise
+        else:
+            self._metadata = [("token", answer.token)]
 
     async def _send(self, method: methods.Method, **fields: Any) -> Any:
         async with self._dialer.open(self._url) as channel:

@@ -300,6 +300,8 @@ class ServerConfig:
         max_concurrent_streams: The maximum number of concurrent calls of one connection.
         initial_corrupt_check: Compare the data with the other members before serving clients.
         corrupt_check_s: The interval at which the leader compares the data of all members; 0 for never.
+        compact_hash_check: The leader compares the data of all members after a compaction.
+        compact_hash_check_s: The minimum time between such comparisons.
         lease_checkpoint: Replicate the remaining time of long leases to the other members.
         lease_checkpoint_persist: etcd's switch for keeping the remaining times across restarts. This server always
             does.
@@ -367,6 +369,8 @@ class ServerConfig:
     max_concurrent_streams: int = 10_000
     initial_corrupt_check: bool = False
     corrupt_check_s: float = 0.0
+    compact_hash_check: bool = False
+    compact_hash_check_s: float = 60.0
     lease_checkpoint: bool = False
     lease_checkpoint_persist: bool = False
     lease_checkpoint_interval_s: float = 300.0

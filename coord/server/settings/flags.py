@@ -116,7 +116,7 @@ _GROUPS: dict[str, type[Any]] = {
 
 _ZERO_MEANS_DEFAULT = (
     *("snapshot-count", "snapshot-catchup-entries", "max-concurrent-streams", "watch-progress-notify-interval"),
-    *("auth-token", "auth-token-ttl", "auto-compaction-retention"),
+    *("auth-token", "auth-token-ttl", "auto-compaction-retention", "compact-hash-check-time"),
 )
 """etcd starts with 0 or an empty value for these flags, and generated configuration files contain such values."""
 
@@ -478,6 +478,8 @@ _SET = (
     Flag("max-learners", _I, "1", "maximum number of learners", "max_learners"),
     Flag("initial-corrupt-check", _B, "false", "compare with other members at startup", "initial_corrupt_check"),
     Flag("corrupt-check-time", _D, "0s", "interval for comparing all members, 0 for never", "corrupt_check_s"),
+    Flag("compact-hash-check-enabled", _B, "false", "compare all members after compactions", "compact_hash_check"),
+    Flag("compact-hash-check-time", _D, "1m", "minimum time between such comparisons", "compact_hash_check_s"),
     Flag("enable-lease-checkpoint", _B, "false", "replicate the remaining time of long leases", "lease_checkpoint"),
     Flag("enable-lease-checkpoint-persist", _B, "false", "and across restarts (always on)", "lease_checkpoint_persist"),
     Flag("lease-checkpoint-interval", _D, "5m", "interval; shorter leases have none", "lease_checkpoint_interval_s"),
@@ -550,6 +552,7 @@ _ACCEPTED = (
     Flag("backend-batch-limit", _I, "0", "", support=_OK),
     Flag("backend-bbolt-freelist-type", _T, "map", "", support=_OK, choices=("map", "array")),
     Flag("socket-reuse-address", _B, "false", "", support=_OK),
+    Flag("socket-reuse-port", _B, "false", "", support=_OK),
     Flag("pre-vote", _B, "true", "", support=_OK),
     Flag("v2-deprecation", _T, "not-yet", "", support=_OK),
     Flag("client-cert-file", _T, "", "", support=_OK),
@@ -563,7 +566,6 @@ _ACCEPTED = (
     Flag("enable-pprof", _B, "false", "", support=_OK),
     Flag("compaction-batch-limit", _I, "1000", "", support=_OK),
     Flag("compaction-sleep-interval", _D, "10ms", "", support=_OK),
-    Flag("compact-hash-check-time", _D, "1m", "", support=_OK),
     Flag("downgrade-check-time", _D, "5s", "", support=_OK),
     Flag("memory-mlock", _B, "false", "", support=_OK),
     Flag("bootstrap-defrag-threshold-megabytes", _U, "0", "", support=_OK),
@@ -585,12 +587,10 @@ _ACCEPTED = (
 _REFUSED = tuple(
     Flag(name, kind, default, "", support=Support.REFUSED, reason=reason)
     for name, kind, default, reason in (
-        ("socket-reuse-port", _B, "false", "only one server can listen on a port"),
         ("discovery-insecure-skip-tls-verify", _B, "false", "the service is always verified; use --discovery-cacert"),
         ("enable-v2v3", _T, "", "the v2 API has a store of its own; use --enable-v2"),
         ("enable-distributed-tracing", _B, "false", "the server exports no traces; trace the clients instead"),
         ("enable-log-rotation", _B, "false", "the server does not rotate its log; use logrotate with copytruncate"),
-        ("compact-hash-check-enabled", _B, "false", "compactions are not hashed; use --corrupt-check-time"),
     )
 )
 

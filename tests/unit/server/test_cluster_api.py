@@ -1,17 +1,18 @@
-"""Membership changes while there is no leader."""
+"""What membership changes wait for: a leader, and a promoted learner."""
 
 from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from coord.server.api.cluster import ClusterApi
 from coord.server.member.pending import Pending
 from coord.server.settings.config import ServerConfig
-from coord.statuses import TIMED_OUT, Refused
+from coord.statuses import FUTURE_REVISION, TIMED_OUT, Refused
 from coord.wire import rpc_pb2
 from tests.unit.server.machine import Machine
 
@@ -65,3 +66,25 @@ def test_a_change_is_refused_if_no_leader_is_elected() -> None:
         update(member)
     assert caught.value.status == TIMED_OUT
     assert member.proposed == 0
+
+
+@pytest.mark.parametrize("outcome", [FUTURE_REVISION, TIMED_OUT], ids=["caught up", "unreachable"])
+def test_a_promotion_is_answered_after_the_learner_has_caught_up(outcome: Any) -> None:
+    async def main() -> None:
+        member: Any = Member(elects=True)
+        asked: asyncio.Future[tuple[int, int]] = asyncio.Future()
+        caught_up: Pending[None] = Pending()
+
+        async def ask(learner: int, method: Any, request: Any, seconds: float) -> None:
+            asked.set_result((learner, request.index))
+            await caught_up
+
+        member.network.ask = ask
+        member.network.ask_leader = AsyncMock(return_value=rpc_pb2.MemberPromoteResponse())
+        promotion = ClusterApi(member).member_promote(Mock(), rpc_pb2.MemberPromoteRequest(ID=2))
+        assert await asyncio.wait_for(asked, 20) == (2, 2**63 - 1)
+        assert not promotion.done
+        caught_up.fail(Refused(outcome))
+        assert isinstance(await promotion, rpc_pb2.MemberPromoteResponse)
+
+    asyncio.run(main())

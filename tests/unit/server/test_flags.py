@@ -111,16 +111,18 @@ def test_feature_gates_set_the_same_fields_as_flags() -> None:
     assert (older.lease_checkpoint, older.corrupt_check_s) == (True, 600)
 
 
+def test_flags_that_kubernetes_distributions_pass_are_accepted() -> None:
+    made = config_of("--experimental-compact-hash-check-enabled", "--socket-reuse-port")
+    assert made.compact_hash_check
+    assert any("--socket-reuse-port" in warning for warning in made.warnings)
+
+
 @pytest.mark.parametrize(
     ("gates", "message"),
     [
         ("Nonsense=true", "unrecognized feature gate: Nonsense"),
         ("LeaseCheckpoint", "missing bool value for LeaseCheckpoint"),
         ("LeaseCheckpoint=perhaps", 'invalid value of LeaseCheckpoint=perhaps: parsing "perhaps": invalid syntax'),
-        (
-            "CompactHashCheck=true",
-            "--compact-hash-check-enabled=true is not supported: compactions are not hashed; use --corrupt-check-time",
-        ),
         (
             "LeaseCheckpointPersist=true",
             "enabling --enable-lease-checkpoint-persist requires --enable-lease-checkpoint",
