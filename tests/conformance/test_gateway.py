@@ -16,10 +16,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
+import coord
 from tests.authority import Authority
 from tests.conftest import make_server
 from tests.etcdctl import etcdctl
-from tests.servers import Port
+from tests.servers import Port, running
 from tests.waiting import until
 
 ANY = object()  # a value that differs between servers
@@ -261,6 +262,30 @@ def test_users(fresh_server):
         )
         token = json.loads(gateway.send("/v3/auth/authenticate", root).read())["token"]
         assert read(gateway.send("/v3/kv/put", PAIR, Authorization=token)) == at(2)
+
+
+@pytest.mark.parametrize("quote", ["", '"'])
+def test_integers_with_a_fraction_or_an_exponent_are_exact(gateway, quote):
+    def grant(number: str) -> Any:
+        return json.loads(
+            gateway.send("/v3/lease/grant", f'{{"TTL":60.0,"ID":{quote}{number}{quote}}}'.encode()).read()
+        )
+
+    assert grant("7587869000000000123.0")["ID"] == "7587869000000000123"
+    assert grant("7.587869000000001e18")["ID"] == "7587869000000001000"
+    for number in ("7587869000000000123.5", "1e999999999"):
+        assert grant(number)["code"] == 3
+
+
+def test_anonymous_callers_cannot_have_large_requests_converted():
+    with running("bundled", flags=["--bcrypt-cost=4"]) as server:
+        with coord.connect(server.endpoint) as client:
+            client.auth.add_user("root", "secret")
+            client.auth.grant_role("root", "root")
+            client.auth.enable()
+        for path in ("kv/txn", "lock/lock", "watch", "lease/keepalive", "election/observe", "auth/authenticate"):
+            with connected(server.target) as gateway:
+                assert b"user name is empty" in gateway.send(f"/v3/{path}", [0] * 5000).read(), path
 
 
 def test_watch_goes_on_after_the_body(server, prefix):

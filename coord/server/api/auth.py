@@ -18,7 +18,7 @@ from coord.server.entry_pb2 import Login
 from coord.server.logs import logger
 from coord.server.machine.auth import ROOT
 from coord.server.machine.ranges import OPEN_END
-from coord.server.member.credentials import JsonWebTokens, Passwords
+from coord.server.member.credentials import PASSWORD_BYTES_MAX, JsonWebTokens, Passwords
 from coord.server.member.pending import Pending
 from coord.server.member.replica import Replica
 from coord.server.transport.grpc_server import after, pending_for
@@ -111,6 +111,30 @@ class Authenticator:
         return self.identify(ctx)
 
 
+def when_permitted(replica: Replica, check: Callable[[], None], start: Callable[[], Any]) -> Any:
+    """Call `start` unless authentication is enabled and `check` refuses the caller.
+
+    This keeps forbidden writes out of the log. The state machine checks again, because permissions may be revoked in
+    between. A refusal is confirmed after a read barrier, because this member may not have applied a new permission yet.
+
+    Raises:
+        Refused: From `check` or `start`.
+    """
+    auth = replica.state.auth
+
+    def check_and_start() -> Any:
+        if auth.enabled:
+            check()
+        return start()
+
+    if auth.enabled:
+        try:
+            check()
+        except Refused:
+            return after(replica.read_barrier(), check_and_start)
+    return start()
+
+
 def _token_of(ctx: Context) -> str | None:
     metadata = ctx.metadata
     token = metadata.get("token", metadata.get("authorization"))
@@ -175,15 +199,16 @@ class AuthApi:
         """Change the password of a user, whose simple tokens then become invalid.
 
         Raises:
-            Refused: If the password is too long, its hash is not base64, or the request cannot be accepted now.
+            Refused: If the password is too long, its hash is invalid, or the request cannot be accepted now.
         """
         if request.password:
             return pending_for(self._with_hash(ctx, request, "user_change_password"))
         # The caller has made the hash. An empty one locks the user out, as in etcd.
         try:
-            b64decode(request.hashedPassword, validate=True)
+            hashed = b64decode(request.hashedPassword, validate=True)
         except ValueError:
             raise Refused(statuses.NO_PASSWORD_USER) from None  # etcd's answer
+        self._passwords.check_cost(hashed)
         return self._replica.propose_for(ctx.identity, user_change_password=request)
 
     async def _with_hash(self, ctx: Context, request: Any, field: str) -> Any:
@@ -200,18 +225,20 @@ class AuthApi:
         Raises:
             Refused: If they are wrong, or authentication is disabled.
         """
-        return pending_for(self._authenticate(request))
+        # A login may wait long for its turn, so it must neither hold a large request nor outlive its client.
+        password = request.password[:PASSWORD_BYTES_MAX]
+        return pending_for(self._authenticate(request.name, password, ctx.peer), cancellable=True)
 
-    async def _authenticate(self, request: rpc_pb2.AuthenticateRequest) -> rpc_pb2.AuthenticateResponse:
+    async def _authenticate(self, user: str, password: str, peer: str) -> rpc_pb2.AuthenticateResponse:
         barrier = self._replica.read_barrier()
         if barrier is not None:
             await barrier
         while True:
             revision = self._store.revision
-            if not await self._passwords.check(request.password, self._store.password_of(request.name)):
-                _log.warning("invalid authentication was requested", user=request.name)
+            if not await self._passwords.check(password, self._store.password_of(user), peer):
+                _log.warning("invalid authentication was requested", user=user)
                 raise Refused(statuses.AUTH_FAILED)
-            response = await self._new_token(request.name, revision)
+            response = await self._new_token(user, revision)
             if revision == self._store.revision:
                 return response
             # The password may have changed while it was checked.

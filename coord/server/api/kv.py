@@ -9,7 +9,9 @@ import asyncio
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, TypeVar
 
+from coord.server.api.auth import when_permitted
 from coord.server.machine import txn as validate
+from coord.server.machine.auth import Caller
 from coord.server.machine.ranges import check_streamable, stream_parts
 from coord.server.member.pending import Chained, Pending
 from coord.server.member.replica import Replica
@@ -95,7 +97,7 @@ class KvApi:
             Refused: If the request is invalid or cannot be accepted now.
         """
         self._check(validate.check_put, request, put=request)
-        return self._replica.propose_for(ctx.identity, put=request)
+        return self._propose(ctx, self._auth.check_put, request, put=request)
 
     def delete_range(self, ctx: Context, request: rpc_pb2.DeleteRangeRequest) -> Pending[Any]:
         """Delete keys.
@@ -104,7 +106,14 @@ class KvApi:
             Refused: If the request is invalid or cannot be accepted now.
         """
         validate.check_delete(request)
-        return self._replica.propose_for(ctx.identity, delete_range=request)
+        return self._propose(ctx, self._auth.check_delete, request, delete_range=request)
+
+    def _propose(self, ctx: Context, check: Callable[[Caller, T], None], request: T, **body: Any) -> Pending[Any]:
+        replica, caller = self._replica, ctx.identity
+        pending: Pending[Any] = when_permitted(
+            replica, lambda: check(caller, request), lambda: replica.propose_for(caller, **body)
+        )
+        return pending
 
     def txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
         """Run a transaction. A read-only one needs no log entry.
@@ -112,6 +121,12 @@ class KvApi:
         Raises:
             Refused: If the request is invalid or cannot be accepted now.
         """
+        # Unlike in etcd, permissions come first: validating a large transaction takes a tenth of a second.
+        return when_permitted(
+            self._replica, lambda: self._auth.check_txn(ctx.identity, request), lambda: self._txn(ctx, request)
+        )
+
+    def _txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
         self._check(lambda txn: validate.check_txn(txn, self._max_txn_ops), request, txn=request)
         if not validate.is_readonly(request):
             return self._replica.propose_for(ctx.identity, txn=request)
@@ -140,11 +155,14 @@ class KvApi:
         return self._replica.compaction_finished(revision).map(lambda _: response)
 
     def _check(self, check: Callable[[T], None], request: T, **body: Any) -> None:
-        """Run `check`, but report a full database before an invalid request, as etcd does."""
+        """Run `check`, but report a full database before an invalid request, as etcd does.
+
+        Not with authentication: this raises an alarm, and the caller may have no permission to write.
+        """
         try:
             check(request)
         except Refused:
-            if self._replica.admission.over_quota(body):
+            if not self._auth.enabled and self._replica.admission.over_quota(body):
                 raise Refused(NO_SPACE) from None
             raise
 

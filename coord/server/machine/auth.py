@@ -1,8 +1,8 @@
 """Users, roles and permissions: the part of the replicated state that says who may do what.
 
-Commands in the log change users and roles, so every member knows the same ones. Writes are checked when they are
-applied, and reads after their read barrier. So a permission that was revoked on one member is not accepted by another
-one that has not heard of it yet.
+Commands in the log change users and roles, so every member knows the same ones. Writes are checked before they are
+proposed and again when they are applied, and reads after their read barrier. So a permission that was revoked on one
+member is not accepted by another one that has not heard of it yet.
 
 Source: etcd server/auth/store.go, range_perm_cache.go, simple_token.go, server/etcdserver/apply/auth.go.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 from base64 import b64decode
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any, Final, Protocol
 
 from coord import statuses
@@ -103,9 +104,9 @@ class AuthStore:
         """
         match kind:
             case "put":
-                self._check_put(envelope, envelope.put)
+                self.check_put(envelope, envelope.put)
             case "delete_range":
-                self._check_delete(envelope, envelope.delete_range)
+                self.check_delete(envelope, envelope.delete_range)
             case "txn":
                 self.check_txn(envelope, envelope.txn)
             case "lease_revoke":
@@ -148,18 +149,28 @@ class AuthStore:
         Raises:
             Refused: See `check_keys`.
         """
+        if not caller.user and (request.success or request.failure):
+            raise Refused(statuses.USER_EMPTY)  # even without keys: nested empty transactions would enter the log
+        leases: set[int] = set()
+        self._check_operations(caller, request, leases)
+        self.check_leases(caller, leases, write=True)
+
+    def _check_operations(self, caller: Caller, request: pb.TxnRequest, leases: set[int]) -> None:
+        """Check the keys of a transaction, and add the leases of its puts to `leases`."""
         for compare in request.compare:
             self.check_keys(caller, compare.key, compare.range_end)
-        for operation in (*request.success, *request.failure):
+        for operation in chain(request.success, request.failure):
             match operation.WhichOneof("request"):
                 case "request_range":
                     self.check_keys(caller, operation.request_range.key, operation.request_range.range_end)
                 case "request_put":
-                    self._check_put(caller, operation.request_put)
+                    put = operation.request_put
+                    self._check_write(caller, put.key, b"", put.prev_kv)
+                    leases.add(put.lease)
                 case "request_delete_range":
-                    self._check_delete(caller, operation.request_delete_range)
+                    self.check_delete(caller, operation.request_delete_range)
                 case "request_txn":
-                    self.check_txn(caller, operation.request_txn)
+                    self._check_operations(caller, operation.request_txn, leases)
                 case _:
                     pass
 
@@ -172,29 +183,35 @@ class AuthStore:
         if self.has_role(caller.user, ROOT):
             return  # even with an old token, as in etcd
         for lease_id in lease_ids:
-            keys = self._lessor.keys_of(lease_id) if lease_id in self._lessor else []
-            if not keys:
-                continue
-            try:
-                # Mostly one permission is for all of them. Each put checks them again, and one by one, 10,000 keys took
-                # 50 ms.
-                self.check_keys(caller, keys[0], keys[-1] + b"\0", write=write)
-            except Refused:
-                for key in keys:
-                    self.check_keys(caller, key, write=write)
+            # One key stands for all others in the same permitted range, so the size of the lease does not matter.
+            start: bytes | None = b""
+            while start is not None and (key := self._lessor.first_key(lease_id, start)) is not None:
+                self.check_keys(caller, key, write=write)
+                start = self._permitted(caller.user, write).end_after(key)
 
-    def _check_put(self, caller: Caller, request: pb.PutRequest) -> None:
-        self.check_keys(caller, request.key, write=True)
+    def check_put(self, caller: Caller, request: pb.PutRequest) -> None:
+        """Check the permissions for a put.
+
+        Raises:
+            Refused: See `check_keys`.
+        """
+        self._check_write(caller, request.key, b"", request.prev_kv)
         if request.lease:
             # Otherwise the caller could not revoke the lease to which it attaches the key.
             self.check_leases(caller, (request.lease,), write=True)
-        if request.prev_kv:
-            self.check_keys(caller, request.key)
 
-    def _check_delete(self, caller: Caller, request: pb.DeleteRangeRequest) -> None:
-        self.check_keys(caller, request.key, request.range_end, write=True)
-        if request.prev_kv:
-            self.check_keys(caller, request.key, request.range_end)
+    def check_delete(self, caller: Caller, request: pb.DeleteRangeRequest) -> None:
+        """Check the permissions for a deletion.
+
+        Raises:
+            Refused: See `check_keys`.
+        """
+        self._check_write(caller, request.key, request.range_end, request.prev_kv)
+
+    def _check_write(self, caller: Caller, key: bytes, range_end: bytes, prev_kv: bool) -> None:
+        self.check_keys(caller, key, range_end, write=True)
+        if prev_kv:
+            self.check_keys(caller, key, range_end)
 
     def _permitted(self, name: str, write: bool) -> KeyRanges:
         """The keys that a user may read or write, from all its roles together."""
@@ -422,6 +439,10 @@ class KeyRanges:
             return False
         last = self._ends[at]
         return last is None or (end is not None and start < last and end <= last)
+
+    def end_after(self, key: bytes) -> bytes | None:
+        """Return the end of the range that contains `key`, which must be in the union."""
+        return self._ends[bisect_right(self._starts, key) - 1]
 
 
 class Logins:

@@ -11,11 +11,11 @@ Source: etcd server/lease/lessor.go.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, MutableSet
 from heapq import heapify, heappop, heappush
-from typing import Final
+from typing import Any, Final
 
-from sortedcontainers import SortedList
+from sortedcontainers import SortedList, SortedSet
 
 from coord.server.invariant import invariant
 from coord.server.mvcc.store import read_varint, varint
@@ -28,6 +28,7 @@ REVOKE_RETRY_SECONDS: Final = 3.0
 REVOKES_PER_SECOND: Final = 1000
 _ID_MASK: Final = (1 << 64) - 1
 _MIN_TTL: Final = 1
+_UNSORTED_KEYS_MAX: Final = 16
 
 
 class Lessor:
@@ -231,6 +232,19 @@ class Lessor:
         """Return the keys that are attached to a lease, sorted."""
         return sorted(self._leases[lease_id].keys)
 
+    def first_key(self, lease_id: int, start: bytes) -> bytes | None:
+        """Return the lowest key of a lease from `start` on; None if there is none, or no such lease."""
+        lease = self._leases.get(lease_id)
+        if lease is None:
+            return None
+        keys: Any = lease.keys
+        if not isinstance(keys, SortedSet):
+            if len(keys) <= _UNSORTED_KEYS_MAX:
+                return min((key for key in lease.keys if key >= start), default=None)
+            # Only permission checks need the order, so other leases do not pay for keeping it.
+            keys = lease.keys = SortedSet(keys)
+        return next(keys.irange(start), None)
+
     def granted_ttl(self, lease_id: int) -> int:
         """Return the TTL with which a lease was granted."""
         return self._leases[lease_id].ttl
@@ -368,7 +382,7 @@ class Lease:
         self.id = lease_id
         self.ttl = ttl
         self.remaining_ttl = remaining_ttl
-        self.keys: set[bytes] = set()
+        self.keys: MutableSet[bytes] = set()
         self.expiry = math.inf
         self.queued = math.inf
         self.checkpoint_at = math.inf

@@ -11,24 +11,29 @@ import asyncio
 import hashlib
 import hmac
 import os
+import re
 import time
 from base64 import b64encode
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
+from coord.server.logs import logger
 from coord.server.settings.config import ConfigError, parse_duration
-from coord.statuses import PASSWORD_TOO_LONG, TOO_MANY_REQUESTS, UNKNOWN, Refused, Status
+from coord.statuses import INVALID_ARGUMENT, PASSWORD_TOO_LONG, UNKNOWN, Refused, Status
+
+_log = logger(__name__)
 
 T = TypeVar("T")
 
-_PASSWORD_BYTES_MAX: Final = 72
+PASSWORD_BYTES_MAX: Final = 72
 """bcrypt ignores everything after that."""
 
 _KNOWN_MAX: Final = 10_000
 
-_CHECKS_MAX: Final = 4
-"""Different passwords of one user that may wait for the thread. Logins of other users wait behind them."""
+_COST_MAX: Final = 16
+"""A check takes about four seconds at this cost, and days at 31. Other logins wait meanwhile."""
 
 
 class Passwords:
@@ -38,15 +43,20 @@ class Passwords:
 
     A password that was right is known from then on, by a faster hash that is only in memory. When a server restarts, a
     thousand clients with the same user log in at once. If each of them took 50 ms, their leases would expire meanwhile.
+
+    Hosts take turns, and so do the connections of one host. A flood of wrong passwords therefore delays another login
+    by one check for each flooding host, or for each flooding connection of the same host.
     """
 
     def __init__(self, cost: int) -> None:
         """`cost` is the strength of new hashes; each step doubles the time."""
         self._cost = cost
+        self._cost_max = max(cost, _COST_MAX)
         self._thread = ThreadPoolExecutor(1, "coord-passwords")
         self._secret = os.urandom(32)
         self._known: dict[bytes, bytes] = {}  # stored hash -> faster hash
-        self._checks: dict[bytes, dict[bytes, asyncio.Task[bool]]] = {}  # by stored hash and faster hash
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()  # by host and by connection
+        self._bcrypt = asyncio.Lock()
 
     async def hash(self, password: str) -> str:
         """Return the hash of a new password, in the form in which requests contain it.
@@ -55,55 +65,70 @@ class Passwords:
             Refused: If the password is too long.
         """
         raw = password.encode()
-        if len(raw) > _PASSWORD_BYTES_MAX:
+        if len(raw) > PASSWORD_BYTES_MAX:
             raise Refused(PASSWORD_TOO_LONG)
         import bcrypt
 
         return b64encode(await self._run(lambda: bcrypt.hashpw(raw, bcrypt.gensalt(self._cost)))).decode()
 
-    async def check(self, password: str, hashed: bytes) -> bool:
-        """Return whether a password is right.
+    def check_cost(self, hashed: bytes) -> None:
+        """Check a hash that a client has made.
 
         Raises:
-            Refused: If too many other passwords of this user are being checked. Clients try again.
+            Refused: If checking a password against it would take too long.
         """
-        raw = password.encode()[:_PASSWORD_BYTES_MAX]
-        fast = hashlib.blake2b(raw, key=self._secret).digest()
-        if not hashed:
-            return False
-        checks = self._checks.get(hashed, {})
-        if len(checks) >= _CHECKS_MAX and fast not in checks:
-            # Also a known password. Otherwise the refusal would mean "wrong", and guesses would not wait for bcrypt.
-            raise Refused(TOO_MANY_REQUESTS)
-        if hmac.compare_digest(self._known.get(hashed, b""), fast):
-            return True
-        if fast not in checks:
-            self._checks[hashed] = checks
-            checks[fast] = asyncio.create_task(self._check(raw, hashed, fast))
-        return await asyncio.shield(checks[fast])
+        if (cost := _cost_of(hashed)) > self._cost_max:
+            raise Refused(Status(INVALID_ARGUMENT, f"bcrypt: cost {cost} exceeds the maximum of {self._cost_max}"))
 
-    async def _check(self, raw: bytes, hashed: bytes, fast: bytes) -> bool:
+    async def check(self, password: str, hashed: bytes, peer: str) -> bool:
+        """Return whether a password is right. `peer` is the address of the client, with its port."""
+        cost = _cost_of(hashed)
+        if cost > self._cost_max:  # from a restored snapshot or an older version
+            _log.warning("refusing a login: the password hash costs more than --bcrypt-cost allows", cost=cost)
+        if not 0 < cost <= self._cost_max:
+            return False
+        async with self._turns.setdefault(peer, asyncio.Lock()):
+            host = self._turns.setdefault(peer.rpartition(":")[0], asyncio.Lock())
+            await host.acquire()
+            # The turn outlasts a client that gives up. Otherwise it could take "no immediate response" for "wrong",
+            # and guess at the speed of the faster hash.
+            checking = asyncio.create_task(self._check(password.encode()[:PASSWORD_BYTES_MAX], hashed))
+            checking.add_done_callback(lambda _: host.release())
+            return await asyncio.shield(checking)
+
+    async def _check(self, raw: bytes, hashed: bytes) -> bool:
         import bcrypt
 
-        try:
-            right = await self._run(lambda: bcrypt.checkpw(raw, hashed))
-        except ValueError:  # an administrator has stored an invalid hash
-            right = False
-        finally:
-            del self._checks[hashed][fast]
-            if not self._checks[hashed]:
-                del self._checks[hashed]
-        if right:
-            if len(self._known) >= _KNOWN_MAX:
-                self._known.clear()
-            self._known[hashed] = fast
-        return right
+        fast = hashlib.blake2b(raw, key=self._secret).digest()
+        if self._is_known(hashed, fast):
+            return True
+        async with self._bcrypt:
+            try:
+                right = self._is_known(hashed, fast) or await self._run(lambda: bcrypt.checkpw(raw, hashed))
+            except ValueError:  # an administrator has stored an invalid hash
+                return False
+            if right:
+                if len(self._known) >= _KNOWN_MAX:
+                    self._known.clear()
+                self._known[hashed] = fast
+            return right
+
+    def _is_known(self, hashed: bytes, fast: bytes) -> bool:
+        return hmac.compare_digest(self._known.get(hashed, b""), fast)
 
     async def _run(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 
+def _cost_of(hashed: bytes) -> int:
+    """Return the cost of a bcrypt hash, which has the form ``$2b$10$…``; 0 if it is not one."""
+    found = re.match(rb"\$2[abxy]\$(\d\d)\$", hashed)
+    return int(found[1]) if found else 0
+
+
 _TTL_DEFAULT: Final = "5m"
+_IGNORED_CLAIMS: Final[Any] = {f"verify_{claim}": False for claim in ("aud", "iat", "sub", "jti")}
+"""etcd checks only ``exp`` and ``nbf``. Other issuers add these claims, and their clocks may be ahead."""
 _VERIFY_ONLY: Final = Status(UNKNOWN, "auth: token signing attempted with verify-only key")
 
 
@@ -120,7 +145,7 @@ class JsonWebTokens:
             import jwt
             from jwt.algorithms import get_default_algorithms
         except ImportError:
-            raise ConfigError("--auth-token=jwt needs PyJWT and cryptography: pip install 'coord[jwt]'") from None
+            raise ConfigError("--auth-token=jwt needs the packages PyJWT and cryptography") from None
         self._jwt = jwt
         given = {name: value for name, _, value in (option.partition("=") for option in options.split(",")[1:])}
         self._method = given.get("sign-method", "none")
@@ -153,10 +178,15 @@ class JsonWebTokens:
     def read(self, token: str) -> tuple[str, int] | None:
         """Return user and auth revision of a token; None if it is not valid."""
         try:
-            claims = self._jwt.decode(token, self._verifying, [self._method])
-            return str(claims["username"]), int(claims["revision"])
-        except (self._jwt.PyJWTError, KeyError, ValueError, TypeError):
+            claims = self._jwt.decode(token, self._verifying, [self._method], _IGNORED_CLAIMS)
+            user, revision = claims["username"], claims["revision"]
+            if not isinstance(user, str) or type(revision) not in (int, float):
+                return None
+            revision = int(revision) % 2**64  # etcd converts it to an unsigned number
+        except (self._jwt.PyJWTError, KeyError, ValueError, TypeError, OverflowError):
             return None
+        # Revision 0 would exempt the token from the check of its age. For etcd it means that there is no user.
+        return (user if revision else ""), revision
 
 
 def _read_key(algorithm: Any, path: str | None) -> Any:

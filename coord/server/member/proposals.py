@@ -23,6 +23,7 @@ from typing import Any, Final, TypeAlias
 from coord import statuses
 from coord.server.consensus import CONF_CHANGE, Consensus, Entry
 from coord.server.logs import logger
+from coord.server.machine.auth import ROOT
 from coord.server.machine.txn import LEASE_OVERHEAD, PUT_OVERHEAD, put_cost, txn_cost
 from coord.server.member import commands
 from coord.server.member.journal import Journal
@@ -434,6 +435,8 @@ class Admission:
     def _fits_reserve(self, body: dict[str, Any], unwritten: int) -> bool:
         if not _ALLOWED_IN_RESERVE.isdisjoint(body):
             return True
+        if "login" in body and body["login"].user == ROOT:
+            return True  # without a token nobody could compact or clear the alarm
         return cost(body) == 0 and self._journal.room - unwritten > _MIN_ROOM_FOR_DELETES
 
 

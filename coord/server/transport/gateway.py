@@ -11,10 +11,14 @@ from __future__ import annotations
 import asyncio
 import codecs
 import json
+import math
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
+from decimal import Decimal
+from functools import partial
 from time import perf_counter
 from typing import Any, TypeVar
 
@@ -113,6 +117,9 @@ _INLINE_BYTES = 1 << 10
 _MEDIUM_BYTES = 1 << 16
 """Larger messages share a second thread. Behind five large ranges, a read of 2 KB waited for three seconds."""
 
+_LOGIN_BYTES = 1 << 12
+"""Enough for the longest name and password, even if every character is escaped."""
+
 _VALUES_MAX = 20_000
 """JSON values in a request. A megabyte of ``{},{},…`` took ten seconds to convert."""
 
@@ -161,7 +168,8 @@ class Gateway:
             request = method.request.FromString(await self._read(exchange, row, method, call))
             await self._call_stream(row, call, _SingleAnswer(self, exchange, method, request))
         else:
-            await self._call_stream(row, call, _JsonStream(self, exchange, method))
+            stream = _JsonStream(self, exchange, method, partial(self._require_user, row, call))
+            await self._call_stream(row, call, stream)
 
     async def _read(self, exchange: Exchange, row: Row, method: Method, call: HttpCall) -> bytes:
         """Read a request and return it in protobuf's encoding."""
@@ -170,8 +178,8 @@ class Gateway:
             text = await exchange.read_all(2 * limit)  # base64 needs 4/3 of the size
         except BodyTooLarge:
             raise Refused(_too_large(2 * limit, limit)) from None
-        if len(text) > _INLINE_BYTES and method is not methods.AUTHENTICATE:
-            await self._require_user(replace(row, method=method, rule=Rule.USER), call)
+        if len(text) > (_LOGIN_BYTES if method is methods.AUTHENTICATE else _INLINE_BYTES):
+            await self._require_user(row, call)
         request = await self.convert(len(text), _parse_first, method.request, text)
         if len(request) > limit:
             raise Refused(_too_large(len(request), limit))
@@ -180,7 +188,8 @@ class Gateway:
     async def _require_user(self, row: Row, call: HttpCall) -> None:
         """Refuse callers without a valid token if authentication is enabled. They could keep the threads busy."""
         if self._table.authorizer is not None:
-            waiting = self._table.authorizer.authorize(Context(call), row, None)
+            unary = replace(row, method=row.method._replace(kind=Kind.UNARY), rule=Rule.USER)
+            waiting = self._table.authorizer.authorize(Context(call), unary, None)
             if waiting is not None:
                 await _result(waiting)
 
@@ -294,7 +303,11 @@ class HttpCall:
 class _JsonStream:
     """Implements `coord.server.transport.handler_table.Stream`."""
 
-    def __init__(self, gateway: Gateway, exchange: Exchange, method: Method) -> None:
+    def __init__(
+        self, gateway: Gateway, exchange: Exchange, method: Method, require_user: Callable[[], Awaitable[None]]
+    ) -> None:
+        """`require_user` is called before the first conversion that needs a thread."""
+        self._require_user: Callable[[], Awaitable[None]] | None = require_user
         self._gateway = gateway
         self._exchange = exchange
         self._method = method
@@ -328,6 +341,9 @@ class _JsonStream:
     async def _next_request(self) -> tuple[Any, int] | None:
         """Return the next request and the position after it, None if it is incomplete."""
         text, position = self._text, self._position
+        if len(text) - position > _INLINE_BYTES and self._require_user is not None:
+            await self._require_user()
+            self._require_user = None
         return await self._gateway.convert(len(text) - position, _next_message, self._method.request, text, position)
 
     async def send(self, message: Any) -> None:
@@ -402,13 +418,25 @@ def _to_json(kind: Any, raw: bytes, wrap: bool) -> bytes:
 
 
 _SPACE = re.compile(r"[ \t\r\n]*")
+_FRACTION_OR_EXPONENT = re.compile("[.eE]")
+_INTEGER_DIGITS_MAX = 20
+_INTEGER_TYPES = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
+
+
+def _exact_number(text: str) -> int | float:
+    """Parse an integer such as ``7.5e18`` without rounding it to 53 bits. Returns NaN for any other text."""
+    with suppress(ArithmeticError):
+        number = Decimal(text)
+        if number.is_finite() and number.adjusted() < _INTEGER_DIGITS_MAX and number == int(number):
+            return int(number)
+    return math.nan
 
 
 def _next_value(text: str, position: int) -> tuple[Any, int] | None:
     """Return the JSON value at a position and the position after it, None if it is incomplete or invalid."""
     begin = _SPACE.match(text, position).end()  # type: ignore[union-attr]  # it matches everywhere
     try:
-        return json.JSONDecoder().raw_decode(text, begin) if begin < len(text) else None
+        return json.JSONDecoder(parse_float=_exact_number).raw_decode(text, begin) if begin < len(text) else None
     except (ValueError, RecursionError):
         return None
 
@@ -455,14 +483,19 @@ def _is_base64(text: str) -> bool:
 def _check(descriptor: Descriptor, value: Any) -> None:
     """Refuse what Python's protobuf accepts by mistake: messages that are no objects, and strings that are no base64.
 
-    It skips characters that do not belong to base64: ``{"key": "key 1"}`` would write another key.
+    It skips characters that do not belong to base64: ``{"key": "key 1"}`` would write another key. It also rounds
+    integers such as ``"7.5e18"`` to a float, which would name another lease; they are replaced by their exact value.
     """
     if not isinstance(value, dict):
         raise json_format.ParseError(f"{descriptor.name} must be a JSON object")
     for field in descriptor.fields:
         for name in {field.name, field.json_name} & value.keys():
+            if field.type in _INTEGER_TYPES and isinstance(text := value[name], str):
+                value[name] = _exact_number(text) if _FRACTION_OR_EXPONENT.search(text) else text
             for each in value[name] if isinstance(value[name], list) else [value[name]]:
                 if field.message_type is not None and each is not None:
                     _check(field.message_type, each)
+                elif isinstance(each, float):  # no request has such a field
+                    raise json_format.ParseError(f"invalid value for field {name}: not a 64-bit integer")
                 elif field.type == FieldDescriptor.TYPE_BYTES and isinstance(each, str) and not _is_base64(each):
                     raise json_format.ParseError(f"invalid value for bytes field {name}: {json.dumps(each)}")

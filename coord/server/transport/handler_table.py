@@ -94,6 +94,8 @@ class Authorizer(Protocol):
 _VERSIONS_MAX = 100
 """Versions are counted separately up to this number: clients may send any text, and it must not fill the memory."""
 
+_VERSION_LENGTH_MAX = 32
+
 
 class Table:
     """All methods that the server offers, by path.
@@ -106,7 +108,7 @@ class Table:
         slow_seconds: unary calls that take longer are logged.
         serving: False before the start and while stopping; calls are refused then.
         client_versions: number of calls by client version: "unknown" for clients that do not send it, "other" for new
-            versions after many different ones.
+            versions that are long, come from anonymous callers, or follow many different ones.
     """
 
     def __init__(self, rows: Iterable[Row], *, slow_seconds: float = 0.3) -> None:
@@ -141,12 +143,12 @@ class Table:
         def handle(call: Call, raw: bytes) -> Any:
             metrics.started += 1
             request = decode(row, raw)
-            self._count_version(call)
-            ctx = Context(call)
+            ctx, waiting = Context(call), None
             if not self.serving or self.leaderless() or self.learner() or self.authorizer is not None:
                 waiting = self.check(ctx, row, request)
-                if waiting is not None:
-                    return Chained(waiting, lambda: handler(ctx, request))
+            self._count_version(ctx)
+            if waiting is not None:
+                return Chained(waiting, lambda: handler(ctx, request))
             response = handler(ctx, request)
             if response.__class__ is bytes or isinstance(response, Pending):
                 return response
@@ -173,8 +175,8 @@ class Table:
         self._streams.add(ctx)
         code = statuses.OK
         try:
-            self._count_version(ctx.call)
             waiting = self.check(ctx, row, None)
+            self._count_version(ctx)
             if waiting is not None:
                 await waiting
             await row.handler(ctx, stream)
@@ -228,16 +230,18 @@ class Table:
             return Status(statuses.UNIMPLEMENTED, f"unknown method {name} for service {service}")
         return Status(statuses.UNIMPLEMENTED, f"unknown service {service}")
 
-    def _count_version(self, call: Call) -> None:
+    def _count_version(self, ctx: Context) -> None:
         version: str | bytes = "unknown"
-        for key, value in call.invocation_metadata() or ():
+        for key, value in ctx.call.invocation_metadata() or ():
             if key == "client-api-version":
                 version = value
                 break
         if isinstance(version, bytes):
             raise Refused(statuses.INVALID_CLIENT_API_VERSION)
-        if version not in self.client_versions and len(self.client_versions) >= _VERSIONS_MAX:
-            version = "other"
+        if version not in self.client_versions and version != "unknown":
+            anonymous = self.authorizer is not None and not ctx.identity.user
+            if anonymous or len(version) > _VERSION_LENGTH_MAX or len(self.client_versions) >= _VERSIONS_MAX:
+                version = "other"
         self.client_versions[version] += 1
 
 

@@ -17,6 +17,7 @@ from coord.server.member.credentials import Passwords
 from coord.server.member.member import Member
 from coord.server.transport.handler_table import Table
 from coord.server.transport.http1 import Exchange, Handler
+from coord.server.transport.listeners import client_address
 from coord.server.transport.web import PLAIN, method_not_allowed, not_found
 from coord.server.v2.cluster import HttpError, MembersApi, StatsApi
 from coord.server.v2.keys import KeysApi, send_error
@@ -80,7 +81,7 @@ class V2Api:
             return ""
         user, password = _basic_credentials(exchange.header(b"authorization"))
         hashed = self._users.user(user).password if self._users.has_role(user, ROOT) else b""
-        if not await self._passwords.check(password, hashed):
+        if not await self._passwords.check(password, hashed, client_address(exchange.transport)):
             raise V2Error(Code.UNAUTHORIZED, "Insufficient credentials")
         return user
 

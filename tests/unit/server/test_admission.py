@@ -6,23 +6,25 @@ from typing import Any
 
 import pytest
 
+from coord.server.entry_pb2 import Login
 from coord.statuses import NO_SPACE, Refused
 from coord.wire.rpc_pb2 import AlarmRequest, DeleteRangeRequest, LeaseRevokeRequest, RequestOp, TxnRequest
 from tests.unit.server.test_replica import Bench, put, run
 
 
-def test_with_low_space_only_alarms_and_revocations_are_accepted() -> None:
+def test_with_low_space_only_alarms_revocations_and_logins_of_root_are_accepted() -> None:
     async def check() -> None:
         bench = Bench()
         replica = await bench.start()
         bench.journal.low_space = True
         bodies: list[dict[str, Any]] = [{"put": put(b"a")}, {"delete_range": DeleteRangeRequest(key=b"a")}]
-        for body in bodies:
+        for body in (*bodies, {"login": Login(user="ann")}):
             with pytest.raises(Refused) as refused:
                 replica.propose(**body)
             assert refused.value.status == NO_SPACE
         replica.propose(alarm=AlarmRequest())
         replica.propose(lease_revoke=LeaseRevokeRequest(ID=1))
+        replica.propose(login=Login(user="root"))
 
     run(check)
 

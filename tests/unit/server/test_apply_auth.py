@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import time
+from collections.abc import Iterable
+from contextlib import nullcontext
 from itertools import product
+from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
 
 from coord import statuses
 from coord.server.entry_pb2 import Envelope
+from coord.server.machine.apply import StateMachine
 from coord.server.machine.auth import MAX_NAME_BYTES, KeyRanges, Logins
 from coord.server.machine.ranges import OPEN_END, bounds
 from coord.wire import auth_pb2
@@ -73,31 +76,55 @@ def test_use_keeps_a_token_alive_and_time_ends_it() -> None:
     assert [logins.use(token) for token in ("used", "new")] == [None, "bob"]
 
 
-def test_a_put_needs_permission_for_all_keys_of_its_lease() -> None:
-    apply = Machine().sm.apply  # without the slow checks of `Machine.apply`
-    apply(Envelope(lease_grant=pb.LeaseGrantRequest(ID=7, TTL=60)))
-    for key in (b"a", b"c", *(b"m/%05d" % number for number in range(20_000))):
-        apply(Envelope(put=pb.PutRequest(key=key, lease=7)))
-    for user, role in (("root", "root"), ("ann", "r")):
-        apply(Envelope(role_add=pb.AuthRoleAddRequest(name=role)))
-        apply(Envelope(user_add=pb.AuthUserAddRequest(name=user)))
-        apply(Envelope(user_grant_role=pb.AuthUserGrantRoleRequest(user=user, role=role)))
-    apply(Envelope(auth_enable=pb.AuthEnableRequest()))
+def with_lease(attached: Iterable[bytes], granted: Iterable[KeyRange]) -> StateMachine:
+    """A state in which lease 7 has these keys, and the user ann may write the key "own" and these ranges."""
+    state = Machine().sm  # without the slow checks of `Machine.apply`
+    state.apply(Envelope(lease_grant=pb.LeaseGrantRequest(ID=7, TTL=60)))
+    for key in attached:
+        state.apply(Envelope(put=pb.PutRequest(key=key, lease=7)))
+    for name in ("root", "ann"):
+        state.apply(Envelope(role_add=pb.AuthRoleAddRequest(name=name)))
+        state.apply(Envelope(user_add=pb.AuthUserAddRequest(name=name)))
+        state.apply(Envelope(user_grant_role=pb.AuthUserGrantRoleRequest(user=name, role=name)))
+    for key, end in ((b"own", b""), *granted):
+        permission = auth_pb2.Permission(permType=auth_pb2.Permission.WRITE, key=key, range_end=end)
+        state.apply(Envelope(role_grant_permission=pb.AuthRoleGrantPermissionRequest(name="ann", perm=permission)))
+    state.apply(Envelope(auth_enable=pb.AuthEnableRequest()))
+    return state
 
-    def permit(key: bytes, range_end: bytes = b"") -> None:
-        permission = auth_pb2.Permission(permType=auth_pb2.Permission.WRITE, key=key, range_end=range_end)
-        apply(Envelope(user="root", role_grant_permission=pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)))
 
-    def put() -> None:
-        apply(Envelope(user="ann", put=pb.PutRequest(key=b"a", lease=7)))
+ATTACH = pb.PutRequest(key=b"own", lease=7)
 
-    permit(b"a")
-    permit(b"m/", b"m0")
-    with refusal(statuses.PERMISSION_DENIED_STATUS):
-        put()
-    permit(b"c")
-    put()  # one by one
-    permit(b"a", b"n")
-    began = time.thread_time()
-    put()  # all at once
-    assert time.thread_time() - began < 0.05, "each put blocks all members for so long"
+
+@given(st.lists(RANGES.filter(lambda each: bool(keys(each))), max_size=4), st.sampled_from(SAMPLE), st.booleans())
+def test_a_put_needs_permission_for_all_keys_of_its_lease(granted: list[KeyRange], extra: bytes, in_txn: bool) -> None:
+    state = with_lease(keys(*granted), granted)
+    body: dict[str, Any] = {"txn": {"success": [{"request_put": ATTACH}]}} if in_txn else {"put": ATTACH}
+    state.apply(Envelope(user="ann", **body))
+    state.apply(Envelope(user="root", put=pb.PutRequest(key=extra, lease=7)))
+    with nullcontext() if extra in keys(*granted) else refusal(statuses.PERMISSION_DENIED_STATUS):
+        state.apply(Envelope(user="ann", **body))
+    state.apply(Envelope(user="root", delete_range=pb.DeleteRangeRequest(key=extra)))
+    state.apply(Envelope(user="ann", **body))
+
+
+def test_the_check_of_a_lease_does_not_visit_all_its_keys() -> None:
+    visits = 0
+
+    class Key(bytes):
+        def __lt__(self, other: bytes) -> bool:
+            nonlocal visits
+            visits += 1
+            return bytes(self) < bytes(other)
+
+        def __ge__(self, other: bytes) -> bool:
+            return not self < other
+
+    state = with_lease((), [(b"a/", b"a0"), (b"m/", b"m0")])
+    for number in range(2000):
+        state.lessor.attach(7, Key(b"%c/%d" % (b"am"[number % 2], number)))
+    state.apply(Envelope(user="ann", put=ATTACH))
+    visits = 0
+    state.apply(Envelope(user="ann", txn={"success": [{"request_put": ATTACH}]}))
+    state.apply(Envelope(user="ann", put=ATTACH))
+    assert 0 < visits < 200

@@ -3,62 +3,123 @@
 from __future__ import annotations
 
 import asyncio
+import threading
+from base64 import b64encode
+from pathlib import Path
 
 import bcrypt
+import jwt
 import pytest
 
-from coord.server.api.auth import Authenticator
+from coord.server.api.auth import AuthApi, Authenticator
 from coord.server.api.concurrency import ConcurrencyApi
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
-from coord.server.member.credentials import Passwords
+from coord.server.member.credentials import JsonWebTokens, Passwords
 from coord.server.member.pending import Pending
 from coord.server.transport.handler_table import Context, Identity
-from coord.statuses import TOO_MANY_REQUESTS, Refused
+from coord.statuses import Refused
 from coord.wire import lock_pb2, methods
 from coord.wire import rpc_pb2 as pb
 from tests.unit.server.test_handlers import Bench, run
 from tests.unit.server.test_table import FakeCall, FakeStream
 
+RIGHT = bcrypt.hashpw(b"right", bcrypt.gensalt(4))
 
-def test_a_right_password_is_hashed_once_for_all_clients(monkeypatch: pytest.MonkeyPatch) -> None:
-    checked: list[bytes] = []
-    check = bcrypt.checkpw
+
+@pytest.fixture
+def checked(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """The passwords that bcrypt has checked."""
+    found: list[bytes] = []
 
     def checkpw(password: bytes, hashed: bytes) -> bool:
-        checked.append(password)
-        return check(password, hashed)
+        found.append(password)
+        return (password, hashed) == (b"right", RIGHT)
 
     monkeypatch.setattr(bcrypt, "checkpw", checkpw)
-    old, new = (bcrypt.hashpw(word, bcrypt.gensalt(4)) for word in (b"right", b"new"))
+    return found
 
+
+def test_a_right_password_is_hashed_once_for_all_clients(checked: list[bytes]) -> None:
     async def main() -> None:
         passwords = Passwords(4)
-        assert all(await asyncio.gather(*(passwords.check("right", old) for _ in range(100))))
+        assert all(await asyncio.gather(*(passwords.check("right", RIGHT, f"host{n % 9}:{n}") for n in range(100))))
         assert checked == [b"right"]
-        assert not await passwords.check("wrong", old)
-        assert not await passwords.check("right", new)
-        assert not await passwords.check("", b"")
+        assert not await passwords.check("wrong", RIGHT, "host:1")
+        assert not await passwords.check("right", bcrypt.hashpw(b"new", bcrypt.gensalt(4)), "host:1")
+        assert not await passwords.check("", b"", "host:1")
         assert checked == [b"right", b"wrong", b"right"]
 
     asyncio.run(main())
 
 
-def test_few_wrong_passwords_wait_in_front_of_another_user() -> None:
-    ann, bob = (bcrypt.hashpw(b"right", bcrypt.gensalt(4)) for _ in range(2))
-
+@pytest.mark.parametrize("attacker", ["home:2", "elsewhere:{}"], ids=["one connection", "another host"])
+def test_a_flood_of_wrong_passwords_delays_a_login_by_one_check(checked: list[bytes], attacker: str) -> None:
     async def main() -> None:
         passwords = Passwords(4)
-        assert await passwords.check("right", ann)
-        guesses = [passwords.check(f"guess {number}", ann) for number in range(100)]
-        guesses.append(passwords.check("right", ann))  # a refusal must not tell that a guess is wrong
-        *answers, other = await asyncio.gather(*guesses, passwords.check("right", bob), return_exceptions=True)
-        assert other is True
-        assert answers[:4] == [False] * 4
-        assert all(isinstance(each, Refused) and each.status is TOO_MANY_REQUESTS for each in answers[4:])
-        assert await passwords.check("right", ann)
+        guesses = [passwords.check(f"guess {n}", RIGHT, attacker.format(n)) for n in range(100)]
+        assert await asyncio.gather(*guesses, passwords.check("right", RIGHT, "home:1")) == [False] * 100 + [True]
+        assert checked.index(b"right") == 1
 
     asyncio.run(main())
+
+
+def test_giving_up_does_not_speed_up_guessing(monkeypatch: pytest.MonkeyPatch, checked: list[bytes]) -> None:
+    """A known password is accepted without bcrypt, but not while an earlier guess of the host is being checked."""
+
+    async def main() -> None:
+        passwords, finish = Passwords(4), threading.Event()
+        assert await passwords.check("right", RIGHT, "home:1")
+        monkeypatch.setattr(bcrypt, "checkpw", lambda *_: not finish.wait(20))
+        wrong = asyncio.create_task(passwords.check("wrong", RIGHT, "elsewhere:1"))
+        await asyncio.sleep(0)
+        wrong.cancel()
+        right = asyncio.create_task(passwords.check("right", RIGHT, "elsewhere:2"))
+        for _ in range(10):
+            assert await passwords.check("right", RIGHT, "home:1")
+        answered_early = right.done()
+        finish.set()
+        assert await right
+        assert not answered_early
+
+    asyncio.run(main())
+
+
+def test_a_hash_of_absurd_cost_is_neither_stored_nor_checked(checked: list[bytes]) -> None:
+    absurd = RIGHT.replace(b"$04$", b"$31$")
+
+    async def scenario(bench: Bench) -> None:
+        passwords = Passwords(4)
+        request = pb.AuthUserChangePasswordRequest(name="ann", hashedPassword=b64encode(absurd).decode())
+        with pytest.raises(Refused, match="cost 31 exceeds the maximum of 16"):
+            AuthApi(bench.replica, None, passwords).change_password(Context(FakeCall()), request)
+        for hashed in (absurd, b"$" + absurd):
+            assert not await passwords.check("right", hashed, "host:1")
+        assert not checked
+        Passwords(31).check_cost(absurd)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("claims", "caller"),
+    [
+        ({"aud": "etcd", "sub": 5, "jti": 5, "iat": 2**40}, ("ann", 3)),
+        ({"revision": 0}, ("", 0)),
+        ({"revision": -1}, ("ann", 2**64 - 1)),
+        ({"revision": "3"}, None),
+        ({"revision": float("inf")}, None),
+        ({"username": 5}, None),
+        ({"exp": 1}, None),
+        ({"nbf": 2**40}, None),
+    ],
+)
+def test_claims_of_other_issuers_are_judged_as_by_etcd(
+    tmp_path: Path, claims: dict[str, object], caller: tuple[str, int] | None
+) -> None:
+    (tmp_path / "key").write_text("k" * 32)
+    tokens = JsonWebTokens(f"jwt,sign-method=HS256,priv-key={tmp_path / 'key'}")
+    assert tokens.read(jwt.encode({"username": "ann", "revision": 3, **claims}, "k" * 32)) == caller
 
 
 async def enable_users(bench: Bench) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -287,6 +288,15 @@ def test_the_number_of_counted_versions_is_limited() -> None:
     assert table.client_versions["v0"] == 2
     assert table.client_versions["other"] == 200
     assert len(table.client_versions) <= 101
+
+
+def test_anonymous_callers_and_long_versions_add_no_metrics() -> None:
+    row = Row(methods.KV_PUT, lambda ctx, request: b"")
+    table = Table([row])
+    table.unary(row)(FakeCall(("client-api-version", "3" * 1000)), PUT)
+    table.authorizer = Mock(authorize=lambda ctx, row, request: None)
+    table.unary(row)(FakeCall(("client-api-version", "3.5")), PUT)
+    assert table.client_versions == {"other": 2}
 
 
 def test_a_binary_client_version_is_refused() -> None:

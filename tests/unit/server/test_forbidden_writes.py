@@ -1,0 +1,95 @@
+"""A write without the permission costs nothing: it is not validated, enters no log and raises no alarm."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from coord import statuses
+from coord.server.api.auth import Authenticator
+from coord.server.api.concurrency import ConcurrencyApi
+from coord.server.api.kv import KvApi
+from coord.server.api.lease import LeaseApi
+from coord.server.machine import txn
+from coord.server.member.pending import Pending
+from coord.server.transport.handler_table import Context
+from coord.statuses import Refused
+from coord.wire import auth_pb2, methods
+from coord.wire import rpc_pb2 as pb
+from coord.wire.methods import Kind, Method
+from tests.unit.server.test_credentials import enable_users
+from tests.unit.server.test_handlers import Bench, run
+from tests.unit.server.test_table import FakeCall, FakeStream
+
+PUT = {"request_put": {"key": b"k"}}
+LEADER = {"name": b"k", "key": b"k/7", "rev": 1, "lease": 7}
+WRITES: list[tuple[Method, dict[str, Any]]] = [
+    (methods.KV_PUT, {"key": b"k"}),
+    (methods.KV_DELETE_RANGE, {"key": b"k"}),
+    (methods.KV_TXN, {"failure": [{"request_txn": {"success": [PUT]}}]}),
+    (methods.LOCK, {"name": b"k", "lease": 7}),
+    (methods.UNLOCK, {"key": b"k"}),
+    (methods.CAMPAIGN, {"name": b"k", "lease": 7}),
+    (methods.PROCLAIM, {"leader": LEADER}),
+    (methods.RESIGN, {"leader": LEADER}),
+]
+
+
+async def prepare(bench: Bench) -> None:
+    """Enable authentication. The token "ann" belongs to a user whose role has no permissions."""
+    replica = bench.replica
+    replica.propose(user_add=pb.AuthUserAddRequest(name="ann"))
+    replica.propose(role_add=pb.AuthRoleAddRequest(name="r"))
+    replica.propose(user_grant_role=pb.AuthUserGrantRoleRequest(user="ann", role="r"))
+    await enable_users(bench)
+    bench.state.auth.logins.add("ann", "ann")
+    bench.table.authorizer = authenticator = Authenticator(replica, None, certificates=False)
+    leases = LeaseApi(replica, bench.member.network.ask_leader, authenticator.identify)
+    locks = ConcurrencyApi(KvApi(replica, max_txn_ops=4), leases, bench.state.watch_hub, authenticator.identify_first)
+    bench.table.rows |= {row.method.path: row for row in locks.rows()}
+
+
+def start(bench: Bench, method: Method, token: str, **fields: Any) -> Any:
+    call, row = FakeCall(("token", token)) if token else FakeCall(), bench.table.rows[method.path]
+    if row.method.kind is Kind.UNARY:
+        return bench.table.unary(row)(call, method.request(**fields).SerializeToString())
+    return bench.table.stream(row, Context(call), FakeStream(method.request(**fields)))
+
+
+@pytest.mark.parametrize(("token", "text"), [("", "user name is empty"), ("ann", "permission denied")])
+def test_forbidden_writes_are_refused_first(monkeypatch: pytest.MonkeyPatch, token: str, text: str) -> None:
+    async def scenario(bench: Bench) -> None:
+        await prepare(bench)
+        proposed, costly = bench.replica.metrics.proposed, Mock(return_value=False)
+        bench.replica.admission.over_quota = costly  # it raises the alarm
+        monkeypatch.setattr(txn, "check_txn", costly)
+        keyless: list[Any] = [] if token else [(methods.KV_TXN, {"success": [{"request_txn": {}}]})]
+        for method, fields in (*WRITES, *keyless):
+            with pytest.raises(Refused, match=text):
+                await start(bench, method, token, **fields)
+        with pytest.raises(Refused, match=statuses.KEY_NOT_PROVIDED.text):
+            await start(bench, methods.KV_PUT, token)
+        assert bench.replica.metrics.proposed == proposed
+        costly.assert_not_called()
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("token", ["", "ann"])
+def test_a_member_that_is_behind_catches_up_before_it_refuses(monkeypatch: pytest.MonkeyPatch, token: str) -> None:
+    permission = auth_pb2.Permission(permType=auth_pb2.Permission.WRITE, key=b"k")
+    grant = pb.AuthRoleGrantPermissionRequest(name="r", perm=permission)
+    change: dict[str, Any] = {"role_grant_permission": grant} if token else {"auth_disable": pb.AuthDisableRequest()}
+
+    async def scenario(bench: Bench) -> None:
+        await prepare(bench)
+        barrier: Pending[None] = Pending()
+        monkeypatch.setattr(bench.replica, "read_barrier", lambda: barrier)
+        put = start(bench, methods.KV_PUT, token, key=b"k")
+        await bench.replica.propose(user="root", **change)
+        barrier.resolve(None)
+        assert (await put).header.revision == 2
+
+    run(scenario)
