@@ -44,6 +44,10 @@ class Attempts:
         """Where to send the request now."""
         return self._tried[-1].address
 
+    def failed(self) -> None:
+        """Report that the instance failed or timed out, so that it is not picked for a while."""
+        self._view.failed(self._tried[-1])
+
     def another(self, method: str, *, sent: bool, rereadable: bool) -> bool:
         """Report that the instance failed, and go on to another one. False if the request must not be sent again.
 
@@ -52,7 +56,7 @@ class Attempts:
             sent: False if no connection could be made, so that the request was certainly not processed.
             rereadable: False if the body of the request can only be read once.
         """
-        self._view.failed(self._tried[-1])
+        self.failed()
         if sent and not (method.upper() in IDEMPOTENT and rereadable):
             return False
         others = [each for each in self._view.instances if each.takes_calls and each not in self._tried]

@@ -43,5 +43,8 @@ def middleware() -> aiohttp.ClientMiddlewareType:
                 rereadable = not (request.body and request.body.consumed)
                 if not attempts.another(request.method, sent=not isinstance(error, UNSENT), rereadable=rereadable):
                     raise
+            except TimeoutError:
+                attempts.failed()
+                raise
 
     return send

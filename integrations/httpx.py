@@ -1,83 +1,116 @@
-"""httpx: requests to ``http://orders.coord.internal/`` reach an instance of the service "orders".
+"""httpx and httpx2: requests to ``http://orders.coord.internal/`` reach an instance of the service "orders".
 
 ``httpx.Client(mounts={"all://*.coord.internal": transport()})``
+
+The two libraries have the same names but reject each other's objects, and a program may have both installed. So a
+transport uses the library that each request comes from.
 """
 
 from __future__ import annotations
 
-from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any
+import sys
+from typing import Any, Self
 
 from coord.integrations._retry import AsyncServices, Attempts, Services, service_of
 
-try:
-    if TYPE_CHECKING or find_spec("httpx2"):
-        import httpx2 as httpx
-    else:
-        import httpx  # its predecessor has the same names
-except ImportError as error:
-    raise ImportError("coord.integrations.httpx needs httpx2 or httpx: pip install 'coord[httpx]'") from error
 
-FAILURES = (httpx.NetworkError, httpx.RemoteProtocolError, httpx.ConnectTimeout)
+def transport(**options: Any) -> Any:
+    """A transport for ``mounts=`` of a `Client` of httpx or httpx2, with the options of `HTTPTransport`."""
+    return _Transport(options)
 
 
-def transport(**options: Any) -> httpx.BaseTransport:
-    """A transport for ``mounts=`` of `httpx.Client`, with the options of `httpx.HTTPTransport`."""
-    return _Transport(httpx.HTTPTransport(**options))
+def async_transport(**options: Any) -> Any:
+    """A transport for ``mounts=`` of an `AsyncClient` of httpx or httpx2, with the options of `AsyncHTTPTransport`."""
+    return _AsyncTransport(options)
 
 
-def async_transport(**options: Any) -> httpx.AsyncBaseTransport:
-    """A transport for ``mounts=`` of `httpx.AsyncClient`, with the options of `httpx.AsyncHTTPTransport`."""
-    return _AsyncTransport(httpx.AsyncHTTPTransport(**options))
+class _InnerTransports(dict[Any, Any]):
+    """For each library its own transport, created on first use."""
+
+    def __init__(self, class_name: str, options: dict[str, Any]) -> None:
+        self._class_name, self._options = class_name, options
+
+    def __missing__(self, httpx: Any) -> Any:
+        return self.setdefault(httpx, getattr(httpx, self._class_name)(**self._options))
 
 
-class _Transport(httpx.BaseTransport):
-    def __init__(self, inner: httpx.HTTPTransport) -> None:
-        self._inner, self._services = inner, Services()
+class _Transport:
+    def __init__(self, options: dict[str, Any]) -> None:
+        self._inner, self._services = _InnerTransports("HTTPTransport", options), Services()
 
-    def handle_request(self, request: httpx.Request) -> httpx.Response:
+    def handle_request(self, request: Any) -> Any:
+        httpx = _library_of(request)
+        send = self._inner[httpx].handle_request
         if not (service := service_of(request.url.host)):
-            return self._inner.handle_request(request)
+            return send(request)
         attempts = self._services.attempts(service)
         while True:
             try:
-                return self._inner.handle_request(_redirected(request, attempts))
-            except FAILURES as error:
+                return send(_redirected(request, attempts))
+            except httpx.TransportError as error:
                 if not _another(attempts, request, error):
                     raise
 
     def close(self) -> None:
-        self._inner.close()
+        for inner in self._inner.values():
+            inner.close()
         self._services.close()
 
+    def __enter__(self) -> Self:
+        return self
 
-class _AsyncTransport(httpx.AsyncBaseTransport):
-    def __init__(self, inner: httpx.AsyncHTTPTransport) -> None:
-        self._inner, self._services = inner, AsyncServices()
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
-    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+
+class _AsyncTransport:
+    def __init__(self, options: dict[str, Any]) -> None:
+        self._inner, self._services = _InnerTransports("AsyncHTTPTransport", options), AsyncServices()
+
+    async def handle_async_request(self, request: Any) -> Any:
+        httpx = _library_of(request)
+        send = self._inner[httpx].handle_async_request
         if not (service := service_of(request.url.host)):
-            return await self._inner.handle_async_request(request)
+            return await send(request)
         attempts = await self._services.attempts(service)
         while True:
             try:
-                return await self._inner.handle_async_request(_redirected(request, attempts))
-            except FAILURES as error:
+                return await send(_redirected(request, attempts))
+            except httpx.TransportError as error:
                 if not _another(attempts, request, error):
                     raise
 
     async def aclose(self) -> None:
-        await self._inner.aclose()
+        for inner in self._inner.values():
+            await inner.aclose()
         await self._services.close()
 
+    async def __aenter__(self) -> Self:
+        return self
 
-def _redirected(request: httpx.Request, attempts: Attempts) -> httpx.Request:
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+
+def _library_of(request: Any) -> Any:
+    """The module `httpx` or `httpx2`."""
+    return sys.modules[type(request.url).__module__.partition(".")[0]]
+
+
+def _redirected(request: Any, attempts: Attempts) -> Any:
     """The same request to the address of an instance. Its Host header and certificate still name the service."""
     url = request.url.copy_with(netloc=attempts.address.encode())
     extensions = {**request.extensions, "sni_hostname": request.url.host}
+    httpx = _library_of(request)
     return httpx.Request(request.method, url, headers=request.headers, stream=request.stream, extensions=extensions)
 
 
-def _another(attempts: Attempts, request: httpx.Request, error: Exception) -> bool:
+def _another(attempts: Attempts, request: Any, error: Exception) -> bool:
+    """Report the failure if the instance caused it. True if the request can be sent to another instance."""
+    httpx = _library_of(request)
+    if isinstance(error, (httpx.ReadTimeout, httpx.WriteTimeout)):
+        attempts.failed()
+    if not isinstance(error, (httpx.NetworkError, httpx.RemoteProtocolError, httpx.ConnectTimeout)):
+        return False
     sent = not isinstance(error, (httpx.ConnectError, httpx.ConnectTimeout))
     return attempts.another(request.method, sent=sent, rereadable=isinstance(request.stream, httpx.ByteStream))

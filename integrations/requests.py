@@ -28,6 +28,10 @@ class Adapter(HTTPAdapter):
         super().__init__(*args, **options)
         self._services = Services()
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(state)
+        self._services = Services()  # a copy opens its own views, as it opens its own connections
+
     def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:
         """Send the request; called by the session.
 
@@ -50,6 +54,9 @@ class Adapter(HTTPAdapter):
                 rereadable = isinstance(request.body, (bytes, str, type(None)))
                 if not attempts.another(str(request.method), sent=_sent(error), rereadable=rereadable):
                     raise
+            except requests.Timeout:
+                attempts.failed()
+                raise
             else:
                 response.url, response.request = str(request.url), request
                 return response

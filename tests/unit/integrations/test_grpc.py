@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,25 +16,27 @@ import grpc
 import pytest
 
 import coord
-from coord.integrations.grpc import add_health, channel
+from coord.integrations.grpc import add_health, async_channel, channel
 from tests.authority import Authority
-from tests.waiting import until
+from tests.waiting import in_thread, until
 
 CHECK = "/grpc.health.v1.Health/Check"
+NOT_LISTENING = "127.0.0.1:1"
+DEADLINE_EXCEEDED = grpc.StatusCode.DEADLINE_EXCEEDED
 SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 
 
 @contextmanager
-def serving(credentials: Any = None, **options: Any) -> Iterator[str]:
+def serving(credentials: Any = None, host: str = "127.0.0.1", **options: Any) -> Iterator[str]:
     """The address of a server that answers health checks."""
     server = grpc.server(ThreadPoolExecutor(4))
     add_health(server, **options)
     if credentials is None:
-        port = server.add_insecure_port("127.0.0.1:0")
+        port = server.add_insecure_port(f"{host}:0")
     else:
-        port = server.add_secure_port("127.0.0.1:0", credentials)
+        port = server.add_secure_port(f"{host}:0", credentials)
     server.start()
-    yield f"127.0.0.1:{port}"
+    yield f"{host}:{port}"
     server.stop(grace=0).wait()
 
 
@@ -54,6 +59,81 @@ def test_calls_in_progress_end_when_the_instances_change(coord_client: coord.Cli
             until(lambda: check(b"") == NOT_SERVING, "the new instance gets the calls")
             answer.set()
             assert slow.result(20) == SERVING
+
+
+def status_of(call: Any, **options: Any) -> Any:
+    try:
+        return call(b"", **options)
+    except grpc.RpcError as error:
+        return error.code()
+
+
+def has_ipv6() -> bool:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
+
+
+def test_every_kind_of_address_gets_calls_despite_a_proxy(
+    coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", f"http://{NOT_LISTENING}")
+    hosts = {"127.0.0.1", "localhost", *(["[::1]"] if has_ipv6() else [])}
+    called: set[str] = set()
+    with ExitStack() as stack:
+        for host in hosts:
+            address = stack.enter_context(serving(host=host, ready=partial(called.add, host)))
+            coord_client.register("orders", address)
+        coord_client.register("orders", "localhost:not-a-port")
+        check = stack.enter_context(channel("orders")).unary_unary(CHECK)
+        until(lambda: check(b"") and called == hosts, "every instance has had a call")
+
+
+def test_an_instance_that_hangs_is_ejected(coord_client: coord.Client) -> None:
+    end = threading.Event()
+    with serving() as good, serving(ready=end.wait) as hanging, ExitStack() as stack:
+        stack.callback(end.set)
+        coord_client.register("orders", good)
+        coord_client.register("orders", hanging)
+        check = stack.enter_context(channel("orders")).unary_unary(CHECK)
+        until(lambda: status_of(check, timeout=0.2) is DEADLINE_EXCEEDED, "the hanging instance gets a call")
+        until(lambda: all(status_of(check, timeout=0.2) == SERVING for _ in range(6)), "it gets no more calls")
+
+
+def test_waiting_for_ready_follows_the_service(coord_client: coord.Client) -> None:
+    coord_client.register("orders", NOT_LISTENING)
+    with serving() as address, channel("orders") as orders:
+        check = orders.unary_unary(CHECK)
+        ready, waiting = grpc.channel_ready_future(orders), in_thread(lambda: check(b"", wait_for_ready=True))
+        assert status_of(check, wait_for_ready=True, timeout=0.2) is DEADLINE_EXCEEDED
+        assert not ready.done()
+        coord_client.register("orders", address)
+        assert (waiting(), ready.result(20)) == (SERVING, None)
+
+
+def test_waiting_for_ready_follows_the_service_in_asyncio(coord_client: coord.Client) -> None:
+    async def main(address: str) -> None:
+        async with coord.aio.default_client() as client, async_channel("orders") as orders:
+            check = orders.unary_unary(CHECK)
+            unary = check(b"", wait_for_ready=True)
+            stream = orders.stream_stream(CHECK)(iter([b""]), wait_for_ready=True)
+            with pytest.raises(grpc.RpcError, match="DEADLINE_EXCEEDED"):
+                await check(b"", wait_for_ready=True, timeout=0.2)
+            async with client.register("orders", address):
+                await orders.channel_ready()
+                assert [await unary, *[each async for each in stream]] == [SERVING, SERVING]
+
+    with serving() as address, coord_client.register("orders", NOT_LISTENING):
+        asyncio.run(main(address))
+
+
+def test_options_reach_grpc(coord_client: coord.Client) -> None:
+    with serving() as address:
+        coord_client.register("orders", address)
+        with channel("orders", options=[("grpc.max_receive_message_length", 1)]) as orders:
+            assert status_of(orders.unary_unary(CHECK)) is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
 def test_without_any_instance(coord_client: coord.Client) -> None:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import copy
+import pickle
+import socket
 import ssl
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import aiohttp
+import httpx
 import httpx2
 import pytest
 import requests
@@ -22,18 +27,19 @@ from coord.integrations.aiohttp import middleware
 from coord.integrations.httpx import async_transport, transport
 from coord.integrations.requests import Adapter
 from tests.authority import Authority
-from tests.waiting import in_thread
+from tests.waiting import in_thread, until
 
 URL = "http://orders.coord.internal/7?all=yes"
 SAFE_URL = "https://orders.coord.internal/7"
-FAILURES = (httpx2.TransportError, requests.ConnectionError, aiohttp.ClientError)
+TIMEOUTS = (httpx.TimeoutException, httpx2.TimeoutException, requests.Timeout, TimeoutError)
+FAILURES = (httpx.TransportError, httpx2.TransportError, requests.ConnectionError, aiohttp.ClientError)
 NOT_LISTENING = "127.0.0.1:1"
 
 
 class Send(Protocol):
     """Sends a request with a body, and returns the answer."""
 
-    def __call__(self, method: str, url: str = URL) -> str: ...
+    def __call__(self, method: str, url: str = URL, timeout: float = 20) -> str: ...
 
 
 class Shop(ThreadingHTTPServer):
@@ -86,16 +92,16 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 
 @contextmanager
-def using_httpx(authority: Path) -> Iterator[Send]:
+def using_httpx(library: Any, authority: Path) -> Iterator[Send]:
     trust = ssl.create_default_context(cafile=authority)
-    with httpx2.Client(mounts={"all://*.coord.internal": transport(verify=trust)}) as http:
-        yield lambda method, url=URL: http.request(method, url, content=b"apples").text
+    with library.Client(mounts={"all://*.coord.internal": transport(verify=trust)}) as http:
+        yield lambda method, url=URL, timeout=20: http.request(method, url, content=b"apples", timeout=timeout).text
 
 
 @contextmanager
 def using_requests(authority: Path) -> Iterator[Send]:
-    def send(method: str, url: str = URL) -> str:
-        response = http.request(method, url, data=b"apples", verify=str(authority))
+    def send(method: str, url: str = URL, timeout: float = 20) -> str:
+        response = http.request(method, url, data=b"apples", verify=str(authority), timeout=timeout)
         assert response.url == url
         return response.text
 
@@ -106,18 +112,18 @@ def using_requests(authority: Path) -> Iterator[Send]:
 
 
 @contextmanager
-def using_async_httpx(authority: Path) -> Iterator[Send]:
+def using_async_httpx(library: Any, authority: Path) -> Iterator[Send]:
     @asynccontextmanager
-    async def connect() -> AsyncIterator[httpx2.AsyncClient]:
+    async def connect() -> AsyncIterator[Any]:
         mounts = {"all://*.coord.internal": async_transport(verify=ssl.create_default_context(cafile=authority))}
-        async with coord.aio.default_client(), httpx2.AsyncClient(mounts=mounts) as http:
+        async with coord.aio.default_client(), library.AsyncClient(mounts=mounts) as http:
             yield http
 
-    async def send(method: str, url: str) -> str:
-        return (await http.request(method, url, content=b"apples")).text
+    async def send(method: str, url: str, timeout: float) -> str:
+        return (await http.request(method, url, content=b"apples", timeout=timeout)).text
 
     with start_blocking_portal() as portal, portal.wrap_async_context_manager(connect()) as http:
-        yield lambda method, url=URL: portal.call(send, method, url)
+        yield lambda method, url=URL, timeout=20: portal.call(send, method, url, timeout)
 
 
 @contextmanager
@@ -127,19 +133,31 @@ def using_aiohttp(authority: Path) -> Iterator[Send]:
         async with coord.aio.default_client(), aiohttp.ClientSession(middlewares=[middleware()]) as http:
             yield http
 
-    async def send(method: str, url: str) -> str:
+    async def send(method: str, url: str, timeout: float) -> str:
         trust = ssl.create_default_context(cafile=authority)
-        async with http.request(method, url, data=b"apples", ssl=trust) as response:
+        async with http.request(
+            method, url, data=b"apples", ssl=trust, timeout=aiohttp.ClientTimeout(timeout)
+        ) as response:
             assert str(response.url) == url
             return await response.text()
 
     with start_blocking_portal() as portal, portal.wrap_async_context_manager(connect()) as http:
-        yield lambda method, url=URL: portal.call(send, method, url)
+        yield lambda method, url=URL, timeout=20: portal.call(send, method, url, timeout)
 
 
-@pytest.fixture(params=[using_httpx, using_async_httpx, using_requests, using_aiohttp])
+CLIENTS: dict[str, Any] = {
+    "httpx": partial(using_httpx, httpx),
+    "httpx2": partial(using_httpx, httpx2),
+    "async httpx": partial(using_async_httpx, httpx),
+    "async httpx2": partial(using_async_httpx, httpx2),
+    "requests": using_requests,
+    "aiohttp": using_aiohttp,
+}
+
+
+@pytest.fixture(params=CLIENTS)
 def send(request: pytest.FixtureRequest, authority: Authority, coord_client: coord.Client) -> Iterator[Send]:
-    with request.param(authority.ca) as send:
+    with CLIENTS[request.param](authority.ca) as send:
         yield send
 
 
@@ -173,6 +191,33 @@ def test_a_put_is_sent_again_if_the_connection_broke(
     while not broken.received:
         assert send("PUT") == "ok"
     assert good.received[-1] == broken.received[-1]
+
+
+def test_an_instance_that_hangs_is_ejected(send: Send, coord_client: coord.Client, good: Shop) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as hanging:  # the kernel accepts connections, and nothing reads them
+        coord_client.register("orders", f"127.0.0.1:{hanging.getsockname()[1]}")
+        with pytest.raises(TIMEOUTS):
+            send("POST", timeout=0.2)
+        coord_client.register("orders", good.address)
+        until(lambda: succeeds(send), "the new instance is known")
+        assert [send("POST", timeout=3) for _ in range(4)] == ["ok"] * 4
+
+
+def succeeds(send: Send) -> bool:
+    with suppress(*TIMEOUTS):
+        return send("POST", timeout=0.2) == "ok"
+    return False
+
+
+@pytest.mark.parametrize("clone", [copy.deepcopy, lambda session: pickle.loads(pickle.dumps(session))])
+def test_a_session_of_requests_can_be_copied(clone: Any, coord_client: coord.Client, good: Shop) -> None:
+    coord_client.register("orders", good.address)
+    with requests.Session() as session:
+        session.mount("http://", Adapter())
+        assert session.get(URL).text == "ok"
+        with clone(session) as other:
+            assert other.get(URL).text == "ok"
+        assert session.get(URL).text == "ok"
 
 
 def test_without_another_instance_the_error_is_raised(send: Send, coord_client: coord.Client) -> None:

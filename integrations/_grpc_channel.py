@@ -1,0 +1,245 @@
+"""gRPC channels that follow a service.
+
+In Python, a gRPC channel has a fixed list of addresses. So another channel replaces it when the instances change. Calls
+in progress keep the old one, which closes when the last of them ends. For the same reason a call with
+``wait_for_ready`` waits here: inside gRPC it would wait for instances that no longer exist.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache, partial, partialmethod
+from typing import Any, Final, Self
+from urllib.parse import urlsplit
+
+import grpc
+import grpc.aio
+from grpc import ChannelConnectivity
+
+from coord.errors import ClosedError, NoInstances
+from coord.integrations._retry import DOMAIN
+
+logger = logging.getLogger("coord.grpc")
+
+POLL_SECONDS: Final = 0.02
+DNS_SECONDS: Final = 30
+"""How long the addresses of a host name are cached."""
+
+RETRIES: Final = {
+    "maxAttempts": 3,
+    "initialBackoff": "0.02s",
+    "maxBackoff": "1s",
+    "backoffMultiplier": 3,
+    "retryableStatusCodes": ["UNAVAILABLE"],
+}
+
+OUTLIER_DETECTION: Final = {
+    "interval": "1s",
+    "baseEjectionTime": "5s",
+    "maxEjectionTime": "60s",
+    "maxEjectionPercent": 50,
+    "failurePercentageEjection": {"threshold": 99, "minimumHosts": 2, "requestVolume": 1},
+    "childPolicy": [{"round_robin": {}}],
+}
+"""Ejects an instance whose calls all failed during a second in which another one had calls too (gRFC A50)."""
+
+_STATES: Final = {state.value[0]: state for state in ChannelConnectivity}
+
+Options = Sequence[tuple[str, Any]]
+
+
+class _ServiceChannel:
+    """The methods that stubs use. Each call goes through the channel to the current instances."""
+
+    _grpc: Any
+
+    def __init__(self, view: Any, idempotent: Iterable[str], credentials: Any, options: Options) -> None:
+        self._view, self._credentials = view, credentials
+        self._options = list((_default_options(view.service, idempotent) | dict(options)).items())
+        self._resolved: object = None  # the instances and the DNS period that `_current` is for
+        self._current: tuple[str, Any] = ("", None)
+
+    def _newest(self) -> Any:
+        """The gRPC channel, or None if there never was an instance."""
+        instances, period = resolved = self._view.instances, time.monotonic() // DNS_SECONDS
+        if resolved != self._resolved:
+            target = _target(each for one in instances if one.takes_calls for each in _resolve(one.address, period))
+            if target and target != self._current[0]:  # if none is registered, the last ones may still respond
+                self._current = target, self._connect(target)
+            self._resolved = resolved
+        return self._current[1]
+
+    def _connect(self, target: str) -> Any:
+        if self._credentials is None:
+            return self._grpc.insecure_channel(target, self._options)
+        return self._grpc.secure_channel(target, self._credentials, self._options)
+
+    def _disconnect(self) -> None:
+        self._current = ("", None)
+
+    def get_state(self, try_to_connect: bool = False) -> Any:
+        """The `grpc.ChannelConnectivity`: READY if at least one instance is connected."""
+        if (channel := self._newest()) is None:
+            return ChannelConnectivity.TRANSIENT_FAILURE
+        # A blocking channel has no public getter, and its `subscribe` starts a thread that keeps it open.
+        return _STATES[channel._channel.check_connectivity_state(try_to_connect)]
+
+    def _ready(self) -> bool:
+        return self.get_state(try_to_connect=True) is ChannelConnectivity.READY
+
+    def _method(self, kind: str, /, *description: Any, **options: Any) -> Any:
+        return _Method(self, kind, lambda channel: getattr(channel, kind)(*description, **options))
+
+    unary_unary = partialmethod(_method, "unary_unary")
+    unary_stream = partialmethod(_method, "unary_stream")
+    stream_unary = partialmethod(_method, "stream_unary")
+    stream_stream = partialmethod(_method, "stream_stream")
+
+    def _call(self, method: _Method, style: str, /, *arguments: Any, **options: Any) -> Any:
+        if options.get("wait_for_ready"):
+            if not self._ready():
+                return self._call_when_ready(method, style, arguments, options)
+            options["wait_for_ready"] = False
+        return self._call_now(method, style, arguments, options)
+
+    def _call_now(self, method: _Method, style: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
+        if (channel := self._newest()) is None:
+            raise NoInstances(f"no instance of {self._view.service!r} is available", service=self._view.service)
+        return getattr(method.bind(channel), style)(*arguments, **options)
+
+    def _call_when_ready(self, method: _Method, style: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
+        deadline = _deadline(options)
+        while not self._ready() and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+        return self._call_now(method, style, arguments, _after_waiting(options, deadline))
+
+
+class Channel(_ServiceChannel):
+    """What stubs, interceptors and `grpc.channel_ready_future` use of `grpc.Channel`."""
+
+    _grpc = grpc
+
+    def __init__(self, view: Any, idempotent: Iterable[str], credentials: Any, options: Options) -> None:
+        super().__init__(view, idempotent, credentials, options)
+        self._subscribers: list[Callable[[Any], object]] = []
+
+    def subscribe(self, callback: Callable[[Any], object], try_to_connect: bool = False) -> None:
+        """See `grpc.Channel.subscribe`."""
+        self._subscribers.append(callback)
+        threading.Thread(target=self._notify, args=(callback, try_to_connect), daemon=True).start()
+
+    def unsubscribe(self, callback: Callable[[Any], object]) -> None:
+        """See `grpc.Channel.unsubscribe`."""
+        if callback in self._subscribers:
+            self._subscribers.remove(callback)
+
+    def _notify(self, callback: Callable[[Any], object], try_to_connect: bool) -> None:
+        reported = None
+        while callback in self._subscribers and reported is not ChannelConnectivity.SHUTDOWN:
+            try:
+                state = self.get_state(try_to_connect)
+            except ClosedError:
+                state = ChannelConnectivity.SHUTDOWN
+            if state is not reported:
+                callback(reported := state)
+            time.sleep(POLL_SECONDS)
+
+    def close(self) -> None:
+        """Stop following the service. Calls in progress can finish."""
+        self._view.close()
+        self._disconnect()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class AsyncChannel(_ServiceChannel):
+    """What stubs use of `grpc.aio.Channel`."""
+
+    _grpc = grpc.aio
+
+    async def channel_ready(self) -> None:
+        """Wait until at least one instance is connected."""
+        await self._wait_until_ready(math.inf)
+
+    async def _wait_until_ready(self, deadline: float) -> None:
+        while not self._ready() and time.monotonic() < deadline:  # noqa: ASYNC110  # the channel may be replaced
+            await asyncio.sleep(POLL_SECONDS)
+
+    def _call_when_ready(self, method: _Method, style: str, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
+        """Return a call immediately. An interceptor is gRPC's way to create one that starts later."""
+        deadline = _deadline(options)
+
+        async def intercept(_self: object, _continuation: object, _details: object, request: Any) -> Any:
+            await self._wait_until_ready(deadline)
+            rest = {name: value for name, value in options.items() if not name.startswith("request")}
+            return self._call_now(method, style, [request], _after_waiting(rest, deadline))
+
+        base = getattr(grpc.aio, f"{method.kind.title().replace('_', '')}ClientInterceptor")
+        interceptor = type("WaitForReady", (base,), {f"intercept_{method.kind}": intercept})()
+        return method.bind(grpc.aio.insecure_channel("unix:unused", interceptors=[interceptor]))(*arguments, **options)
+
+
+class _Method:
+    """A method of a stub."""
+
+    def __init__(self, channel: _ServiceChannel, kind: str, bind: Callable[[Any], Any]) -> None:
+        self.kind, self.bind = kind, bind
+        self._call = partial(channel._call, self)
+        self.with_call, self.future = partial(self._call, "with_call"), partial(self._call, "future")
+
+    def __call__(self, *arguments: Any, **options: Any) -> Any:
+        return self._call("__call__", *arguments, **options)
+
+
+def _default_options(service: str, idempotent: Iterable[str]) -> dict[str, Any]:
+    names = [dict(zip(("service", "method"), name.split("/"), strict=False)) for name in idempotent]
+    config = {
+        "loadBalancingConfig": [{"outlier_detection_experimental": OUTLIER_DETECTION}, {"round_robin": {}}],
+        "methodConfig": [{"name": names, "retryPolicy": RETRIES}] if names else [],
+    }
+    return {
+        "grpc.service_config": json.dumps(config),
+        "grpc.default_authority": service + DOMAIN,
+        "grpc.enable_http_proxy": 0,  # gRPC would ask the proxy for a host whose name is the whole list of addresses
+    }
+
+
+def _deadline(options: dict[str, Any]) -> float:
+    return math.inf if options.get("timeout") is None else time.monotonic() + options["timeout"]
+
+
+def _after_waiting(options: dict[str, Any], deadline: float) -> dict[str, Any]:
+    """The options of a call that has waited. If its time is up, gRPC fails it with DEADLINE_EXCEEDED."""
+    remaining = deadline - time.monotonic()
+    timeout = None if deadline == math.inf else max(remaining, 0.001)
+    return {**options, "timeout": timeout, "wait_for_ready": remaining <= 0}
+
+
+@lru_cache(maxsize=4096)
+def _resolve(address: str, period: float) -> list[tuple[Any, Any]]:
+    """The IP addresses and the port of an instance. `period` only expires the cache."""
+    try:
+        parts = urlsplit(f"//{address}")
+        return [found[4][:2] for found in socket.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)]
+    except (OSError, ValueError) as error:
+        logger.warning("skipping the instance at %r: %s", address, error)
+        return []
+
+
+def _target(addresses: Iterable[tuple[str, int]]) -> str:
+    """A gRPC target. It can list only one address family, so in a mixed list IPv4 addresses are mapped to IPv6."""
+    unique = sorted(set(addresses))
+    if any(":" in host for host, _ in unique):
+        return "ipv6:" + ",".join(f"[{'' if ':' in host else '::ffff:'}{host}]:{port}" for host, port in unique)
+    return "ipv4:" + ",".join(f"{host}:{port}" for host, port in unique) if unique else ""
