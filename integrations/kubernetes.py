@@ -78,6 +78,7 @@ def _request(method: str, path: str, patch: object = None) -> Any:
     """
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
     trusted = ssl.create_default_context(cafile=SERVICE_ACCOUNT / "ca.crt")
+    trusted.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA of a cluster may be an intermediate one
     namespace = (SERVICE_ACCOUNT / "namespace").read_text()
     token = (SERVICE_ACCOUNT / "token").read_text()  # each time, because Kubernetes replaces it every hour
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}

@@ -188,13 +188,16 @@ class Tls:
         """
         made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         made.set_alpn_protocols(["h2"])
+        # As in etcdctl, a trusted CA need not be a root, and only alternative names count as host names.
+        made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        made.hostname_checks_common_name = False
         if self.insecure_skip_verify:
             made.check_hostname, made.verify_mode = False, ssl.CERT_NONE
         elif self.ca is None:
             made.load_default_certs()
         else:
             try:
-                made.load_verify_locations(cadata=_pem(self.ca).decode("latin-1"))
+                made.load_verify_locations(cadata=_pem(self.ca).decode("ascii", "ignore"))  # comments may be UTF-8
             except (ssl.SSLError, ValueError) as error:
                 raise UsageError(f"ca is not a certificate in PEM format: {error}") from error
         if self.cert is not None and self.key is not None:

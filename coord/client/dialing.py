@@ -27,11 +27,14 @@ from coord.wire.status import NOT_ACCEPTED, NOT_TRUSTED
 
 _READ_BYTES: Final = 1 << 16
 
-_CERTIFICATE_ALERTS: Final = ("CERTIFICATE_REQUIRED", "BAD_CERTIFICATE", "UNKNOWN_CA", "CERTIFICATE_EXPIRED")
+_CERTIFICATE_ALERTS: Final = ("CERTIFICATE", "UNKNOWN_CA")
 """In the TLS alerts of servers that require a client certificate, or reject it."""
 
 
 _ADVICE: Final = {
+    # The X509_V_ERR codes for an unknown issuer.
+    **dict.fromkeys((2, 18, 19, 20, 21), "if the authority is your own, set coord.Tls(ca=…)"),
+    9: "check the clocks",  # X509_V_ERR_CERT_NOT_YET_VALID
     10: "renew it",  # X509_V_ERR_CERT_HAS_EXPIRED
     62: "connect by another name, or set coord.Tls(server_name=…)",  # X509_V_ERR_HOSTNAME_MISMATCH
     64: "connect by another name, or set coord.Tls(server_name=…)",  # X509_V_ERR_IP_ADDRESS_MISMATCH
@@ -129,7 +132,7 @@ class SecureExchange(Exchange[C]):
 def _explained(error: ssl.SSLError) -> Exception:
     """An error that says how to fix the usual mistakes."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        advice = _ADVICE.get(error.verify_code, "if the authority is your own, set coord.Tls(ca=…)")
+        advice = _ADVICE.get(error.verify_code, "the server needs another certificate")
         return Untrusted(f"{NOT_TRUSTED}{error.verify_message.rstrip('.')}; {advice}")
     reason = error.reason or str(error)
     if any(each in reason for each in _CERTIFICATE_ALERTS):

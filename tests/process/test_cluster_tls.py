@@ -18,6 +18,7 @@ from coord.errors import CoordError
 from coord.server.peer_pb2 import MembersRequest
 from coord.server.peers.links import MEMBERS
 from tests.authority import Authority
+from tests.chains import Cert
 from tests.etcdctl import Etcdctl, etcdctl
 from tests.servers import ServerProcess
 from tests.waiting import until
@@ -232,12 +233,17 @@ def test_a_certificate_for_outgoing_connections_may_be_revoked(tmp_path: Path) -
         until(lambda: "is revoked" in first.log(), "the second member to be refused", PATIENCE)
 
 
-def test_members_may_make_their_own_certificates(tmp_path: Path) -> None:
+def test_members_may_make_their_own_certificates_and_use_them_after_they_expire() -> None:
     with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
         members = {"first": first, "second": second}
         for member in members.values():
             member.peer_url = member.peer_url.replace("http:", "https:")
         initial = ",".join(f"{name}={member.peer_url}" for name, member in members.items())
+        home = first.data_dir / "fixtures" / "peer"
+        home.mkdir(parents=True)
+        expired = Cert(home, None, days=(-2, -1))
+        for name, path in (("cert.pem", expired.file), ("key.pem", expired.key_file), ("ca.pem", expired.file)):
+            (home / name).write_bytes(path.read_bytes())
         for name, member in members.items():
             member.start(flags=[f"--name={name}", f"--initial-cluster={initial}", "--peer-auto-tls"], wait=False)
         for member in members.values():

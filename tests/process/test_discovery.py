@@ -198,6 +198,10 @@ def test_the_proxy_follows_the_members_and_remembers_them(four):
     assert keys(proxy, "GET", "/a").status == 502
     start(new, flags=[*new.flags, f"--advertise-client-urls={proxy.endpoint}"])
     until(lambda: keys(proxy, "GET", "/a").status == 508, "the proxy refuses its own request")
+    new.stop()
+    start(new, flags=[*new.flags, f"--advertise-client-urls={proxy.endpoint},{new.endpoint}"])
+    until(lambda: len(endpoints(proxy)) == 2, "the proxy knows both URLs")
+    assert keys(proxy, "GET", "/a").status == 404, "it goes on to the next endpoint"
 
 
 @pytest.mark.slow

@@ -77,6 +77,13 @@ def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> No
         assert printing.lines[-1] == "SIGKILL"
 
 
+@pytest.mark.parametrize("kind", READY)
+def test_a_proxy_refuses_its_own_address_in_any_spelling(kind: str) -> None:
+    with actors.coord(kind, "start", "--endpoints=localhost:1", "--listen-addr=127.0.0.1:1") as refused:
+        assert refused.end(PATIENCE) == 1
+        assert refused.said("--endpoints contains --listen-addr")
+
+
 def test_more_watches_than_one_connection_to_the_member_allows() -> None:
     with (
         running("bundled", flags=["--max-concurrent-streams=1010"]) as server,

@@ -35,6 +35,7 @@ from coord.server.peer_pb2 import Message as Wire
 from coord.server.raft.core import Kind, Message
 from coord.server.settings.config import parse_url
 from coord.server.transport.listeners import Certificates
+from coord.server.transport.tunnel import TlsChannel
 from coord.statuses import Refused, Status
 from coord.wire import rpc_pb2
 from coord.wire.methods import Kind as CallKind
@@ -216,8 +217,7 @@ class Peer:
         self._metadata = metadata
         self._events = events
         self._next_url = 0
-        # A new channel is needed after each failure to try the next URL, or to load renewed certificates.
-        self._replaces_channels = len(urls) > 1 or parse_url(urls[0]).secure
+        self._replaces_channels = len(urls) > 1  # after each failure, to try the next URL
         self._unreachable = False  # and that was logged
         self._reachable_timer: asyncio.TimerHandle | None = None
         self._channels = {_URGENT: self._connect(), _BULK: self._connect()}
@@ -425,22 +425,22 @@ class Dialer:
         Raises:
             CertificateError: A file cannot be used.
         """
-        certificates.channel_credentials()
+        certificates.client_context()
         self._certificates = certificates
         self._options = options
+        self._problems: dict[str, str] = {}  # the last one of each URL
 
     def open(self, url: str) -> Any:
         """Open a channel to a member, with TLS and the current certificates if the URL is https."""
         parsed = parse_url(url)
         if not parsed.secure:
             return grpc.aio.insecure_channel(parsed.grpc_address, options=self._options)
-        # A Unix socket has no host name that a certificate could contain.
-        names = [("grpc.default_authority", "localhost")] if parsed.is_unix else []
-        if self._certificates.server_name:
-            names = [("grpc.ssl_target_name_override", self._certificates.server_name)]
-        return grpc.aio.secure_channel(
-            parsed.grpc_address, self._certificates.channel_credentials(), options=[*self._options, *names]
-        )
+        return TlsChannel(parsed, self._certificates, self._options, partial(self._report, url))
+
+    def _report(self, url: str, problem: str) -> None:
+        if problem and problem != self._problems.get(url):
+            _log.warning("cannot connect", url=url, error=problem)
+        self._problems[url] = problem
 
 
 class UnknownMessage(Exception):

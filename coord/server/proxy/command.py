@@ -19,6 +19,7 @@ from coord.server.proxy.grpc_proxy import GrpcProxy
 from coord.server.proxy.members import Members
 from coord.server.proxy.tcp import TcpGateway
 from coord.server.settings.config import Security, ServerConfig, TlsLimits, Url, parse_duration, parse_url
+from coord.server.transport import addresses
 from coord.server.transport.listeners import CertificateError, Certificates
 
 _log = logs.logger(__name__)
@@ -108,7 +109,7 @@ async def _serve(command: str, flags: argparse.Namespace) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stopping.set)
     url = _url(flags.listen_addr, secure=command == "grpc-proxy" and bool(flags.cert_file))
-    members = _members(flags, url)
+    members = await _members(flags, url)
     try:
         proxy = TcpGateway(members) if command == "gateway" else _grpc_proxy(members, flags, url)
         await members.check()
@@ -140,13 +141,14 @@ async def _maintain(members: Members, flags: argparse.Namespace, stopping: async
         syncing.cancel()
 
 
-def _members(flags: argparse.Namespace, own: Url) -> Members:
+async def _members(flags: argparse.Namespace, own: Url) -> Members:
     security = Security(client_cert_file=flags.cert, client_key_file=flags.key, server_ca_file=flags.cacert)
     security.validate()
     urls = [_url(each, secure=bool(flags.cacert or flags.cert)) for each in flags.endpoints]
-    if own.grpc_address in (url.grpc_address for url in urls):
-        raise ValueError(f"--endpoints contains --listen-addr, {own.grpc_address}")
-    return Members(urls, Certificates(security))
+    for url in urls:
+        if await addresses.reaches(url, own):
+            raise ValueError(f"--endpoints contains --listen-addr, {url.grpc_address}")
+    return Members(urls, Certificates(security), own)
 
 
 def _grpc_proxy(members: Members, flags: argparse.Namespace, url: Url) -> GrpcProxy:

@@ -17,7 +17,7 @@ from coord import statuses
 from coord.server.http2 import KeepalivePolicy
 from coord.server.logs import logger
 from coord.server.proxy.cache import ReadCache
-from coord.server.proxy.members import Members, Metadata
+from coord.server.proxy.members import VIA_KEY, Members, Metadata, refuse_loop
 from coord.server.proxy.namespace import add_prefix, remove_prefix
 from coord.server.proxy.watches import Watches
 from coord.server.settings.config import GRPC_OVERHEAD_BYTES, Url
@@ -31,7 +31,7 @@ from coord.wire.methods import METHODS, Kind, Method
 _log = logger(__name__)
 
 _STOP_GRACE_S = 5.0
-_FORWARDED_METADATA = ("token", "authorization", "hasleader")
+_FORWARDED_METADATA = ("token", "authorization", "hasleader", VIA_KEY)
 _WITHOUT_NAMESPACE = ("/etcdserverpb.Auth/", "/etcdserverpb.Cluster/", "/etcdserverpb.Maintenance/")
 
 
@@ -94,7 +94,7 @@ class GrpcProxy:
 
     def _row(self, method: Method) -> Row:
         if method is methods.WATCH:
-            return Row(method, lambda ctx, stream: self._watches.serve(stream, _caller(ctx)))
+            return Row(method, self._watch)
         if method.kind is Kind.UNARY:
             # Cancellable, or a client that gave up waiting for a lock would still get it.
             return Row(method, lambda ctx, request: pending_for(self._unary(method, ctx, request), cancellable=True))
@@ -120,6 +120,9 @@ class GrpcProxy:
             for member in response.members:
                 member.clientURLs[:] = [str(self._advertised)]
         return bytes(response.SerializeToString())
+
+    async def _watch(self, ctx: Context, stream: Stream) -> None:
+        await self._watches.serve(stream, _caller(ctx))
 
     async def _stream(self, method: Method, ctx: Context, stream: Stream) -> None:
         async with aclosing(self._open_stream(method, stream.receive, _caller(ctx))) as responses:
@@ -147,8 +150,13 @@ class GrpcProxy:
 
 
 def _caller(ctx: Context) -> Metadata:
-    """Return all that a member learns about the client."""
+    """Return all that a member learns about the client.
+
+    Raises:
+        Refused: The client is this proxy.
+    """
     metadata = ctx.metadata
+    refuse_loop(metadata.get(VIA_KEY, ""))
     return tuple((key, metadata[key]) for key in _FORWARDED_METADATA if key in metadata)
 
 

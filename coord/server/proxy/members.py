@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import secrets
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from typing import Any
 
@@ -18,6 +19,7 @@ from coord import statuses
 from coord.server.logs import logger
 from coord.server.peers.links import Dialer
 from coord.server.settings.config import Url, parse_url
+from coord.server.transport import addresses
 from coord.server.transport.listeners import Certificates
 from coord.statuses import Refused, Status
 from coord.wire import methods, rpc_pb2
@@ -28,6 +30,12 @@ _log = logger(__name__)
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 MEMBER_LOST = Status(statuses.UNAVAILABLE, "grpc-proxy: the connection to the member was lost")
+
+VIA_KEY = "coord-via"
+"""Metadata that lists the proxies which a call has passed. It reveals loops through NAT and through other proxies."""
+
+_OWN_NAME = secrets.token_hex(8)
+_LOOP = Status(statuses.UNAVAILABLE, "grpc-proxy: the endpoint leads back to the proxy")
 
 _TIMEOUT_S = 2.0
 _POLL_S = 0.05
@@ -50,6 +58,22 @@ _CHANNEL_OPTIONS = (
 )
 
 
+def refuse_loop(via: str | bytes) -> None:
+    """Check the `VIA_KEY` of an incoming call.
+
+    Raises:
+        Refused: The call has passed this proxy before.
+    """
+    if _OWN_NAME in str(via):
+        raise Refused(_LOOP)
+
+
+def _with_via(metadata: Metadata) -> Metadata:
+    fields = dict(metadata)
+    fields[VIA_KEY] = f"{fields.get(VIA_KEY, '')!s} {_OWN_NAME}".strip()
+    return tuple(fields.items())
+
+
 class Member:
     """One member.
 
@@ -68,12 +92,13 @@ class Member:
         self.channel = dialer.open(str(url))
         self.connections: set[asyncio.Task[Any]] = set()
         self._dialer = dialer
+        self._loops = False  # the last check came back to this proxy
         self._streams: dict[Any, set[object]] = {self.channel: set()}  # by channel
 
     @property
     def connected(self) -> bool:
         """True if a call can be sent now."""
-        return self.channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY
+        return not self._loops and self.channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY
 
     async def call(self, method: Method, request: Any, metadata: Metadata, timeout: float | None) -> Any:
         """Make a unary call.
@@ -83,14 +108,14 @@ class Member:
         """
         call = self.channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
         with _as_refusal():
-            return await call(request, metadata=metadata, timeout=timeout)
+            return await call(request, metadata=_with_via(metadata), timeout=timeout)
 
     def start_stream(self, method: Method, metadata: Metadata) -> Any:
         """Start a stream, on an additional channel if the others are full."""
         free = [channel for channel, streams in self._streams.items() if len(streams) < _STREAMS_PER_CHANNEL]
         channel = free[0] if free else self._dialer.open(str(self.url))
         start = channel.stream_stream(method.path, method.request.SerializeToString, method.response.FromString)
-        call, streams = start(metadata=metadata), self._streams.setdefault(channel, set())
+        call, streams = start(metadata=_with_via(metadata)), self._streams.setdefault(channel, set())
         streams.add(call)
         call.add_done_callback(streams.discard)
         return call
@@ -98,7 +123,7 @@ class Member:
     async def check(self) -> None:
         """Update `healthy`."""
         if self.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-            await self._reopen()  # with the present address of its name, and with renewed certificates
+            await self._reopen()  # with the present address of its name
         problem = ""
         try:
             read = rpc_pb2.RangeRequest(key=b"health", count_only=True)
@@ -109,7 +134,7 @@ class Member:
             _log.warning("member is unhealthy", endpoint=str(self.url), error=problem)
         elif not problem and not self.healthy:
             _log.info("member is healthy", endpoint=str(self.url))
-        self.healthy = not problem
+        self.healthy, self._loops = not problem, problem == _LOOP.text
 
     async def disconnect(self) -> None:
         """End its connections and calls, so that their clients move to another member."""
@@ -130,14 +155,15 @@ class Member:
 class Members:
     """All members that a proxy knows."""
 
-    def __init__(self, urls: Sequence[Url], certificates: Certificates) -> None:
-        """Prepare the channels.
+    def __init__(self, urls: Sequence[Url], certificates: Certificates, own: Url) -> None:
+        """Prepare the channels. `own` is the address that the proxy listens on.
 
         Raises:
             CertificateError: A certificate or key file cannot be used.
         """
         self._dialer = Dialer(certificates, _CHANNEL_OPTIONS)
         self._given = urls
+        self._own = own
         # Shuffled, so that proxies with the same flags prefer different members.
         self._members = [Member(url, self._dialer) for url in random.sample(urls, len(urls))]
 
@@ -148,6 +174,10 @@ class Members:
     def healthy(self) -> bool:
         """True if any member is healthy."""
         return any(member.healthy for member in self)
+
+    async def is_proxy(self, url: Url) -> bool:
+        """Whether `url` is now an address of the proxy itself."""
+        return await addresses.reaches(url, self._own)
 
     async def check(self) -> None:
         """Check all members. Disconnect those that keep failing, unless no other one is better."""
@@ -165,6 +195,7 @@ class Members:
         except (Refused, ValueError) as error:
             _log.warning("cannot read the member list", error=str(error))
             return
+        listed = {url for url in listed if not await self.is_proxy(url)}
         needs_tls = any(url.secure for url in self._given)
         wanted = {*self._given, *(url for url in listed if url.secure or not needs_tls)}
         self._members += [Member(url, self._dialer) for url in wanted - {member.url for member in self}]

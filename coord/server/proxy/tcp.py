@@ -10,12 +10,11 @@ from asyncio import StreamReader, StreamWriter
 from coord.server.logs import logger
 from coord.server.proxy.members import Member, Members
 from coord.server.settings.config import Url
-from coord.server.transport import listeners
+from coord.server.transport import addresses, listeners
 
 _log = logger(__name__)
 
 _CONNECT_S = 2.0
-_CHUNK_BYTES = 64 * 1024
 
 
 class TcpGateway:
@@ -62,7 +61,7 @@ class TcpGateway:
         for member in sorted(self._members, key=lambda member: (not member.healthy, len(member.connections))):
             member.connections.add(task)
             try:
-                if await _forward(reader, writer, member):
+                if not await self._members.is_proxy(member.url) and await _forward(reader, writer, member):
                     return
             finally:
                 member.connections.discard(task)
@@ -72,10 +71,9 @@ class TcpGateway:
 async def _forward(from_client: StreamReader, to_client: StreamWriter, member: Member) -> bool:
     """Forward a connection until it ends. Returns False if the member does not accept it."""
     url = member.url
-    opening = asyncio.open_unix_connection(url.path) if url.is_unix else asyncio.open_connection(url.host, url.port)
     try:
         async with asyncio.timeout(_CONNECT_S):
-            from_member, to_member = await opening
+            from_member, to_member = await addresses.connect(url)
     except OSError as error:
         _log.debug("cannot connect", endpoint=str(url), error=repr(error))
         return False
@@ -90,9 +88,7 @@ async def _forward(from_client: StreamReader, to_client: StreamWriter, member: M
 
 async def _copy(reader: StreamReader, writer: StreamWriter) -> None:
     try:
-        while data := await reader.read(_CHUNK_BYTES):
-            writer.write(data)
-            await writer.drain()
+        await addresses.copy(reader, writer)
         writer.write_eof()
     except OSError:
         writer.transport.abort()

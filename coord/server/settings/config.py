@@ -36,6 +36,7 @@ class Security:
         auto_tls: Make a certificate if there is none.
         server_ca_file: The CA certificates that verify servers; empty means `trusted_ca_file`.
         server_name: The host name in the certificates of all servers; empty means that of their URL.
+        skip_server_verification: Accept any certificate of a server.
 
     Source: etcd client/pkg/transport/listener.go TLSInfo.
     """
@@ -53,6 +54,7 @@ class Security:
     auto_tls: bool = False
     server_ca_file: str = ""
     server_name: str = ""
+    skip_server_verification: bool = False
 
     @property
     def has_certificate(self) -> bool:

@@ -183,7 +183,7 @@ class GrpcServer:
         """
         try:
             async with asyncio.timeout(_FIRST_BYTES_TIMEOUT_S):
-                await _readable(client)
+                await listeners.readable(client)
         except TimeoutError:
             client.close()
             return
@@ -205,7 +205,7 @@ class GrpcServer:
         except OSError as error:
             # Mostly a certificate that one of the sides does not trust.
             client.close()
-            _log.warning(self._rejection, address=str(listener.url), error=str(error))
+            _log.warning(self._rejection, address=str(listener.url), error=str(error) or "closed by the caller")
 
     async def _verify_address(self, connection: Connection | HttpConnection) -> None:
         reason = await listeners.address_mismatch(connection.transport)
@@ -291,17 +291,6 @@ def _close_if_cancelled(client: socket.socket, task: asyncio.Task[None]) -> None
     """Close the socket of a task that may have been cancelled before its first step."""
     if task.cancelled():
         client.close()
-
-
-async def _readable(client: socket.socket) -> None:
-    """Wait until the client has sent something or disconnected."""
-    loop = asyncio.get_running_loop()
-    readable = asyncio.Event()
-    loop.add_reader(client, readable.set)
-    try:
-        await readable.wait()
-    finally:
-        loop.remove_reader(client)
 
 
 def _run(work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> asyncio.Task[None]:

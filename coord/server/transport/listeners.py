@@ -17,13 +17,11 @@ import os
 import socket
 import ssl
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
-from typing import Any, NamedTuple
-
-import grpc
+from typing import Any
 
 from coord.errors import CoordError
 from coord.server.logs import logger
@@ -85,6 +83,16 @@ def close(url: Url, sockets: list[socket.socket]) -> None:
             os.unlink(url.path)
     for each in sockets:
         each.close()
+
+
+async def readable(sock: socket.socket) -> None:
+    """Wait until a socket has data, an end of stream, or a connection to accept."""
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sock, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        loop.remove_reader(sock)
 
 
 def _bind_port(host: str, port: int) -> list[socket.socket]:
@@ -218,15 +226,19 @@ def client_address(transport: Any) -> str:
 
 
 def certificate_names(transport: Any) -> Mapping[str, Sequence[bytes]]:
-    """Common name and alternative names of the client's certificate, in gRPC's form; empty without a certificate."""
-    found = transport.get_extra_info("peercert") or {}
-    common = [value for part in found.get("subject", ()) for key, value in part if key == "commonName"]
-    alternative = [value for _, value in found.get("subjectAltName", ())]
-    return {
-        key: [value.encode() for value in values]
-        for key, values in (("x509_common_name", common), ("x509_subject_alternative_name", alternative))
-        if values
-    }
+    """Common name of the client's certificate, in gRPC's form; empty without a certificate."""
+    name = _common_name(transport.get_extra_info("peercert") or {})
+    return {"x509_common_name": [name.encode()]} if name else {}
+
+
+def _common_name(certificate: Mapping[str, Any]) -> str:
+    """Of several common names the last one counts, as in Go. It is the one that a CA written in Go has checked."""
+    subject = dict(pair for part in certificate.get("subject", ()) for pair in part)
+    return str(subject.get("commonName", ""))
+
+
+def _alternative_names(certificate: Mapping[str, Any], kind: str) -> list[str]:
+    return [value for each, value in certificate.get("subjectAltName", ()) if each == kind]
 
 
 class CertificateError(CoordError):
@@ -234,14 +246,15 @@ class CertificateError(CoordError):
 
 
 class Certificates:
-    """TLS settings for listeners and for gRPC connections to other members."""
+    """TLS settings for listeners and for connections to other servers."""
 
     def __init__(self, security: Security, limits: TlsLimits | None = None) -> None:
         """`limits` apply to connections that are accepted."""
         self._security = security
-        self._server = PemFiles(security.cert_file, security.key_file, security.trusted_ca_file, limits)
+        self._limits = limits or TlsLimits()
+        self._server = PemFiles(security.cert_file, security.key_file, security.trusted_ca_file, self._new_server)
         cert, key = security.client_cert_file or security.cert_file, security.client_key_file or security.key_file
-        self._client = PemFiles(cert, key, security.server_ca_file or security.trusted_ca_file)
+        self._client = PemFiles(cert, key, security.server_ca_file or security.trusted_ca_file, self._new_client)
 
     @property
     def server_name(self) -> str:
@@ -254,10 +267,16 @@ class Certificates:
         Raises:
             CertificateError: A file cannot be used, and no earlier version could.
         """
-        self._server.latest()
-        context = self._server.context
-        context.verify_mode = ssl.CERT_REQUIRED if self._security.verifies_clients else ssl.CERT_NONE
-        return context
+        # A resumed session has no chain to compare with the revocation list, and a new context resumes none.
+        return self._server.latest(reuse=not self._security.crl_file)
+
+    def client_context(self) -> ssl.SSLContext:
+        """Return the context for the next connection to another server.
+
+        Raises:
+            CertificateError: A file cannot be used, and no earlier version could.
+        """
+        return self._client.latest()
 
     def rejection(self, transport: Any) -> str:
         """Return why a client may not connect, although its certificate is valid. Empty if it may.
@@ -267,35 +286,34 @@ class Certificates:
         security, certificate = self._security, transport.get_extra_info("peercert")
         if not certificate:
             return ""  # no TLS, or no certificate is required
-        names = certificate_names(transport)
-        common = [name.decode() for name in names.get("x509_common_name", ())]
-        hosts = [name.decode() for name in names.get("x509_subject_alternative_name", ())]
-        if security.allowed_cns and not set(common) & set(security.allowed_cns):
-            return f"client certificate authentication failed: common name {', '.join(common) or '(none)'}"
+        common = _common_name(certificate)
+        hosts = _alternative_names(certificate, "DNS") + _alternative_names(certificate, "IP Address")
+        if security.allowed_cns and common not in security.allowed_cns:
+            return f"client certificate authentication failed: common name {common or '(none)'}"
         if security.allowed_hostnames and not any(matches_host(hosts, name) for name in security.allowed_hostnames):
             return f"client certificate authentication failed: host names {', '.join(hosts) or '(none)'}"
         try:
-            revoked = security.crl_file and is_revoked(security.crl_file, int(certificate["serialNumber"], 16))
+            return _revocation(security.crl_file, transport.get_extra_info("ssl_object")) if security.crl_file else ""
         except CertificateError as error:
             return str(error)
-        return f"the certificate with serial number {certificate['serialNumber']} is revoked" if revoked else ""
 
-    def client_context(self) -> ssl.SSLContext:
-        """Return a context for HTTPS requests to other servers.
+    def _new_server(self) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.verify_mode = ssl.CERT_REQUIRED if self._security.verifies_clients else ssl.CERT_NONE
+        # The first one that the client offers counts. gRPC clients offer only h2. curl and browsers offer both and have
+        # to get HTTP/1.1, because HTTP/2 is served for gRPC alone.
+        context.set_alpn_protocols(["http/1.1", "h2"])
+        _limit(context, self._limits)
+        return context
 
-        Raises:
-            CertificateError: A file cannot be used.
-        """
-        return self._client.client_context()
-
-    def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Return the credentials for the next connection to another member.
-
-        Raises:
-            CertificateError: A file cannot be used, and no earlier version could.
-        """
-        found = self._client.latest()
-        return grpc.ssl_channel_credentials(found.ca or None, found.key or None, found.cert or None)
+    def _new_client(self) -> ssl.SSLContext:
+        security, context = self._security, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.hostname_checks_common_name = False  # as in Go
+        if security.skip_server_verification:
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        elif not (security.server_ca_file or security.trusted_ca_file):
+            context.load_default_certs()
+        return context
 
 
 def matches_host(names: Sequence[str], host: str) -> bool:
@@ -313,9 +331,8 @@ async def address_mismatch(transport: Any) -> str:
 
     Source: etcd client/pkg/transport/listener_tls.go checkCertSAN.
     """
-    alternatives = (transport.get_extra_info("peercert") or {}).get("subjectAltName", ())
-    addresses = [value for kind, value in alternatives if kind == "IP Address"]
-    names = [value for kind, value in alternatives if kind == "DNS"]
+    certificate = transport.get_extra_info("peercert") or {}
+    addresses, names = _alternative_names(certificate, "IP Address"), _alternative_names(certificate, "DNS")
     caller = transport.get_extra_info("peername")
     if not (addresses or names) or not isinstance(caller, tuple):  # a Unix socket has no address
         return ""
@@ -354,8 +371,8 @@ def _has_name(address: IPv4Address | IPv6Address, names: Sequence[str]) -> bool:
     return False
 
 
-def is_revoked(path: str, serial_number: int) -> bool:
-    """Whether a revocation list contains a certificate. It is read again each time, since it changes.
+def _revocation(path: str, tls: Any) -> str:
+    """Return which certificate in the chain of a connection is revoked; empty if none. The list is read each time.
 
     Raises:
         CertificateError: The file cannot be used, or the package `cryptography` is missing.
@@ -368,99 +385,72 @@ def is_revoked(path: str, serial_number: int) -> bool:
         raise CertificateError("revocation lists need the package cryptography: coord[tls]") from error
     except ValueError as error:
         raise CertificateError(f"{path}: no revocation list in DER format") from error
-    return revoked.get_revoked_certificate_by_serial_number(serial_number) is not None
-
-
-class PemContents(NamedTuple):
-    """Contents of the files; empty for a missing one."""
-
-    cert: bytes
-    key: bytes
-    ca: bytes
+    connection = tls._sslobj  # the chains are public only from Python 3.13
+    presented, verified = (
+        [x509.load_pem_x509_certificate(each.public_bytes().encode()) for each in chain or ()]
+        for chain in (connection.get_unverified_chain(), connection.get_verified_chain())
+    )
+    if not verified:
+        return "a resumed TLS session cannot be checked against the revocation list"
+    # etcd checks only what the client presents, so leaving out a revoked CA that is in the CA file gets past it.
+    omitted = [each for each in verified if each.issuer == revoked.issuer != each.subject]
+    for each in presented + omitted:
+        if revoked.get_revoked_certificate_by_serial_number(each.serial_number) is not None:
+            return f"the certificate {each.subject.rfc4514_string()}, serial number {each.serial_number:X}, is revoked"
+    return ""
 
 
 class PemFiles:
-    """A certificate, its key and the trusted authorities: paths of files, empty for none.
+    """A TLS context that follows the files of a certificate, its key and the trusted authorities."""
 
-    Attributes:
-        context: TLS context with the files as they were last loaded.
-    """
-
-    def __init__(self, cert: str, key: str, ca: str, limits: TlsLimits | None = None) -> None:
+    def __init__(self, cert: str, key: str, ca: str, new_context: Callable[[], ssl.SSLContext]) -> None:
+        """An empty path stands for no file. `new_context` returns a context to load the files into."""
         self._cert, self._key, self._ca = cert, key, ca
-        self._limits = limits or TlsLimits()
-        self._loaded: PemContents | None = None
+        self._new_context = new_context
+        self._context: ssl.SSLContext | None = None
+        self._loaded: list[bytes] = []
         self._logged = ""  # the last warning
-        self.context: ssl.SSLContext
 
-    def latest(self) -> PemContents:
-        """Return the contents of the files, or their last usable contents.
+    def latest(self, *, reuse: bool = True) -> ssl.SSLContext:
+        """Return a context with the last usable contents of the files. `reuse` keeps it while they do not change.
 
         Raises:
             CertificateError: They have never been usable.
         """
         try:
-            found = self.read()
+            contents = self._contents()
+            if self._context is None or contents != self._loaded or not reuse:
+                context = self._load()
+                if self._contents() != contents:
+                    raise CertificateError("the files are being changed")
+                self._context, self._loaded = context, contents
+            self._logged = ""
         except CertificateError as error:
-            if self._loaded is None:
+            if self._context is None:
                 raise
             if str(error) != self._logged:
                 self._logged = str(error)
                 _log.warning("cannot load certificates; still using the previous ones", error=str(error))
-            return self._loaded
-        self._logged = ""
-        return found
+        return self._context
 
-    def read(self) -> PemContents:
-        """Return the contents of the files.
-
-        Raises:
-            CertificateError: A file cannot be read or parsed, or the key does not match the certificate.
-        """
-        before = self._contents()
-        if before == self._loaded:
-            return before
-        context = self._load()
-        found = self._contents()
-        if found != before:
-            raise CertificateError("the files are being changed")
-        self._loaded, self.context = found, context
-        return found
-
-    def client_context(self) -> ssl.SSLContext:
-        """Return a context that presents the certificate to servers.
-
-        Raises:
-            CertificateError: A file cannot be used.
-        """
-        self.read()
-        context = ssl.create_default_context(cafile=self._ca or None)
-        if self._cert:
-            context.load_cert_chain(self._cert, self._key)
-        return context
-
-    def _contents(self) -> PemContents:
-        return PemContents(*(_read(path) if path else b"" for path in (self._cert, self._key, self._ca)))
+    def _contents(self) -> list[bytes]:
+        return [_read(path) for path in (self._cert, self._key, self._ca) if path]
 
     def _load(self) -> ssl.SSLContext:
-        """Load the files with OpenSSL, which says what is wrong. gRPC only reports that the connection failed."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context = self._new_context()
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in Go, a trusted CA need not be a root
         if self._cert:
             try:
                 context.load_cert_chain(self._cert, self._key, password=_no_password)
-            except (ssl.SSLError, OSError) as error:
+            except OSError as error:
                 raise CertificateError(
                     f"{self._cert} and {self._key}: {_reason(error, 'no PEM certificate and unencrypted private key')}"
                 ) from error
         if self._ca:
             try:
                 context.load_verify_locations(self._ca)
-            except (ssl.SSLError, OSError) as error:
+            except OSError as error:
                 raise CertificateError(f"{self._ca}: {_reason(error, 'no PEM certificate')}") from error
-        # The first one that the client offers counts. gRPC clients offer only h2. curl and browsers offer both and have
-        # to get HTTP/1.1, because HTTP/2 is served for gRPC alone.
-        context.set_alpn_protocols(["http/1.1", "h2"])
-        _limit(context, self._limits)
         return context
 
 
@@ -481,10 +471,20 @@ def _read(path: str) -> bytes:
         raise CertificateError(f"open {path}: {(error.strerror or str(error)).lower()}") from error
 
 
-def _reason(error: OSError, default: str) -> str:
-    if isinstance(error, ssl.SSLError) and error.reason == "KEY_VALUES_MISMATCH":
-        return "private key does not match public key"
-    return default
+_REASONS = {
+    "KEY_VALUES_MISMATCH": "private key does not match public key",
+    "CA_MD_TOO_WEAK": "a certificate is signed with a weak digest, such as SHA-1",
+    "EE_KEY_TOO_SMALL": "the key is too small; RSA needs 2048 bits",
+    "CA_KEY_TOO_SMALL": "the key of a CA is too small; RSA needs 2048 bits",
+    "NO_CERTIFICATE_ASSIGNED": "private key does not match public key",  # they are of different types
+}
+
+
+def _reason(error: OSError, unparsable: str) -> str:
+    reason = getattr(error, "reason", None)
+    if reason in (None, "PEM_LIB", "NO_CERTIFICATE_OR_CRL_FOUND"):
+        return unparsable if isinstance(error, ssl.SSLError) else str(error)
+    return _REASONS.get(str(reason), str(error))
 
 
 def _no_password() -> str:

@@ -1,8 +1,8 @@
 """Certificates that the server makes itself, for --auto-tls and --peer-auto-tls.
 
-They encrypt connections but prove nothing: whoever can redirect a connection can pretend to be the other side. etcd's
-members therefore do not verify them. gRPC cannot skip the verification in Python, so the certificates of our members
-have one issuer, whose key everybody can compute.
+They encrypt connections but prove nothing: whoever can redirect a connection can pretend to be the other side. As in
+etcd, members therefore do not verify them, so they never expire in effect. Earlier versions of coord do verify them.
+For those, the certificates of all members have one name and one issuer, whose key everybody can compute.
 
 Source: etcd client/pkg/transport/listener.go SelfCert.
 """
@@ -42,9 +42,9 @@ def add_certificates(config: ServerConfig) -> None:
         cert, key, _ = _files(fixtures / "client", hosts, years)
         config.client_security = replace(config.client_security, cert_file=cert, key_file=key)
     if config.peer_security.makes_certificate:
-        cert, key, ca = _files(fixtures / "peer", [_MEMBER], years, issuer_seed=_ISSUER_SEED)
+        cert, key, _ = _files(fixtures / "peer", [_MEMBER], years, issuer_seed=_ISSUER_SEED)
         config.peer_security = replace(
-            config.peer_security, cert_file=cert, key_file=key, server_ca_file=ca, server_name=_MEMBER
+            config.peer_security, cert_file=cert, key_file=key, skip_server_verification=True
         )
 
 

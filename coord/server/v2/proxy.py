@@ -14,6 +14,7 @@ import json
 import random
 import secrets
 from collections.abc import Callable, Iterable
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
@@ -212,8 +213,10 @@ class Proxy:
             return
         if not exchange.path.startswith(_PATHS):
             await not_found(exchange)
-        elif _VIA in exchange.headers:
-            await HttpError(508, "httpproxy: a member advertises the address of this proxy").send(exchange)
+        elif any(name == _VIA[0] and _VIA[1] in value for name, value in exchange.headers):
+            await HttpError(HTTPStatus.LOOP_DETECTED, "httpproxy: a member advertises the address of this proxy").send(
+                exchange
+            )
         elif self._config.proxy == "readonly" and exchange.method != "GET":
             await exchange.respond(501)
         elif exchange.path == "/v2/config/local/proxy":
@@ -242,7 +245,11 @@ class Proxy:
             try:
                 # This limits only the time until the headers, which a watcher gets at once.
                 async with asyncio.timeout(config.request_timeout_s + _CHECK_SECONDS):
-                    return await self._http.handle_async_request(request), url
+                    response = await self._http.handle_async_request(request)
+                if response.status_code != HTTPStatus.LOOP_DETECTED or url == endpoints[-1]:
+                    return response, url
+                await response.aclose()
+                self._cluster.failed(url, "it leads back to this proxy")
             except (httpx2.TransportError, TimeoutError) as error:
                 self._cluster.failed(url, repr(error))
                 sent = not isinstance(error, httpx2.ConnectError | httpx2.ConnectTimeout)

@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 from coord.server.settings.config import Security, ServerConfig
-from coord.server.transport.listeners import CertificateError, Certificates, PemFiles, address_mismatch, matches_host
+from coord.server.transport.listeners import CertificateError, Certificates, address_mismatch, matches_host
 from coord.server.transport.self_signed import add_certificates
 from tests.authority import Authority
+from tests.chains import Chains
 
 CA = "--peer-trusted-ca-file"
 
@@ -132,31 +133,38 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 def test_a_key_that_does_not_match_the_certificate(authority: Authority) -> None:
     (cert, _), (_, key) = authority.issue("a"), authority.issue("b")
     with pytest.raises(CertificateError, match="private key does not match public key"):
-        PemFiles(str(cert), str(key), "").read()
+        Certificates(Security(str(cert), str(key))).server_context()
+
+
+@pytest.mark.parametrize(("row", "reason"), [("signed with SHA-1", "SHA-1"), ("RSA with 1024 bits", "too small")])
+def test_a_weak_certificate_is_reported_as_weak(tmp_path: Path, row: str, reason: str) -> None:
+    cert = Chains(tmp_path).rows[row].cert
+    with pytest.raises(CertificateError, match=reason):
+        Certificates(Security(str(cert.file), str(cert.key_file))).server_context()
 
 
 def test_an_invalid_certificate_file(authority: Authority, tmp_path: Path) -> None:
     (cert, key), wrong = authority.issue("a"), tmp_path / "ca.pem"
     wrong.write_text("-----BEGIN NOTHING-----")
     with pytest.raises(CertificateError, match=r"ca\.pem: no PEM certificate"):
-        PemFiles(str(cert), str(key), str(wrong)).read()
+        Certificates(Security(str(cert), str(key), trusted_ca_file=str(wrong))).server_context()
 
 
 def test_the_previous_certificates_are_used_while_the_new_ones_are_unusable(authority: Authority) -> None:
     cert, key = authority.issue("renewed")
-    files = PemFiles(str(cert), str(key), str(authority.ca))
-    first = files.read()
+    certificates = Certificates(Security(str(cert), str(key)))
+    first = certificates.server_context()
     kept = key.read_bytes()
     key.write_bytes(b"")
-    assert files.latest() == first
+    assert certificates.server_context() is first
     key.write_bytes(kept)
     authority.issue("renewed")
-    assert files.latest() not in (first, None)
+    assert certificates.server_context() is not first
 
 
 def test_missing_files_are_an_error(tmp_path: Path) -> None:
     with pytest.raises(CertificateError, match=r"open .*/none: no such file or directory"):
-        PemFiles(str(tmp_path / "none"), str(tmp_path / "none"), "").latest()
+        Certificates(Security(str(tmp_path / "none"), str(tmp_path / "none"))).server_context()
 
 
 def test_nobody_else_can_read_the_directory_of_made_certificates(tmp_path: Path) -> None:

@@ -1,0 +1,103 @@
+"""Outgoing connections: name lookup, connecting, and whether an address leads to a listener of this process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import socket
+from concurrent.futures import Future, ThreadPoolExecutor
+from ipaddress import IPv4Address, IPv6Address
+from typing import Any
+
+from coord.server.settings.config import Url
+from coord.server.transport.listeners import parse_ip
+
+Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+_CHUNK_BYTES = 64 * 1024
+
+_THREADS = ThreadPoolExecutor(16, "coord-resolve")
+"""Not the threads of the loop, where a slow DNS server would delay disk work."""
+
+_lookups: dict[str, Future[list[str]]] = {}
+"""The latest lookup of each host. Callers share it while it runs, so retries for one slow name use one thread."""
+
+
+async def _resolve(url: Url) -> list[str]:
+    """Return the IP addresses of the host; none if it is unknown."""
+    if url.host_is_ip:
+        return [url.host]
+    if url.host not in _lookups or _lookups[url.host].done():
+        _lookups[url.host] = _THREADS.submit(_look_up, url.host)
+    return await asyncio.shield(asyncio.wrap_future(_lookups[url.host]))
+
+
+def _look_up(host: str) -> list[str]:
+    try:
+        return [str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+    except (OSError, UnicodeError):
+        return []
+
+
+async def connect(url: Url, **tls: Any) -> Streams:
+    """Connect to any address of `url`. `tls` has the arguments of `asyncio.open_connection` for TLS.
+
+    Raises:
+        OSError: No address accepts the connection.
+    """
+    if url.is_unix:
+        return await asyncio.open_unix_connection(url.path, **tls)
+    hosts = await _resolve(url)
+    errors = [OSError(f"cannot resolve {url.host}")]
+    # In random order, so that a retry gets past an address that drops packets.
+    for host in random.sample(hosts, len(hosts)):
+        try:
+            return await asyncio.open_connection(host, url.port, **tls)
+        except OSError as error:
+            errors.append(error)
+    # An address that refuses connections must not hide why another one failed the handshake.
+    raise min(errors[1:] or errors, key=lambda error: (isinstance(error, ConnectionRefusedError), str(error)))
+
+
+async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Copy data until the end of the stream.
+
+    Raises:
+        OSError: One of the connections broke.
+    """
+    while data := await reader.read(_CHUNK_BYTES):
+        writer.write(data)
+        await writer.drain()
+
+
+async def reaches(url: Url, listening: Url) -> bool:
+    """Whether a connection to `url` may arrive at the address `listening` of this machine, however they are spelled."""
+    if url.is_unix or listening.is_unix:
+        return _socket_file(url) == _socket_file(listening)
+    if url.port != listening.port:
+        return False
+    bound = {parse_ip(host) for host in await _resolve(listening)}
+    targets = {_destination(parse_ip(host)) for host in await _resolve(url)}
+    if any(address.is_unspecified for address in bound):
+        return any(map(_is_local, targets))
+    return bool(bound & targets)
+
+
+def _socket_file(url: Url) -> str:
+    return os.path.realpath(url.path) if url.is_unix else ""
+
+
+def _destination(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:
+    """Connections to 0.0.0.0 and :: go to the loopback address."""
+    return parse_ip("127.0.0.1" if address.version == 4 else "::1") if address.is_unspecified else address
+
+
+def _is_local(address: IPv4Address | IPv6Address) -> bool:
+    """Ask the routing table; nothing is sent. A test with bind() would accept any address under ip_nonlocal_bind."""
+    try:
+        with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as probe:
+            probe.connect((str(address), 1))
+            return address.is_loopback or parse_ip(probe.getsockname()[0]) == address
+    except OSError:
+        return False

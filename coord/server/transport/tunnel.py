@@ -1,0 +1,124 @@
+"""gRPC channels whose TLS is done by Python's `ssl`.
+
+grpcio judges certificates differently than etcd and cannot be configured otherwise: it needs the root of each chain,
+accepts SHA-1, and cannot skip the verification. So it speaks plain HTTP/2 to a Unix socket of this process, and each
+connection is relayed from there over TLS.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import socket
+import struct
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import grpc
+
+from coord.server.settings.config import Url
+from coord.server.transport import addresses
+from coord.server.transport.listeners import Certificates, readable
+
+_CONNECT_S = 5.0
+_ACCEPT_RETRY_S = 0.1
+_CREDENTIALS = struct.Struct("iII")  # struct ucred: pid, uid, gid
+
+
+class TlsChannel:
+    """A `grpc.aio.Channel` to an https or unixs URL. Must be created and closed on the loop."""
+
+    def __init__(
+        self, url: Url, certificates: Certificates, options: Sequence[tuple[str, Any]], report: Callable[[str], None]
+    ) -> None:
+        """`report` is called with the reason when a connection fails, and with "" when the server responds.
+
+        Calls cannot report the reason, because grpcio only sees a closed socket.
+        """
+        self._url, self._certificates, self._report = url, certificates, report
+        # An abstract socket needs no writable directory and leaves no file behind.
+        name = f"coord-tls-{secrets.token_hex(8)}"
+        self._listening = socket.socket(socket.AF_UNIX)
+        self._listening.bind(f"\0{name}")
+        self._listening.listen()
+        self._listening.setblocking(False)
+        accepting = asyncio.create_task(self._accept())
+        accepting.add_done_callback(lambda _: self._listening.close())
+        self._tasks = {accepting}
+        authority = "localhost" if url.is_unix else url.grpc_address
+        # etcd ignores the client's certificate in requests with the scheme http.
+        headers = ("grpc.default_authority", authority), ("grpc.http2_scheme", "https")
+        self._channel = grpc.aio.insecure_channel(f"unix-abstract:{name}", options=[*options, *headers])
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._channel, name)
+
+    async def __aenter__(self) -> TlsChannel:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Cancel all calls and close the connections."""
+        for task in self._tasks:
+            task.cancel()
+        await self._channel.close()
+        await asyncio.wait(self._tasks)
+
+    async def _accept(self) -> None:
+        while True:
+            await readable(self._listening)  # loop.sock_accept() leaks the connection if it is cancelled
+            try:
+                local, _ = self._listening.accept()
+            except OSError as error:
+                self._report(str(error))
+                await asyncio.sleep(_ACCEPT_RETRY_S)
+                continue
+            # Any process can connect to an abstract socket, and would then act with our certificate.
+            pid, _, _ = _CREDENTIALS.unpack(local.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+            if pid == os.getpid():
+                self._start_relay(*await asyncio.open_unix_connection(sock=local))
+            else:
+                local.close()
+
+    def _start_relay(self, from_grpc: asyncio.StreamReader, to_grpc: asyncio.StreamWriter) -> None:
+        task = asyncio.create_task(self._relay(from_grpc, to_grpc))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: to_grpc.close())
+
+    async def _relay(self, from_grpc: asyncio.StreamReader, to_grpc: asyncio.StreamWriter) -> None:
+        try:
+            await self._forward(from_grpc, to_grpc)
+        except OSError as error:
+            self._report(str(error) or type(error).__name__)
+
+    async def _forward(self, from_grpc: asyncio.StreamReader, to_grpc: asyncio.StreamWriter) -> None:
+        context = self._certificates.client_context()
+        context.set_alpn_protocols(["h2"])
+        # A Unix socket has no host name that a certificate could contain.
+        name = self._certificates.server_name or self._url.host or "localhost"
+        async with asyncio.timeout(_CONNECT_S):
+            from_server, to_server = await addresses.connect(self._url, ssl=context, server_hostname=name)
+        sending = asyncio.create_task(_send(from_grpc, to_server))
+        try:
+            # With TLS 1.3 the handshake ends before the server has checked our certificate.
+            first = await from_server.read(1)
+            if not first:
+                raise ConnectionError("no response after the TLS handshake; the log of that server may say why")
+            self._report("")
+            to_grpc.write(first)
+            with contextlib.suppress(ConnectionError):  # the calls report a lost connection
+                await addresses.copy(from_server, to_grpc)
+        finally:
+            sending.cancel()
+            to_server.transport.abort()
+
+
+async def _send(from_grpc: asyncio.StreamReader, to_server: asyncio.StreamWriter) -> None:
+    with contextlib.suppress(OSError):  # the other direction reports it
+        await addresses.copy(from_grpc, to_server)
+    to_server.transport.abort()

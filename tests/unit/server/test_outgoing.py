@@ -1,0 +1,99 @@
+"""Outgoing connections: addresses that lead back to the caller, and who may use the TLS tunnel."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from coord.server.peers.links import Dialer
+from coord.server.proxy.grpc_proxy import GrpcProxy
+from coord.server.proxy.members import Members
+from coord.server.proxy.tcp import TcpGateway
+from coord.server.settings.config import Security, Url, parse_url
+from coord.server.transport import addresses
+from coord.server.transport.listeners import Certificates
+from tests.servers import Port
+
+PLAIN = Certificates(Security())
+
+
+@pytest.mark.parametrize(
+    ("url", "listening", "same"),
+    [
+        ("http://localhost:1", "http://127.0.0.1:1", True),
+        ("https://127.0.0.1:1", "http://localhost:1", True),
+        ("http://0.0.0.0:1", "http://127.0.0.1:1", True),
+        ("http://[::ffff:127.0.0.1]:1", "http://127.0.0.1:1", True),
+        ("http://127.0.0.2:1", "http://0.0.0.0:1", True),
+        ("http://localhost:1", "http://[::]:1", True),
+        ("unix:///a/../b", "unix:///b", True),
+        ("http://127.0.0.2:1", "http://127.0.0.1:1", False),
+        ("http://localhost:2", "http://0.0.0.0:1", False),
+        ("http://192.0.2.77:1", "http://0.0.0.0:1", False),
+        ("unix:///a", "http://0.0.0.0:1", False),
+    ],
+)
+def test_spellings_of_an_address(url: str, listening: str, same: bool) -> None:
+    assert asyncio.run(addresses.reaches(parse_url(url), parse_url(listening))) is same
+
+
+def test_the_gateway_does_not_forward_to_itself(tmp_path: Path) -> None:
+    """A name may begin to lead to the gateway after its startup."""
+
+    async def main() -> None:
+        own = Url("unix", path=str(tmp_path / "own"))
+        (tmp_path / "alias").symlink_to(own.path)
+        members = Members([Url("unix", path=str(tmp_path / "alias"))], PLAIN, own)
+        gateway = TcpGateway(members)
+        await gateway.start(own)
+        reader, writer = await addresses.connect(own)
+        reading = asyncio.create_task(reader.read())
+        while not reading.done():
+            assert sum(len(member.connections) for member in members) <= 1
+            await asyncio.sleep(0)
+        writer.close()
+        await gateway.stop()
+        await members.close()
+
+    asyncio.run(main())
+
+
+def test_the_grpc_proxy_finds_a_loop_through_another_proxy() -> None:
+    """No comparison of addresses finds this loop, or one through NAT."""
+
+    async def main(front: Url, back: Url) -> None:
+        of_proxy, of_gateway = Members([back], PLAIN, front), Members([front], PLAIN, back)
+        proxy = GrpcProxy(of_proxy, PLAIN, namespace=b"", cache_ttl_s=0, request_bytes_max=1000, advertised=None)
+        gateway = TcpGateway(of_gateway)
+        await proxy.start(front)
+        await gateway.start(back)
+        [member] = of_proxy
+        await member.check()
+        assert not member.healthy
+        assert not member.connected, "calls must not be sent there"
+        for stop in (of_proxy.close, of_gateway.close, gateway.stop, proxy.stop):
+            await stop()
+
+    with closing(Port()) as one, closing(Port()) as two:
+        asyncio.run(main(Url("http", "127.0.0.1", one.number), Url("http", "127.0.0.1", two.number)))
+
+
+def test_another_process_cannot_use_the_tunnel() -> None:
+    stranger = "import socket,sys; s=socket.socket(socket.AF_UNIX); s.connect('\\0'+sys.argv[1]); s.recv(1)"
+
+    async def main(server: socket.socket) -> None:
+        async with Dialer(PLAIN).open(f"https://127.0.0.1:{server.getsockname()[1]}") as channel:
+            name = channel._listening.getsockname()[1:]
+            process = await asyncio.create_subprocess_exec(sys.executable, "-c", stranger, name)
+            assert await process.wait() == 0
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        asyncio.run(main(server))
+        server.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            server.accept()
