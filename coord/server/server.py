@@ -31,7 +31,7 @@ from coord.server.peers.discovery import discover_cluster
 from coord.server.peers.joining import contact_cluster
 from coord.server.peers.prober import probe_peers
 from coord.server.peers.service import PeerService, StateSender
-from coord.server.settings.config import ServerConfig, Url, parse_url
+from coord.server.settings.config import DEFAULT_PEER_URL, ServerConfig, Url, parse_url
 from coord.server.transport import listeners
 from coord.server.transport.gateway import Gateway
 from coord.server.transport.grpc_server import GrpcServer
@@ -49,6 +49,14 @@ STOP_GRACE_S = 5.0
 
 _CLOSE_CONNECTIONS_S = 2.0
 """How long the last responses may take to reach the clients. Half a second was too short on a busy machine."""
+
+_PEER_MESSAGE_MARGIN = 32 << 20
+"""For batches, and for entries from a member with a higher ``--max-request-bytes``."""
+
+_OPEN_PEER_PORT = (
+    "the peer port requires no client certificate: anyone who can reach it can read and change all data; "
+    "use https with --peer-client-cert-auth and --peer-trusted-ca-file"
+)
 
 _PEER_PING_INTERVAL_S = 0.5
 _LEADERLESS_CHECKS = 3
@@ -283,7 +291,7 @@ class Server:
         table = Table(PeerService(member.replica, network, self._sender, strict=strict).rows())
         self._peers = GrpcServer(
             table,
-            receive_bytes_max=2**31 - 1,
+            receive_bytes_max=self.config.receive_bytes_max + _PEER_MESSAGE_MARGIN,
             keepalive=KeepalivePolicy(min_ping_interval_s=_PEER_PING_INTERVAL_S, permit_without_stream=True),
             on_error=self._handler_failed,
             callers="peer",
@@ -292,7 +300,10 @@ class Server:
         certificates = Certificates(security, self.config.tls)
         for url in urls:
             self._peers.listen(url, certificates)
+            if not url.is_local and not (url.secure and security.verifies_clients):
+                _log.warning(_OPEN_PEER_PORT, address=str(url))
         network.listening = True
+        network.advertised_urls = [url for url in self.config.initial_advertise_peer_urls if url != DEFAULT_PEER_URL]
         await self._peers.start()
         self._prober = asyncio.create_task(probe_peers(member), name="prober")
 

@@ -1,4 +1,4 @@
-"""The etcd version that the server reports to clients, and the version of coord."""
+"""The etcd version that the server reports to clients, the version of coord, and that of its data."""
 
 from __future__ import annotations
 
@@ -8,6 +8,13 @@ ETCD_VERSION = "3.7.4"
 """Reported wherever etcd reports its own version. etcd's clients use it to decide which features are available."""
 
 STORAGE_VERSION = "3.7.0"
+
+DATA_VERSION = 2
+"""The newest kinds of log entries and stored state that this server knows. 2 added users, roles and the v2 API.
+
+Raise it for anything that an older server would misread, and list that in `commands.KIND_VERSIONS` and
+`backend.BUCKET_FORMATS`.
+"""
 
 
 def coord_version() -> str:

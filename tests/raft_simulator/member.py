@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from coord.server.consensus import CONF_CHANGE, Entry, Ready, Role
-from coord.server.raft.core import Core, Kind, Message, Settings
+from coord.server.raft import unknown_senders
+from coord.server.raft.core import RESPONSES, Core, Kind, Message, Settings
 from coord.server.raft.log import ChangeRefused
 from coord.server.raft.node import RaftNode
 from coord.server.raft.tracker import ConfChange
@@ -149,6 +150,8 @@ class Member:
         if self.paused:
             self._waiting.append((self.deliver, message))
             return
+        if self._is_unknown(message.sender) and not unknown_senders.accepts(self.core, message):
+            return
         kind = message.kind
         if (kind is Kind.HEARTBEAT_RESP or kind is Kind.APP_RESP) and message.term == self.leading:
             self.heard[message.sender] = self.ticks
@@ -192,7 +195,10 @@ class Member:
     def _send_checked(self, messages: list[Message]) -> None:
         if messages:
             self._rules.check_messages(self, messages)
-            self._send(messages)
+            self._send([each for each in messages if each.kind in RESPONSES or not self._is_unknown(each.to)])
+
+    def _is_unknown(self, member: int) -> bool:
+        return self._shape.routed and member not in self.core.tracker.progress
 
     def _persisted(self, life: int) -> None:
         if life != self.life or self._current_ready is None:

@@ -10,6 +10,7 @@ from coord.server.raft import membership, reading, receiving, tracker
 from coord.server.raft.core import Core, Kind, Message, PendingReads
 from coord.server.raft.log import ChangeRefused, MemoryStorage
 from coord.server.raft.tracker import ConfChange, Config, quorum_index
+from tests.raft_simulator import member as simulated_member
 from tests.sim.proof import Mutants, swap
 from tests.sim.raft_mutants import handle, seed
 
@@ -29,6 +30,16 @@ STALE_LEADERS: dict[str, Any] = {
 
 
 # Membership
+
+
+@MUTANTS.enter(
+    "no response to an unknown leader",
+    "a member that missed a membership change has no address for the new leader",
+    "does not work again",
+    seed(6, routed=True),
+)
+def _(stack: contextlib.ExitStack) -> None:
+    swap(stack, simulated_member, "RESPONSES", frozenset())
 
 
 @MUTANTS.enter("learners count", "learners count when an entry is committed", "have on disk", seed(4))

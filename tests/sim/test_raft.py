@@ -23,6 +23,11 @@ def test_sampled_schedules_keep_every_promise() -> None:
         assert counts[what] > least * SEEDS, f"hardly any {what}: {totals}"
 
 
+def test_members_that_missed_a_membership_change_catch_up() -> None:
+    for position in range(30):
+        raft_mutants.seed(0, routed=True)(position).run()
+
+
 def test_a_seed_is_one_schedule() -> None:
     first, second = Simulation(7), Simulation(7)
     first.run()

@@ -33,6 +33,7 @@ from coord.server.member.network import IDENTITY, IncomingSnapshot, Network
 from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import RaftDriver, make_raft_driver
 from coord.server.member.replica import Replica
+from coord.server.member.version_guard import VersionGuard
 from coord.server.peers.links import Dialer
 from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import Backend, Bucket, LmdbBackend, MemoryBackend, default_map_size
@@ -393,6 +394,8 @@ def _assemble(
 
     dialer = Dialer(Certificates(config.peer_security))
     network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, open_incoming, dialer)
+    guard = VersionGuard(identity.member_id, state.members, network.senders.version, lambda: backend.format)
+    replica.check_versions = guard.check
     disk = Disk(directory, backend, flusher)
     member = Member(config, loop, replica, state, backend, journal, clock, disk, network)
     return member

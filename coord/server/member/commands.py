@@ -46,6 +46,15 @@ def _first8(data: bytes) -> int:
 VERSION = 1
 """The envelope version that is written, and the only one that can be read."""
 
+_KINDS_ADDED = {
+    1: "put delete_range txn compaction lease_grant lease_revoke lease_checkpoint alarm "
+    "member_attributes membership_change",
+    2: "v2 auth_enable auth_disable login user_add user_delete user_change_password user_grant_role user_revoke_role "
+    "role_add role_delete role_grant_permission role_revoke_permission",
+}
+KIND_VERSIONS = {kind: version for version, kinds in _KINDS_ADDED.items() for kind in kinds.split()}
+"""The data version that a member needs to apply each kind of command; see `version.DATA_VERSION`."""
+
 _HEADER_TAG = 3  # the header field of etcd's request: two bytes of tag, one of length
 _MARGIN = 128  # a request that is this much smaller than the limit need not be measured exactly
 _SUFFIX = (1 << 48) - 1

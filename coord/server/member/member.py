@@ -202,7 +202,8 @@ class Member:
 
         Raises:
             InvariantBroken: If this member has no data directory.
-            Refused: If this member stops, or its disk is full and the snapshot does not list `member` yet.
+            Refused: If this member stops, its disk is full and the snapshot does not list `member` yet, or `member` is
+                too old for the snapshot.
         """
         invariant(self._disk is not None, "only a member with a data directory can have others")
         assert self._disk is not None
@@ -210,10 +211,15 @@ class Member:
         await self._disk.flusher.flush_all()
         reader = self._disk.backend.snapshot_reader()
         if all(member != each.ID for each in decode_members(reader.scan(Bucket.MEMBERS))):
-            reader.close()
-            await asyncio.sleep(NOT_ADDED_RETRY_SECONDS)  # it repeats the request at once, which would fill both logs
-            raise Refused(_NOT_ADDED)
-        return reader
+            refusal = _NOT_ADDED
+        elif reader.format > (self.network.senders.version(member) or 1):
+            text = f"the cluster's data has version {reader.format}; upgrade coord on the member that requests it"
+            refusal = Status(FAILED_PRECONDITION, text)
+        else:
+            return reader
+        reader.close()
+        await asyncio.sleep(NOT_ADDED_RETRY_SECONDS)  # it repeats the request immediately, which would fill both logs
+        raise Refused(refusal)
 
     @contextlib.asynccontextmanager
     async def open_state(self) -> AsyncIterator[SnapshotReader | MemoryBackend]:

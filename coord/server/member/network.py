@@ -30,6 +30,7 @@ from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.replica import Replica
 from coord.server.peer_pb2 import StateRequest, StateResponse
 from coord.server.peers.links import Dialer, PeerEvents, Peers
+from coord.server.peers.senders import IGNORED_EVENTS, Senders
 from coord.server.peers.state_transfer import RESUME_SECONDS, checksum
 from coord.server.raft.core import Kind, Message
 from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY, Bucket, LmdbBackend
@@ -76,6 +77,8 @@ class Network:
 
     Attributes:
         snapshot_fetcher: Receives snapshots of other members.
+        senders: Those who send messages to this member.
+        advertised_urls: Peer URLs in this member's configuration. They may be newer than those in its membership.
         listening: True if other members can connect to this one.
         is_removed: True if this member was removed from the cluster.
         disk_hangs: True while a write to the log takes too long. This member learns nothing new then.
@@ -95,6 +98,7 @@ class Network:
     ) -> None:
         """`open_incoming` prepares to receive a snapshot. It is called in a thread."""
         self.listening = False
+        self.advertised_urls: Sequence[str] = ()
         self.on_snapshot_ready: Callable[[], None] = lambda: None
         self.on_removed: Callable[[], None] = lambda: None
         self.on_stop: Callable[[], None] = lambda: None
@@ -113,7 +117,8 @@ class Network:
         self._timer = Periodic(loop, heartbeat_seconds, self._tick, replica.fatal)
         listener = PeerEvents(self._message_lost, self._stream_broken, self._peer_connected, self._handle_removal)
         self._peers = Peers(replica.identity, dialer, listener)
-        self.snapshot_fetcher = SnapshotFetcher(open_incoming, self._peers.fetch_state, self._snapshot_received)
+        self.senders = Senders(replica.state.members, self._peers, Peers(replica.identity, dialer, IGNORED_EVENTS))
+        self.snapshot_fetcher = SnapshotFetcher(open_incoming, self._request_snapshot, self._snapshot_received)
         self._last_leader = 0
         self._leadership_changed: Pending[None] = Pending()
         replica.send = self._send
@@ -133,6 +138,7 @@ class Network:
             timer.cancel()
         await self.snapshot_fetcher.stop()
         await self._peers.stop()
+        await self.senders.stop()
 
     def _campaign_if_sole_voter(self) -> None:
         """Campaign if nobody else could lead.
@@ -153,7 +159,10 @@ class Network:
     def _update_members(self) -> None:
         """Connect to the current members."""
         members = self._replica.state.members
-        self._peers.set_members({member.ID: list(member.peerURLs) for member in members.list()})
+        urls = {member.ID: list(member.peerURLs) for member in members.list()}
+        self._peers.own_urls = list(dict.fromkeys((*urls.get(self._raft.id, ()), *self.advertised_urls)))
+        self._peers.set_members(urls)
+        self.senders.members_changed()
         self._update_timer()
         if members.is_removed(self._raft.id):
             self._handle_removal()
@@ -195,12 +204,20 @@ class Network:
                 self._replica.metrics.appends[message.sender].on_response(time.monotonic())
         self._replica.step([each for each in messages if each.kind not in _HANDLED_SEPARATELY])
 
+    def receive_from_unknown(self, sender: int, messages: Sequence[Message]) -> None:
+        """Handle messages of a sender that is not in the membership; most are ignored."""
+        for message in messages:
+            if message.sender == sender and self._raft.accepts_from_unknown(message):
+                self.receive((message,))
+
     def _send(self, messages: Sequence[Message]) -> None:
         for message in messages:
             if message.kind is Kind.SNAP:
                 self._fetch_deadlines[message.to] = self._loop.time() + SNAPSHOT_RETRY_SECONDS
             elif message.kind is Kind.APP:
                 self._replica.metrics.appends[message.to].on_send(time.monotonic())
+            else:
+                self.senders.reply(message)
         self._peers.send(messages)
 
     def _message_lost(self, message: Message) -> None:
@@ -244,6 +261,9 @@ class Network:
             self._replica.step((message,))  # Raft answers that this member has more than that
         elif message.term >= self._replica.term:
             self.snapshot_fetcher.fetch(message.sender)
+
+    def _request_snapshot(self, member: int, request: StateRequest) -> AsyncIterator[StateResponse]:
+        return self.senders.route_to(member).fetch_state(member, request)
 
     def _snapshot_received(self, index: int) -> None:
         if index > self._replica.applied:
@@ -594,7 +614,7 @@ class SnapshotFetcher:
                 received=received,
                 error=refused.status.text,
             )
-        except (PartRefused, StorageError, OSError) as error:
+        except (PartRefused, StorageError, OSError, ValueError) as error:
             _log.warning("could not receive the snapshot; the leader will offer it again", error=str(error))
             if self._incoming is not None:
                 unusable, self._incoming = self._incoming, None

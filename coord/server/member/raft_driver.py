@@ -10,10 +10,11 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
-from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, HardState, Ready, SnapshotMetadata
-from coord.server.raft import membership, receiving
-from coord.server.raft.core import Settings
-from coord.server.raft.log import MemoryStorage
+from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
+from coord.server.member import commands
+from coord.server.raft import membership, receiving, unknown_senders
+from coord.server.raft.core import Message, Settings
+from coord.server.raft.log import ChangeRefused, MemoryStorage
 from coord.server.raft.node import RaftNode
 from coord.server.raft.tracker import Change, ChangeKind, ConfChange
 from coord.server.storage.wal import Recovered
@@ -59,6 +60,20 @@ class RaftDriver(RaftNode):
             if not membership.can_propose(self._core, change) or self._yields_leadership(change):
                 return False
         return receiving.propose(self._core, kind, data)
+
+    def accepts_from_unknown(self, message: Message) -> bool:
+        """True if a message whose sender is not in the membership may be passed to `step`."""
+        return unknown_senders.accepts(self._core, message) and all(map(self._is_readable, message.entries))
+
+    def _is_readable(self, entry: Entry) -> bool:
+        try:
+            data = self.change_context(entry.data) if entry.kind == CONF_CHANGE else entry.data
+            if not data:
+                return entry.kind == NORMAL
+            kind = commands.decode(data).WhichOneof("body")
+        except (ChangeRefused, commands.UnreadableEntry):
+            return False
+        return kind is not None and entry.kind == (CONF_CHANGE if kind == "membership_change" else NORMAL)
 
     def _yields_leadership(self, change: ConfChange) -> bool:
         """Transfer leadership first if `change` removes this leader; the new leader then gets the proposal.

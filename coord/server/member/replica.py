@@ -14,6 +14,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
 from coord import statuses
@@ -27,7 +28,7 @@ from coord.server.member.commands import Identity, RequestIds
 from coord.server.member.housekeeping import Periodic
 from coord.server.member.journal import Journal
 from coord.server.member.metrics import Metrics
-from coord.server.member.pending import Pending
+from coord.server.member.pending import Chained, Pending
 from coord.server.member.proposals import (
     Admission,
     ForwardedProposals,
@@ -63,6 +64,7 @@ class Replica:
         applied: Index of the last applied entry.
         applier: Applies entries to the state machine.
         admission: Checks each command before it is proposed.
+        check_versions: Checks that all members can apply a command; see `VersionGuard.check`.
         send: Takes messages for other members. They may be lost.
         after_apply: Called after each slice of applied entries, when everything is sealed and answered.
         on_leader_ready: Called when this member leads and has applied all entries of earlier leaders.
@@ -95,6 +97,7 @@ class Replica:
         self.on_role_change: list[Callable[[], None]] = []
         self.send: Callable[[Sequence[Any]], None] = lambda messages: None
         self.admission = Admission(journal, self.limits)
+        self.check_versions: Callable[[dict[str, Any]], Pending[None] | None] = lambda body: None
         self.on_failure: list[Callable[[], None]] = []
         self.compaction_finished: Callable[[int], Pending[None]] = _already_finished
         self.started = False
@@ -182,6 +185,9 @@ class Replica:
         Raises:
             Refused: If the command was not proposed, and never will be.
         """
+        if (waiting := self.check_versions(body)) is not None:
+            again = partial(self.propose, user=user, auth_revision=auth_revision, only_in_term=only_in_term, **body)
+            return Chained(waiting, again)
         self._admit(body)
         request_id = self._ids.next()
         data = commands.encode(request_id, self.identity.member_id, body, user, auth_revision, only_in_term)

@@ -19,9 +19,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
+from urllib.parse import quote, unquote
 
 import grpc
 
@@ -36,6 +38,7 @@ from coord.server.raft.core import Kind, Message
 from coord.server.settings.config import parse_url
 from coord.server.transport.listeners import Certificates
 from coord.server.transport.tunnel import TlsChannel
+from coord.server.version import DATA_VERSION
 from coord.statuses import Refused, Status
 from coord.wire import rpc_pb2
 from coord.wire.methods import Kind as CallKind
@@ -73,6 +76,10 @@ CLUSTER_KEY, SENDER_KEY, _RECIPIENT_KEY, _VERSION_KEY = (
 )
 
 
+_DATA_VERSION_KEY, _URLS_KEY = "coord-data-version", "coord-peer-urls"
+_MAX_URLS: Final = 8
+
+
 def handshake(sender: Identity, recipient: int) -> tuple[tuple[str, str], ...]:
     """Return the metadata with which a member identifies itself and names the member that it expects to reach."""
     return (
@@ -81,6 +88,38 @@ def handshake(sender: Identity, recipient: int) -> tuple[tuple[str, str], ...]:
         (_RECIPIENT_KEY, f"{recipient:x}"),
         (_VERSION_KEY, PROTOCOL_VERSION),
     )
+
+
+@dataclass(frozen=True, slots=True)
+class Introduction:
+    """What a sender says about itself in the metadata of a call.
+
+    Attributes:
+        member: its id.
+        version: its `DATA_VERSION`.
+        urls: its peer URLs; see `coord.server.peers.senders`.
+    """
+
+    member: int
+    version: int
+    urls: tuple[str, ...]
+
+    @classmethod
+    def parse(cls, metadata: Mapping[str, str | bytes]) -> Introduction:
+        """Read the metadata. The first versions of coord sent only the id.
+
+        Raises:
+            Refused: The id or the version is not a number.
+        """
+        urls = []
+        for word in str(metadata.get(_URLS_KEY, "")).split()[:_MAX_URLS]:
+            with suppress(ValueError):  # one bad URL in the membership must not lock a member out
+                parse_url(url := unquote(word))
+                urls.append(url)
+        try:
+            return cls(int(metadata.get(SENDER_KEY, ""), 16), int(metadata.get(_DATA_VERSION_KEY, 1)), tuple(urls))
+        except ValueError:
+            raise Refused(Status(statuses.INVALID_ARGUMENT, f"invalid {SENDER_KEY} or {_DATA_VERSION_KEY}")) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,10 +140,15 @@ class PeerEvents:
 
 
 class Peers:
-    """The other members, as this one reaches them. Must be used on the loop."""
+    """The other members, as this one reaches them. Must be used on the loop.
+
+    Attributes:
+        own_urls: the addresses of this member, which `set_members` tells the others.
+    """
 
     def __init__(self, identity: Identity, dialer: Dialer, events: PeerEvents) -> None:
         """Start without members; `set_members` connects to them."""
+        self.own_urls: Sequence[str] = ()
         self._identity = identity
         self._dialer = dialer
         self._events = events
@@ -120,9 +164,13 @@ class Peers:
             task = asyncio.ensure_future(self._peers.pop(member).stop())
             self._stopping.add(task)
             task.add_done_callback(self._stopping.discard)
-        for member in wanted.keys() - self._peers.keys():
-            metadata = handshake(self._identity, member)
-            self._peers[member] = Peer(member, wanted[member], self._dialer, metadata, self._events)
+        about = (_DATA_VERSION_KEY, str(DATA_VERSION)), (_URLS_KEY, " ".join(map(quote, self.own_urls)))
+        for member, urls in wanted.items():
+            metadata = (*handshake(self._identity, member), *about)
+            if member in self._peers:
+                self._peers[member].metadata = metadata
+            else:
+                self._peers[member] = Peer(member, urls, self._dialer, metadata, self._events)
 
     def connected(self, member: int, seconds: float = 0) -> bool:
         """Whether there has been a connection to the member for so many seconds."""
@@ -200,6 +248,7 @@ class Peer:
     Attributes:
         member: its id.
         urls: its peer URLs, which are tried in turn.
+        metadata: sent with each call.
     """
 
     def __init__(
@@ -214,7 +263,7 @@ class Peer:
         self.member = member
         self.urls = tuple(urls)
         self._dialer = dialer
-        self._metadata = metadata
+        self.metadata = metadata
         self._events = events
         self._next_url = 0
         self._replaces_channels = len(urls) > 1  # after each failure, to try the next URL
@@ -245,14 +294,14 @@ class Peer:
         """
         channel = self._channels[_URGENT]
         call = channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
-        return await call(request, timeout=timeout, metadata=self._metadata)
+        return await call(request, timeout=timeout, metadata=self.metadata)
 
     def call_stream(self, method: Method, request: Any) -> Any:
         """Call a method with many responses. Iterating over the result may raise grpc.aio.AioRpcError."""
         call = self._channels[_BULK].unary_stream(
             method.path, method.request.SerializeToString, method.response.FromString
         )
-        return call(request, metadata=self._metadata)
+        return call(request, metadata=self.metadata)
 
     async def stop(self) -> None:
         """Close the connections."""
@@ -268,7 +317,7 @@ class Peer:
 
     def _open(self, kind: str) -> tuple[Any, Any]:
         channel = self._channels[kind]
-        return channel, channel.stream_stream(MESSAGES.path)(metadata=self._metadata)
+        return channel, channel.stream_stream(MESSAGES.path)(metadata=self.metadata)
 
     def _opened(self) -> None:
         self._events.connected(self.member)

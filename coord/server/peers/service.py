@@ -18,7 +18,7 @@ from coord.server.member.network import Network, Reconfiguration
 from coord.server.member.replica import Replica, answer_as_leader, renew_lease
 from coord.server.peer_pb2 import HashRequest, MembersResponse, StateRequest
 from coord.server.peers import links
-from coord.server.peers.links import CLUSTER_KEY, REMOVED, SENDER_KEY, handshake
+from coord.server.peers.links import CLUSTER_KEY, REMOVED, SENDER_KEY, Introduction, handshake
 from coord.server.peers.state_transfer import RESUME_SECONDS, Position, state_parts
 from coord.server.storage.backend import SnapshotReader
 from coord.server.transport.grpc_server import CooperativeScheduler, Sliced, after
@@ -27,6 +27,12 @@ from coord.statuses import Refused, Status
 from coord.wire.rpc_pb2 import MemberPromoteResponse
 
 _log = logger(__name__)
+
+_NOT_A_MEMBER: Final = Status(statuses.UNAVAILABLE, "the caller is not in this member's list of members")
+"""UNAVAILABLE makes a new member retry: this one may be about to apply its addition."""
+
+_MAX_LOGGED: Final = 100
+"""Reasons for refusals that are logged. They contain text of the caller, which must not fill the memory."""
 
 
 class PeerService:
@@ -62,16 +68,22 @@ class PeerService:
             Refused: The member belongs to another cluster, expected another member, has another protocol version, or
                 was removed.
         """
-        self._check_sender(ctx)
-        while (request := await stream.receive()) is not None:
-            # The member may have been removed since the stream began. Nobody else tells it, since the others no longer
-            # send it entries.
-            self._check_removed(ctx)
-            try:
-                messages = links.decode_messages(request)
-            except links.UnknownMessage as error:
-                raise Refused(Status(statuses.FAILED_PRECONDITION, str(error))) from error
-            self._network.receive(messages)
+        sender = self._check_handshake(ctx)
+        members = self._replica.state.members
+        with self._network.senders.connected(sender):
+            while (request := await stream.receive()) is not None:
+                # The member may have been removed since the stream began. Nobody else tells it, since the others no
+                # longer send it entries.
+                if members.is_removed(sender.member):
+                    raise Refused(REMOVED)
+                try:
+                    messages = links.decode_messages(request)
+                except links.UnknownMessage as error:
+                    raise Refused(Status(statuses.FAILED_PRECONDITION, str(error))) from error
+                if members.get(sender.member) is None:
+                    self._network.receive_from_unknown(sender.member, messages)
+                else:
+                    self._network.receive(messages)
 
     def lease_renew(self, ctx: Context, request: Any) -> Any:
         """Renew a lease for a client of another member.
@@ -124,27 +136,33 @@ class PeerService:
             Refused: The member belongs to another cluster, expected another member, or has another protocol version.
             ClientDisconnected: It disconnected.
         """
-        self._check_sender(ctx)
-        await self._sender.send(int(str(ctx.metadata[SENDER_KEY]), 16), await stream.receive(), ctx, stream)
+        sender = self._check_sender(ctx)
+        with self._network.senders.connected(sender):
+            await self._sender.send(sender.member, await stream.receive(), ctx, stream)
 
-    def _check_removed(self, ctx: Context) -> None:
+    def _check_sender(self, ctx: Context) -> Introduction:
+        sender = self._check_handshake(ctx)
+        if self._replica.state.members.get(sender.member) is None:
+            raise Refused(_NOT_A_MEMBER)
+        return sender
+
+    def _check_handshake(self, ctx: Context) -> Introduction:
         metadata = ctx.metadata
-        sender = int(str(metadata.get(SENDER_KEY, "0")), 16)
-        same_cluster = metadata.get(CLUSTER_KEY) == f"{self._identity.cluster_id:x}"
-        if same_cluster and self._replica.state.members.is_removed(sender):
-            raise Refused(REMOVED)
-
-    def _check_sender(self, ctx: Context) -> None:
+        sender = Introduction.parse(metadata)
         # This comes first: a removed member does not know who has joined since, so it may expect another member here.
-        self._check_removed(ctx)
-        metadata = ctx.metadata
+        same_cluster = metadata.get(CLUSTER_KEY) == f"{self._identity.cluster_id:x}"
+        if same_cluster and self._replica.state.members.is_removed(sender.member):
+            raise Refused(REMOVED)
         for key, value in handshake(self._identity, self._identity.member_id):
             if key != SENDER_KEY and metadata.get(key) != value:
                 text = f"wrong {key}: expected {value}, got {metadata.get(key)!s}"
-                if text not in self._logged:
+                if text not in self._logged and len(self._logged) < _MAX_LOGGED:
                     self._logged.add(text)
                     _log.error("refused another member", peer=ctx.peer, reason=text)
                 raise Refused(Status(statuses.FAILED_PRECONDITION, text))
+        if sender.member == self._identity.member_id:
+            raise Refused(Status(statuses.FAILED_PRECONDITION, f"wrong {SENDER_KEY}: it is the id of the recipient"))
+        return sender
 
 
 END_CALL_SECONDS: Final = 2.0

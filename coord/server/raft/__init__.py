@@ -15,6 +15,8 @@ out work as `Ready` batches. `node.RaftNode` is the interface; the other modules
     membership    configuration changes
     receiving     handling of messages and ticks
 
+`unknown_senders` filters messages from outside the configuration before they are passed to the node.
+
 Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"; Ongaro's thesis; etcd-io/raft. The
 behaviour is that of etcd-io/raft unless a docstring says otherwise.
 """

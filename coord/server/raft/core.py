@@ -184,6 +184,7 @@ class Core:
         role: Its role in this term.
         election_elapsed: Ticks since it heard from the leader or started to campaign. On a leader, ticks since the last
             quorum check.
+        leaderless_ticks: Ticks since it led or heard from a leader. Campaigns do not reset it.
         heartbeat_elapsed: Ticks since the last heartbeat, on a leader.
         election_timeout: Value of `election_elapsed` at which it campaigns. Chosen anew at each change of role.
         term_start: Index of the first entry of this term, on a leader.
@@ -212,6 +213,7 @@ class Core:
         self.leader = 0
         self.role = Role.FOLLOWER
         self.election_elapsed = 0
+        self.leaderless_ticks = 0
         self.heartbeat_elapsed = 0
         self.election_timeout = 0
         self.term_start = 0

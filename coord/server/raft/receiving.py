@@ -121,8 +121,11 @@ def follow(core: Core, message: Message) -> None:
     Raises:
         InvariantBroken: If another member is the leader of this term.
     """
+    core.leaderless_ticks = 0
     if core.role is Role.FOLLOWER:
-        invariant(core.leader in (0, message.sender), "a term has two leaders", term=core.term, one=core.leader)
+        # A sender outside the configuration may only have claimed to lead.
+        sole = core.leader == message.sender or core.leader not in core.tracker.progress
+        invariant(sole, "a term has two leaders", term=core.term, one=core.leader)
         core.leader = message.sender
         core.election_elapsed = 0
     else:
@@ -297,6 +300,7 @@ def tick(core: Core) -> None:
         _tick_leader(core)
         return
     core.election_elapsed += 1
+    core.leaderless_ticks += 1
     if core.promotable and core.election_elapsed >= core.election_timeout:
         core.election_elapsed = 0
         election.start_campaign(core, pre_vote=core.settings.pre_vote)

@@ -52,6 +52,7 @@ def become_leader(core: Core) -> None:
     invariant(core.role in (Role.CANDIDATE, Role.PRE_CANDIDATE), "only a candidate can become leader", id=core.id)
     _reset(core, core.term)
     core.leader = core.id
+    core.leaderless_ticks = 0
     core.role = Role.LEADER
     core.pending_change = core.log.last_index
     core.term_start = core.log.last_index + 1

@@ -35,6 +35,7 @@ import lmdb
 
 from coord.server.invariant import DEEP, invariant
 from coord.server.storage.files import BackendFailed, BackendFull, DatabaseFiles, Files, RealFiles, UnsupportedFormat
+from coord.server.version import DATA_VERSION
 
 
 class Bucket(enum.Enum):
@@ -163,7 +164,7 @@ class LmdbBackend:
         try:
             environment.reader_check()
             databases = _open_databases(environment)
-            _check_format(environment, databases[Bucket.META], directory)
+            _check_format(environment, databases, directory)
             files.sync_directory(directory)  # LMDB does not sync the directory entry of its new file
             database_files.after_commit(environment.copy)
         except (lmdb.Error, OSError, UnsupportedFormat) as error:
@@ -226,6 +227,11 @@ class LmdbBackend:
     def applied(self) -> tuple[int, int]:
         """The last sealed (index, term). After a start, the position of the durable state."""
         return self._applied
+
+    @property
+    def format(self) -> int:
+        """The format of the durable state."""
+        return _stored_format(self._read_transaction, self._databases)
 
     @property
     def durable_applied(self) -> tuple[int, int]:
@@ -382,18 +388,37 @@ def _open_databases(environment: lmdb.Environment) -> dict[Bucket, Any]:
         return {bucket: environment.open_db(bucket.value.encode(), txn=transaction) for bucket in Bucket}
 
 
-def _check_format(environment: lmdb.Environment, meta: Any, directory: Path) -> None:
+def _check_format(environment: lmdb.Environment, databases: Mapping[Bucket, Any], directory: Path) -> None:
     with environment.begin() as transaction:
-        stored = transaction.get(FORMAT_KEY, db=meta)
-    version = FORMAT if stored is None else int.from_bytes(stored, "big")
-    if version != FORMAT:
+        version, needed = _stored_format(transaction, databases), _needed_format(transaction, databases)
+    if not 1 <= version <= FORMAT:
         age = "a newer version of coord; run that version" if version > FORMAT else "an unknown version of coord"
         raise UnsupportedFormat(f"{directory}: backend format {version} was written by {age} (this one reads {FORMAT})")
+    if version < needed:  # the first servers with users stored them as format 1
+        with environment.begin(write=True) as transaction:
+            _write_format(transaction, databases)
+
+
+def _stored_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> int:
+    return int.from_bytes(transaction.get(FORMAT_KEY, db=databases[Bucket.META]) or b"\1", "big")
+
+
+def _needed_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> int:
+    used = (number for bucket, number in BUCKET_FORMATS.items() if transaction.stat(databases[bucket])["entries"])
+    return max(used, default=1)
+
+
+def _write_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> None:
+    """Store the oldest format that covers the contents, so that a downgrade works until a new feature is used."""
+    transaction.put(FORMAT_KEY, _needed_format(transaction, databases).to_bytes(2, "big"), db=databases[Bucket.META])
 
 
 # --- Flushing
 
-FORMAT = 1
+FORMAT = DATA_VERSION
+BUCKET_FORMATS = {Bucket.AUTH: 2, Bucket.AUTH_USERS: 2, Bucket.AUTH_ROLES: 2, Bucket.V2: 2}
+"""The format of a database with records in these buckets. Older servers would ignore them, and so let everybody in."""
+
 _NEARLY_FULL_BYTES = 4 << 20
 PLANNED, DONE, FULL, FAILED = "planned", "done", "full", "failed"
 
@@ -461,6 +486,7 @@ class FlushJob:
                 # loop down.
                 deque(map(partial(transaction.delete, db=database), layer.deleted), maxlen=0)
         _write_applied(transaction, self._databases[Bucket.META], self.applied)
+        _write_format(transaction, self._databases)
 
     def _failure(self, error: Exception) -> BackendFull | BackendFailed:
         full = isinstance(error, lmdb.MapFullError) or _error_number(error) in (errno.ENOSPC, errno.EDQUOT)
@@ -485,7 +511,6 @@ def _write_applied(transaction: lmdb.Transaction[bytes], meta: Any, applied: tup
     index, term = applied
     transaction.put(APPLIED_INDEX, index.to_bytes(8, "big"), db=meta)
     transaction.put(APPLIED_TERM, term.to_bytes(8, "big"), db=meta)
-    transaction.put(FORMAT_KEY, FORMAT.to_bytes(2, "big"), db=meta)
 
 
 def _error_number(error: Exception) -> int | None:
@@ -583,6 +608,7 @@ class SnapshotReader:
 
     Attributes:
         applied: The (index, term) of the position.
+        format: The format of the state.
     """
 
     def __init__(
@@ -592,6 +618,7 @@ class SnapshotReader:
         self._databases = databases
         self._closed: Callable[[], None] | None = closed
         self.applied = _read_applied(transaction, databases[Bucket.META])
+        self.format = _stored_format(transaction, databases)
 
     def get(self, bucket: Bucket, key: bytes) -> bytes | None:
         """Return the value of `key`, or None if there is none."""

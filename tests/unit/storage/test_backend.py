@@ -3,12 +3,13 @@ from __future__ import annotations
 import errno
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from coord.server.invariant import InvariantBroken
-from coord.server.storage.backend import CHUNK, FORMAT_KEY, Backend, Bucket, FlushJob, LmdbBackend
+from coord.server.storage.backend import CHUNK, FORMAT, FORMAT_KEY, Backend, Bucket, FlushJob, LmdbBackend
 from coord.server.storage.faults import DATABASE, Fault, FaultyFiles, LossyFiles
 from coord.server.storage.files import BackendFailed, BackendFull, RealFiles, UnsupportedFormat
 
@@ -458,7 +459,17 @@ def test_no_space_can_be_tried_again_and_another_failure_cannot(tmp_path: Path) 
         after.close()
 
 
-@pytest.mark.parametrize(("version", "what"), [(2, "newer version"), (0, "unknown version")])
+@pytest.mark.parametrize("bucket", Bucket)
+def test_the_format_rises_with_the_first_record_that_older_servers_would_ignore(tmp_path: Path, bucket: Bucket) -> None:
+    with closing(LmdbBackend.open(RealFiles(), tmp_path)) as backend:
+        backend.put(bucket, b"key", b"value")
+        backend.seal(1, 1)
+        backend.flush()
+        known_at_first = bucket in (Bucket.KEY, Bucket.LEASE, META, Bucket.ALARM, Bucket.MEMBERS)
+        assert (backend.format == 1) == known_at_first
+
+
+@pytest.mark.parametrize(("version", "what"), [(FORMAT + 1, "newer version"), (0, "unknown version")])
 def test_another_format_is_refused_by_its_number(tmp_path: Path, version: int, what: str) -> None:
     backend = LmdbBackend.open(RealFiles(), tmp_path)
     backend.seal(1, 1)

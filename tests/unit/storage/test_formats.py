@@ -66,8 +66,10 @@ def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
     wal.close()
     backend = LmdbBackend.open(RealFiles(), tmp_path / "db", map_size=1 << 20)
     assert backend.applied == (6, 3)
-    assert not list(backend.scan(Bucket.V2))  # the fixture is older than this bucket
-    for bucket in set(Bucket) - {Bucket.V2}:
+    assert backend.format == 2  # every fixture has users, which format 1 must not contain
+    missing = {Bucket.V2} if fixture.name == "format-1.tar.gz" else set()
+    assert not any(list(backend.scan(bucket)) for bucket in missing)
+    for bucket in set(Bucket) - missing:
         name = bucket.value.encode()
         assert backend.get(bucket, b"key of " + name) == b"value of " + name
     backend.close()
@@ -75,7 +77,7 @@ def test_a_released_format_is_read(fixture: Path, tmp_path: Path) -> None:
 
 def test_the_formats_written_now_have_a_fixture() -> None:
     """Without a fixture, a later change could break a new format unnoticed."""
-    assert wal.FORMAT == backend.FORMAT == len(list(FIXTURES.glob("format-*.tar.gz")))
+    assert max(wal.FORMAT, backend.FORMAT) == len(list(FIXTURES.glob("format-*.tar.gz")))
 
 
 if __name__ == "__main__":

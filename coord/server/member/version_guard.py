@@ -1,0 +1,71 @@
+"""Keeps commands out of the log until every member can apply them. A member stops at an entry that it does not know."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+from coord.server.machine.members import Members
+from coord.server.member.commands import KIND_VERSIONS
+from coord.server.member.pending import Pending
+from coord.server.transport.grpc_server import pending_for
+from coord.statuses import FAILED_PRECONDITION, Refused, Status
+
+CONNECT_SECONDS: Final = 3.0
+"""How long a command waits for members whose version is unknown. Members serve before all of them are connected."""
+
+_POLL_SECONDS: Final = 0.05
+
+
+class VersionGuard:
+    """Compares the data version that a command needs with those of the members."""
+
+    def __init__(
+        self, own_id: int, members: Members, version_of: Callable[[int], int | None], stored: Callable[[], int]
+    ) -> None:
+        """Create a guard.
+
+        Args:
+            own_id: Id of this member.
+            members: The membership.
+            version_of: Returns the version that another member has published; None if it is unknown.
+            stored: Returns the version of the stored data. The cluster has passed the check for it before.
+        """
+        self._own_id = own_id
+        self._members = members
+        self._version_of = version_of
+        self._stored = stored
+
+    def check(self, body: dict[str, Any]) -> Pending[None] | None:
+        """None if the command may be proposed; otherwise a pending that is done when it may, or fails with `Refused`.
+
+        Raises:
+            Refused: If a member is too old.
+        """
+        (kind,) = body
+        needed = KIND_VERSIONS[kind]
+        if needed == 1 or needed <= self._stored() or not self._unknown(needed):
+            return None
+        return pending_for(self._wait(needed))
+
+    def _unknown(self, needed: int) -> list[int]:
+        """Return the members whose version is unknown, or refuse if another one is too old."""
+        versions = {each.ID: self._version_of(each.ID) for each in self._members.list() if self._own_id != each.ID}
+        for member, version in versions.items():
+            if version is not None and version < needed:
+                raise _refusal(needed, f"member {member:x} has version {version}; upgrade it")
+        return [member for member, version in versions.items() if version is None]
+
+    async def _wait(self, needed: int) -> None:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + CONNECT_SECONDS
+        while unknown := self._unknown(needed):
+            if clock() >= deadline:
+                raise _refusal(needed, f"member {unknown[0]:x} has not published its version; start or remove it")
+            await asyncio.sleep(_POLL_SECONDS)
+
+
+def _refusal(needed: int, reason: str) -> Refused:
+    text = f"coord: this request needs data version {needed} on all members, but {reason}"
+    return Refused(Status(FAILED_PRECONDITION, text))

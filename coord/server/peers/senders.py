@@ -1,0 +1,108 @@
+"""What this member knows about those who send it Raft messages, and how it replies if the membership cannot tell.
+
+A member that was down while another one joined or moved has no address for it, or an outdated one. If that one is the
+leader, it sends no entries before it gets a response. So senders name their own addresses. These are not trusted: they
+get only responses and requests for a snapshot, only while the membership's address does not work, and only as long as
+the sender stays connected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from coord.server.machine.members import Members
+from coord.server.peers.links import REACHABLE_SECONDS, Introduction, PeerEvents, Peers
+from coord.server.raft.core import RESPONSES, Message
+from coord.server.settings.config import parse_url
+
+MAX_RETURN_ROUTES: Final = 8
+"""Senders that are dialed at their own addresses at the same time. The oldest one gives way."""
+
+
+def _ignore(*_: object) -> None:
+    pass
+
+
+IGNORED_EVENTS: Final = PeerEvents(_ignore, _ignore, _ignore, _ignore)
+"""For return routes. Above all, whoever answers at a supplied address cannot tell this member that it was removed."""
+
+
+class Senders:
+    """The senders whose streams have passed the checks of certificate and cluster id. Must be used on the loop."""
+
+    def __init__(self, members: Members, peers: Peers, return_routes: Peers) -> None:
+        """`peers` connects to the addresses in the membership, `return_routes` to those that senders supply."""
+        self._members = members
+        self._peers = peers
+        self._return_routes = return_routes
+        self._streams: dict[int, list[Introduction]] = {}
+        self._versions: dict[int, int] = {}
+        self._routes: dict[int, list[str]] = {}
+
+    @contextmanager
+    def connected(self, sender: Introduction) -> Iterator[None]:
+        """Register a sender while one of its streams is open."""
+        member = sender.member
+        streams = self._streams.setdefault(member, [])
+        streams.append(sender)
+        self._versions[member] = sender.version
+        try:
+            yield
+        finally:
+            streams.remove(sender)
+            if not streams:
+                del self._streams[member]
+                self._set_route(member, [])
+                if self._members.get(member) is None:
+                    del self._versions[member]
+
+    def version(self, member: int) -> int | None:
+        """The data version of a member; None if it has not connected since this member started."""
+        return self._versions.get(member)
+
+    def reply(self, message: Message) -> None:
+        """Send a response to the recipient's own address too, if the membership has no working one."""
+        if message.kind in RESPONSES and self._update_route(message.to):
+            self._return_routes.send((message,))
+
+    def route_to(self, member: int) -> Peers:
+        """The connections over which a sender can be asked for its snapshot."""
+        return self._return_routes if self._update_route(member) else self._peers
+
+    def members_changed(self) -> None:
+        """Close the routes to removed members, and to addresses that the membership has by now."""
+        for member in list(self._routes):
+            self._update_route(member)
+
+    async def stop(self) -> None:
+        """Close the return routes."""
+        await self._return_routes.stop()
+
+    def _update_route(self, member: int) -> bool:
+        """Open or close the return route to a sender. Returns whether it has one."""
+        needed = member in self._streams and not self._peers.connected(member, REACHABLE_SECONDS)
+        self._set_route(member, self._supplied_urls(member) if needed else [])
+        return member in self._routes
+
+    def _supplied_urls(self, member: int) -> list[str]:
+        if self._members.is_removed(member):
+            return []
+        known = self._members.get(member)
+        # A sender must not make a cluster that uses TLS connect without it.
+        schemes = {url.partition(":")[0] for each in self._members.list() for url in each.peerURLs}
+        return [
+            url
+            for url in self._streams[member][-1].urls
+            if (known is None or url not in known.peerURLs) and parse_url(url).scheme in {"https", *schemes}
+        ]
+
+    def _set_route(self, member: int, urls: list[str]) -> None:
+        if urls == self._routes.get(member, []):
+            return
+        self._routes.pop(member, None)
+        if urls:
+            self._routes[member] = urls
+        self._routes = dict(list(self._routes.items())[-MAX_RETURN_ROUTES:])
+        self._return_routes.set_members(self._routes)

@@ -1,0 +1,336 @@
+"""What a server does with callers on its peer port that its membership does not know, or knows at another address.
+
+``COORD_FUZZ_CALLS`` and ``COORD_FUZZ_SEED`` set the length and the seed of the fuzz test.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, closing, suppress
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+import grpc
+import pytest
+
+from coord.server import server as server_module
+from coord.server.entry_pb2 import Envelope, MembershipChange
+from coord.server.member import commands
+from coord.server.member.commands import Identity
+from coord.server.peer_pb2 import MessagesRequest
+from coord.server.peers import links
+from coord.server.raft.core import RESPONSES, Kind, Message
+from coord.server.server import Server
+from coord.server.settings import flags
+from coord.server.transport.grpc_server import GrpcServer
+from coord.wire.rpc_pb2 import Member, PutRequest
+from tests.authority import Authority
+from tests.servers import Port
+
+STRANGER = 77
+TERM = 50
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110 - the conditions have no events
+            await asyncio.sleep(0.005)
+
+
+class Target:
+    """A server in this process, and a channel to its peer port."""
+
+    def __init__(self, server: Server, channel: Any) -> None:
+        self.server = server
+        self.channel = channel
+        self.member = server.member
+        self.id = self.member.identity.member_id
+
+    def metadata(self, sender: int = STRANGER, url: str = "") -> dict[str, str]:
+        identity = Identity(self.member.identity.cluster_id, sender)
+        return {**dict(links.handshake(identity, self.id)), "coord-peer-urls": url}
+
+    @asynccontextmanager
+    async def leading(self, sender: int, metadata: dict[str, str]) -> AsyncIterator[Any]:
+        """Send heartbeats in the background."""
+        heartbeat = links.encode_messages([Message(Kind.HEARTBEAT, self.id, sender, TERM)])
+
+        async def heartbeats() -> AsyncIterator[bytes]:
+            while True:
+                yield heartbeat
+                await asyncio.sleep(0.01)
+
+        call = self.channel.stream_stream(links.MESSAGES.path)(heartbeats(), metadata=tuple(metadata.items()))
+        try:
+            yield call
+        finally:
+            call.cancel()
+
+
+@asynccontextmanager
+async def target(directory: Path, *, alone: bool, more: Sequence[str] = ()) -> AsyncIterator[Target]:
+    """A single server, or one without a leader because the other member of its cluster is down."""
+    with closing(Port()) as own, closing(Port()) as other:
+        url = f"http://127.0.0.1:{own.number}"
+        words = [
+            *(f"--data-dir={directory}/data", "--unsafe-no-fsync", "--heartbeat-interval=10", "--election-timeout=50"),
+            *(f"--{name}-client-urls=http://127.0.0.1:0" for name in ("listen", "advertise")),
+            *(f"--{name}-peer-urls={url}" for name in ("listen", "initial-advertise")),
+            f"--initial-cluster=default={url}" + ("" if alone else f",other=http://127.0.0.1:{other.number}"),
+        ]
+        server = Server(flags.build(flags.split([*words, *more])[0]))
+        starting = asyncio.ensure_future(server.start())
+        try:
+            await (starting if alone else until(lambda: server._peers))
+            async with grpc.aio.insecure_channel(url.removeprefix("http://")) as channel:
+                yield Target(server, channel)
+            assert server.failure is None
+        finally:
+            starting.cancel()
+            await asyncio.wait([starting])
+            if server._member is not None:
+                server.member.replica.fail_pending()
+            await server.stop()
+
+
+class Listener:
+    """Records what arrives at the address that a sender supplies."""
+
+    def __init__(self) -> None:
+        self.kinds: set[Kind] = set()
+        self.calls = 0
+        self.refusal = ""
+        self.url = ""
+
+    async def messages(self, requests: Any, context: Any) -> None:
+        self.calls += 1
+        if self.refusal:
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, self.refusal)
+        async for request in requests:
+            self.kinds.update(each.kind for each in links.decode_messages(MessagesRequest.FromString(request)))
+
+
+@asynccontextmanager
+async def listener() -> AsyncIterator[Listener]:
+    made, server = Listener(), grpc.aio.server()
+    handlers = {"Messages": grpc.stream_stream_rpc_method_handler(made.messages)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("coord.peer.Peer", handlers)])
+    made.url = f"http://127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    try:
+        yield made
+    finally:
+        await server.stop(0)
+
+
+@pytest.mark.parametrize("moved", [False, True], ids=["joined", "moved"])
+def test_a_supplied_address_gets_responses_and_nothing_else(tmp_path: Path, moved: bool) -> None:
+    async def check() -> None:
+        async with target(tmp_path, alone=False) as it, listener() as supplied:
+            members = it.member.state.members
+            before = [each.SerializeToString() for each in members.list()]
+            sender = next(each.ID for each in members.list() if it.id != each.ID) if moved else STRANGER
+            async with it.leading(sender, it.metadata(sender, supplied.url)):
+                await until(lambda: Kind.HEARTBEAT_RESP in supplied.kinds)
+                routes = it.member.network.senders._return_routes
+                with patch.object(routes, "send", wraps=routes.send) as send:
+                    it.member.network._send([Message(kind, sender, it.id) for kind in Kind])
+                assert {message.kind for call in send.call_args_list for message in call.args[0]} == RESPONSES
+            assert supplied.kinds <= RESPONSES
+            assert [each.SerializeToString() for each in members.list()] == before
+            await until(lambda: not it.member.network.senders._routes)
+
+    asyncio.run(check())
+
+
+def test_a_supplied_address_cannot_declare_this_member_removed(tmp_path: Path) -> None:
+    async def check() -> None:
+        async with target(tmp_path, alone=False) as it, listener() as supplied:
+            supplied.refusal = links.REMOVED.text
+            async with it.leading(STRANGER, it.metadata(url=supplied.url)):
+                await until(lambda: supplied.calls > 4)
+            assert not it.member.network.is_removed
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("fault", ["removed", "other cluster"])
+def test_a_refused_sender_is_not_dialed(tmp_path: Path, fault: str) -> None:
+    async def check() -> None:
+        async with target(tmp_path, alone=False) as it, listener() as supplied:
+            metadata = it.metadata(url=supplied.url)
+            if fault == "removed":
+                for kind in (MembershipChange.ADD, MembershipChange.REMOVE):
+                    it.member.state.members.change(MembershipChange(kind=kind, member=Member(ID=STRANGER)))
+            else:
+                metadata[links.CLUSTER_KEY] = "1"
+            async with it.leading(STRANGER, metadata) as call, asyncio.timeout(30):
+                assert await call.code() != grpc.StatusCode.OK
+            assert (supplied.calls, it.member.replica.leader) == (0, 0)
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("method", [links.STATE, links.HASH, links.PROMOTE, links.LEASE_RENEW], ids=lambda m: m.path)
+def test_only_members_may_call(tmp_path: Path, method: Any) -> None:
+    async def check() -> None:
+        async with target(tmp_path, alone=True) as it:
+            call = it.channel.unary_stream(method.path)(b"", metadata=tuple(it.metadata().items()))
+            assert "not in this member's list" in await call.details()
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize(
+    ("url", "verifies", "warns"),
+    [
+        ("http://127.0.0.1:1", False, False),
+        ("http://0.0.0.0:1", False, True),
+        ("http://0.0.0.0:1", True, True),
+        ("https://0.0.0.0:1", False, True),
+        ("https://0.0.0.0:1", True, False),
+    ],
+)
+def test_an_open_peer_port_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str, verifies: bool, warns: bool
+) -> None:
+    authority, log = Authority(tmp_path), Mock()
+    cert, key = authority.issue("member")
+    words = [f"--listen-peer-urls={url}", f"--peer-cert-file={cert}", f"--peer-key-file={key}"]
+    words += ["--peer-client-cert-auth", f"--peer-trusted-ca-file={authority.ca}"] * verifies
+    monkeypatch.setattr(server_module, "_log", log)
+    monkeypatch.setattr(GrpcServer, "listen", lambda self, url, *_: url)
+
+    async def check() -> None:
+        async with target(tmp_path, alone=True, more=words):
+            assert any("peer port" in call.args[0] for call in log.warning.call_args_list) == warns
+
+    asyncio.run(check())
+
+
+# --- Fuzzing
+
+METHODS = [links.STATE, links.HASH, links.PROMOTE, links.LEASE_RENEW, links.LEASE_TIME_TO_LIVE, links.MEMBERS]
+TEXTS = [
+    "",
+    "0",
+    "-1",
+    "zz",
+    "f" * 40,
+    "9" * 5000,
+    "%ff",
+    "%00",
+    "http://",
+    "http://[",
+    "http://127.0.0.1:1",
+    "unix://",
+]
+DATA = [
+    b"",
+    b"",
+    commands.encode(1, STRANGER, {"put": PutRequest(key=b"k")}),
+    Envelope(version=1).SerializeToString(),
+    Envelope(version=9, put=PutRequest(key=b"k")).SerializeToString(),
+    b"\xff",
+]
+
+
+class Fuzzer:
+    """Makes calls of non-members. Most values are close to the target's state, or Raft would ignore them early."""
+
+    def __init__(self, it: Target, seed: int) -> None:
+        self.messages = 0
+        self._it = it
+        self._noise = 0.0
+        self._random = random.Random(seed)
+
+    def _number(self, near: int, maximum: int = 2**64 - 1) -> int:
+        if self._random.random() > self._noise:
+            return near
+        if self._random.random() < 0.3:
+            return min(maximum, self._random.choice([0, 1, 10**6, 2**63, maximum]))
+        return max(0, near + self._random.choice([-1, 1]))
+
+    def _message(self, sender: int) -> dict[str, Any]:
+        choice, number, log = self._random.choice, self._number, self._it.member.network._raft._core.log
+        self._noise = choice([0.05, 0.5])
+        term, index = number(self._it.member.replica.term + choice([0, 1])), number(log.last_index)
+        ids = [0, sender, self._it.id]
+        message = {
+            "kind": choice([*Kind, *[Kind.APP] * 6]) if self._random.random() < 0.99 else 99,
+            "to": choice([self._it.id] * 9 + ids),
+            "sender": choice([sender] * 9 + ids + [each.ID for each in self._it.member.state.members.list()]),
+            "term": term,
+            "index": index,
+            "log_term": number(log.last_term),
+            "commit": number(log.last_index + choice([0, 1])),
+            "hint": number(self._it.id),
+            "reject": choice([False, True]),
+            "context": choice([b"", b"transfer", self._random.randbytes(8)]),
+            "entries": [
+                {
+                    "term": term,
+                    "index": number(index % 2**63 + at),
+                    "kind": choice([0] * 8 + [1, 7]),
+                    "data": choice(DATA),
+                }
+                for at in range(1, choice([1, 2, 2, 4]))
+            ],
+        }
+        if choice([False, True]):
+            conf = {name: self._random.sample(ids, choice([0, 1, 2])) for name in ("voters", "learners", "outgoing")}
+            message["snapshot"] = {"index": number(log.committed), "term": term, "conf": conf}
+        return message
+
+    def _damaged(self, data: bytes) -> bytes:
+        changed = bytearray(data)
+        if changed and self._random.random() < 0.1:
+            changed[self._random.randrange(len(changed))] = self._random.randrange(256)
+        return bytes(changed)
+
+    async def call(self) -> None:
+        choice = self._random.choice
+        sender = choice([STRANGER, STRANGER, 1, 0, self._it.id])
+        metadata = self._it.metadata(sender, "http://127.0.0.1:1") | {"coord-data-version": "2"}
+        if self._random.random() < 0.2:
+            metadata[choice(list(metadata))] = choice(TEXTS)
+        if self._random.random() < 0.2:
+            path, requests = choice(METHODS).path, [self._random.randbytes(choice([0, 2, 9]))] * choice([0, 1, 1, 2])
+        else:
+            batches = [MessagesRequest(messages=[self._message(sender) for _ in range(4)]) for _ in range(2)]  # type: ignore[misc]  # dicts are accepted
+            path, requests = links.MESSAGES.path, [self._damaged(each.SerializeToString()) for each in batches]
+            self.messages += 8
+        call = self._it.channel.stream_stream(path)(iter(requests), metadata=tuple(metadata.items()), timeout=30)
+        with suppress(grpc.aio.AioRpcError):  # refusals are expected; the test looks at the server
+            async for _ in call:
+                pass
+
+
+@pytest.mark.parametrize("alone", [True, False], ids=["with a leader", "without a leader"])
+def test_no_call_of_a_non_member_stops_the_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, alone: bool) -> None:
+    calls, seed = int(os.environ.get("COORD_FUZZ_CALLS", "500")), int(os.environ.get("COORD_FUZZ_SEED", "0"))
+    errors: list[Any] = []
+    monkeypatch.setattr(Server, "_handler_failed", lambda _, error: errors.append(error))
+
+    async def check() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        async with target(tmp_path, alone=alone) as it:
+            fuzzer, replica = Fuzzer(it, seed), it.member.replica
+            before = replica.term, replica.applied
+            for number in range(calls):
+                if not alone:
+                    it.member.network._raft._core.leaderless_ticks = 1000
+                await fuzzer.call()
+                assert (errors, it.server.failure) == ([], None), f"call {number} of seed {seed}"
+            print(f"{calls} calls, {fuzzer.messages} messages, {replica.applied - before[1]} entries applied")
+            if alone:
+                assert (replica.term, replica.applied) == before
+                await replica.propose(put=PutRequest(key=b"k"))
+            else:
+                assert replica.term > before[0], "no message got through to Raft"
+
+    asyncio.run(check())

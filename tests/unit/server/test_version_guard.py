@@ -1,0 +1,51 @@
+"""Commands and snapshots that need a newer data version than a member has."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from coord.server.entry_pb2 import Envelope
+from coord.server.member import version_guard
+from coord.server.member.boot import open_member
+from coord.server.member.commands import KIND_VERSIONS
+from coord.server.peers.links import Introduction
+from coord.server.settings.config import ServerConfig
+from coord.server.version import DATA_VERSION
+from coord.statuses import Refused
+from coord.wire.rpc_pb2 import AuthRoleAddRequest
+from tests.unit.server.test_transfer_ends import added, run
+
+LEARNER = 9
+
+
+def test_every_kind_of_command_has_a_version() -> None:
+    assert set(KIND_VERSIONS) == {field.name for field in Envelope.DESCRIPTOR.oneofs_by_name["body"].fields}
+    assert max(KIND_VERSIONS.values()) <= DATA_VERSION
+
+
+def test_a_member_gets_nothing_that_it_cannot_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord.server.member.member.NOT_ADDED_RETRY_SECONDS", 0.0)
+    role = AuthRoleAddRequest(name="reader")
+
+    async def check() -> None:
+        member = open_member(ServerConfig(data_dir=str(tmp_path / "data")), asyncio.get_running_loop())
+        await member.start()
+        replica, senders = member.replica, member.network.senders
+        await replica.propose_change(added(LEARNER))
+        with monkeypatch.context() as patch:
+            patch.setattr(version_guard, "CONNECT_SECONDS", 0.0)
+            with pytest.raises(Refused, match="member 9 has not published its version"):
+                await replica.propose(role_add=role)
+
+        waiting = replica.propose(role_add=role)
+        with senders.connected(Introduction(LEARNER, DATA_VERSION, ())):
+            await waiting
+            (await member.snapshot_reader(LEARNER)).close()
+        with senders.connected(Introduction(LEARNER, 1, ())), pytest.raises(Refused, match="upgrade coord"):
+            await member.snapshot_reader(LEARNER)
+        await member.stop()
+
+    run(check)
