@@ -27,7 +27,7 @@ from coord.testing.proxy import Link, Proxy
 from coord.wire import methods, rpc_pb2
 from tests.process import hanging_disk
 from tests.process.registers import Call, Recorder, is_linearizable
-from tests.servers import ServerProcess, leader_of, running_cluster
+from tests.servers import Port, ServerProcess, leader_of, running_cluster
 from tests.troubled import hashes
 from tests.waiting import in_thread, sooner_or_later, until
 
@@ -131,6 +131,29 @@ def test_a_member_far_behind_is_sent_the_state() -> None:
             assert item.text == "399"
             client.put("state/after", "x")
         assert len(hashes(members)) == 1
+        assert "fetching a snapshot" in late.log()
+
+
+def test_a_member_that_missed_a_move_elects_the_moved_one_and_fetches_its_snapshot() -> None:
+    flags = [*FAST, "--snapshot-count=20", "--snapshot-catchup-entries=5"]
+    with running_cluster("bundled", flags=flags) as (moved, other, late):
+        with Client(moved.endpoint, timeout=20) as client:
+            moved_id = client.status().header.member_id
+        late.stop()
+        moved.ports.append(Port())
+        moved.peer_url = f"http://127.0.0.1:{moved.ports[-1].number}"
+        moved.stop()
+        moved.start()
+        with Client(other.endpoint, timeout=20) as client:
+            client.maintenance.update_member(moved_id, [moved.peer_url])
+            for number in range(100):
+                client.put("key", str(number))
+        other.stop()
+        moved.stop()  # after a restart, its log begins at the last snapshot
+        moved.start(wait=False)
+        late.start()
+        with Client(late.endpoint, timeout=20) as client:
+            assert client.range("key").items[0].value == b"99"
         assert "fetching a snapshot" in late.log()
 
 

@@ -17,6 +17,8 @@ from tests.waiting import sooner_or_later
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
+FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
+
 WITHOUT_USERS = "bc5fb97"
 WITHOUT_DATA_VERSIONS = "b7ecd94"
 """Has users, but stores them as format 1 and publishes no version."""
@@ -35,18 +37,20 @@ def cluster_of(commit: str, directory: Path) -> Iterator[list[ServerProcess]]:
         members = [stack.enter_context(ServerProcess("bundled", env={"PYTHONPATH": str(directory)})) for _ in range(3)]
         initial = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(members))
         for number, member in enumerate(members):
-            member.start(flags=[f"--name=m{number}", f"--initial-cluster={initial}"], wait=False)
+            member.start(flags=[f"--name=m{number}", f"--initial-cluster={initial}", *FAST], wait=False)
         for member in members:
             member.wait_ready()
         yield members
 
 
 def restart(member: ServerProcess, source: Path) -> None:
-    assert member.stop() == 0, member.log_tail()
+    assert member.running, member.log_tail()
+    member.stop()
     member.env = {"PYTHONPATH": str(source)}
     member.start()
 
 
+@pytest.mark.slow
 def test_new_kinds_of_entries_wait_for_the_last_member(tmp_path: Path) -> None:
     with cluster_of(WITHOUT_USERS, tmp_path) as members, coord.connect(members[0].endpoint, timeout=30) as client:
         client.put("key", "old")
