@@ -142,10 +142,11 @@ def test_a_member_that_missed_a_move_elects_the_moved_one_and_fetches_its_snapsh
         late.stop()
         moved.ports.append(Port())
         moved.peer_url = f"http://127.0.0.1:{moved.ports[-1].number}"
-        moved.stop()
-        moved.start()
-        with Client(other.endpoint, timeout=20) as client:
-            client.maintenance.update_member(moved_id, [moved.peer_url])
+        with grpc.insecure_channel(other.target) as channel:
+            update = rpc_pb2.MemberUpdateRequest(ID=moved_id, peerURLs=[moved.peer_url]).SerializeToString()
+            channel.unary_unary(methods.MEMBER_UPDATE.path)(update, timeout=20)
+        moved.restart()
+        with Client(moved.endpoint, timeout=20) as client:
             for number in range(100):
                 client.put("key", str(number))
         other.stop()

@@ -301,7 +301,7 @@ class Fuzzer:
         if self._random.random() < 0.2:
             path, requests = choice(METHODS).path, [self._random.randbytes(choice([0, 2, 9]))] * choice([0, 1, 1, 2])
         else:
-            batches = [MessagesRequest(messages=[self._message(sender) for _ in range(4)]) for _ in range(2)]  # type: ignore[misc]  # dicts are accepted
+            batches = [MessagesRequest(messages=[self._message(sender) for _ in range(4)]) for _ in range(2)]
             path, requests = links.MESSAGES.path, [self._damaged(each.SerializeToString()) for each in batches]
             self.messages += 8
         call = self._it.channel.stream_stream(path)(iter(requests), metadata=tuple(metadata.items()), timeout=30)
