@@ -35,7 +35,6 @@ import lmdb
 
 from coord.server.invariant import DEEP, invariant
 from coord.server.storage.files import BackendFailed, BackendFull, DatabaseFiles, Files, RealFiles, UnsupportedFormat
-from coord.server.version import DATA_VERSION
 
 
 class Bucket(enum.Enum):
@@ -415,7 +414,9 @@ def _write_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucke
 
 # --- Flushing
 
-FORMAT = DATA_VERSION
+FORMAT = 2
+"""The newest format. Formats are numbered like `version.DATA_VERSION`."""
+
 BUCKET_FORMATS = {Bucket.AUTH: 2, Bucket.AUTH_USERS: 2, Bucket.AUTH_ROLES: 2, Bucket.V2: 2}
 """The format of a database with records in these buckets. Older servers would ignore them, and so let everybody in."""
 

@@ -13,6 +13,7 @@ from coord.server.member.boot import open_member
 from coord.server.member.commands import KIND_VERSIONS
 from coord.server.peers.links import Introduction
 from coord.server.settings.config import ServerConfig
+from coord.server.storage.backend import FORMAT
 from coord.server.version import DATA_VERSION
 from coord.statuses import Refused
 from coord.wire.rpc_pb2 import AuthRoleAddRequest
@@ -23,7 +24,7 @@ LEARNER = 9
 
 def test_every_kind_of_command_has_a_version() -> None:
     assert set(KIND_VERSIONS) == {field.name for field in Envelope.DESCRIPTOR.oneofs_by_name["body"].fields}
-    assert max(KIND_VERSIONS.values()) <= DATA_VERSION
+    assert max(*KIND_VERSIONS.values(), FORMAT) == DATA_VERSION
 
 
 def test_a_member_gets_nothing_that_it_cannot_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
