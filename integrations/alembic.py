@@ -66,7 +66,8 @@ def upgrade_once(
 
     def compare(heads: Any, context: MigrationContext) -> list[Any]:
         url = context.connection.engine.url  # type: ignore[union-attr]  # there is a connection except with --sql
-        behind[f"{url.host or ''}/{url.database}"] = bool(missing(heads))
+        database = f"{url.host or ''}/{url.database}"
+        behind[database] = bool(missing(heads)) or behind.get(database, False)  # tenants can share a database
         return []
 
     def upgrade(heads: Any, _context: MigrationContext) -> Iterator[Any]:

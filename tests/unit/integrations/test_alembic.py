@@ -1,12 +1,24 @@
-"""`upgrade_once` leaves the loggers of the application alone. tests/integrations/test_alembic.py migrates."""
+"""`upgrade_once` in one process. tests/integrations/test_alembic.py runs competing processes."""
 
 import logging
+import sqlite3
+from contextlib import closing
 
 import pytest
 from alembic import command
 from alembic.config import Config
 
 from coord.integrations.alembic import _enabled_loggers, upgrade_once
+
+ENV = """
+from alembic import context
+from sqlalchemy import NullPool, create_engine
+
+with create_engine(context.config.attributes["url"], poolclass=NullPool).begin() as connection:
+    for tenant in context.config.attributes["tenants"]:
+        context.configure(connection=connection, version_table=tenant)
+        context.run_migrations()
+"""
 
 
 def test_loggers_that_env_py_disables_are_enabled_again():
@@ -24,3 +36,16 @@ def test_settings_are_read_from_pyproject_toml(name, tmp_path, coord_client):
     (tmp_path / "migrations/env.py").write_text("raise LookupError('env.py was found')")
     with pytest.raises(LookupError, match="was found"):
         upgrade_once(str(tmp_path / name))
+
+
+def test_a_tenant_is_migrated_wherever_it_is_in_the_list(tmp_path, coord_client):
+    (tmp_path / "env.py").write_text(ENV)
+    (tmp_path / "versions").mkdir()
+    (tmp_path / "versions/one.py").write_text("revision, down_revision = 'one', None\ndef upgrade(): pass")
+    for tenants in ("b", "ab", "abd", "abcd"):
+        config = Config(attributes={"url": f"sqlite:///{tmp_path}/db", "tenants": tenants})
+        config.set_main_option("script_location", str(tmp_path))
+        upgrade_once(config)
+        with closing(sqlite3.connect(tmp_path / "db")) as database:
+            for tenant in tenants:
+                assert database.execute(f"SELECT * FROM {tenant}").fetchall() == [("one",)]
