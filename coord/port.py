@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, overload
 
-from coord.model import Joined, KeyValue, LeaseState, RangeResult, TxnResult, WatchBatch
+from coord.model import Joined, KeyValue, LeaseInfo, LeaseState, RangeResult, TxnResult, WatchBatch
 from coord.ops import Get, Join, Txn
 
 
@@ -186,6 +186,11 @@ class Port(Protocol):
         """False while the servers do not answer, see `coord.model.Health`. Reading it makes no request."""
         ...
 
+    @property
+    def history_lost_at(self) -> float:
+        """The instant at which the client last detected `HistoryLost`; minus infinity if it never did."""
+        ...
+
     def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` when the client is closed, or when the background program that uses this port is stopped.
 
@@ -236,6 +241,14 @@ class Port(Protocol):
 
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
         """Grant a lease that nobody renews, for `ttl` seconds or a little longer; returns its id.
+
+        Raises:
+            CoordError: As in `range`.
+        """
+        ...
+
+    async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
+        """Read the remaining time of any client's lease.
 
         Raises:
             CoordError: As in `range`.

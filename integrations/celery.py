@@ -8,11 +8,12 @@ its sending cannot send what its successor has sent.
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from datetime import datetime
 from typing import Any
 
 import coord
-from coord.errors import TRANSIENT, LeadershipLost, LockTimeout
+from coord.integrations._leader import retry_while_leading
 
 try:
     from celery import Celery, beat
@@ -31,6 +32,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         keys = f"celery-beat/{app.main or 'celery'}"
         self._election = coord.election(f"{keys}/leader", ttl=app.conf.get("coord_beat_ttl", 10))
         self._leader: coord.Leadership | None = None
+        self._roles: Iterator[Any] | None = None
         self._sent = f"{keys}/sent"
         super().__init__(app, **options)
 
@@ -42,39 +44,33 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def tick(self, *arguments: Any, **options: Any) -> float:
         """Send a task that is due, if this beat leads. Returns the seconds until the next call."""
         if self._leader is None or self._leader.lost:
-            try:
-                self._leader = self._election.campaign(timeout=self.max_interval)
-            except LockTimeout:
+            self._roles = self._roles or self._election.transitions(interval=self.max_interval)
+            self._leader = next(self._roles).leader
+            if self._leader is None or not self._take_over(self._leader):
                 return 0
-            self._take_over()
         seconds: float = super().tick(*arguments, **options)
         return seconds
 
     def apply_entry(self, entry: beat.ScheduleEntry, producer: Any = None) -> None:
         """Send a task, unless another beat leads by now."""
-        if self._record():
+        if self._leader is not None and self._record(self._leader):
             super().apply_entry(entry, producer)
 
-    def _take_over(self) -> None:
-        """Continue where the last leader stopped."""
+    def _take_over(self, leader: coord.Leadership) -> bool:
+        """Continue where the last leader stopped. Returns False if leadership was lost."""
+        stored = retry_while_leading(leader, lambda: leader.txn().get(self._sent).commit().range(0))
+        if stored is None:
+            return False
         self.logger.info("beat: this process leads, and sends the periodic tasks")
-        stored = coord.default_client().get(self._sent, timeout=None)
-        times = json.loads(stored.value) if stored else {}
+        times = json.loads(stored.first.value) if stored.first else {}
         for name, entry in self.get_schedule().items():
             if name in times:
                 entry.last_run_at = datetime.fromisoformat(times[name]).astimezone(entry.default_now().tzinfo)
         self._heap = None  # it is ordered by the old times
-        self._record()  # the first run of a new task is due one period after now, also if all beats restart meanwhile
+        # The first run of a new task is due one period from now, even if all beats restart in the meantime.
+        return self._record(leader)
 
-    def _record(self) -> bool:
-        """Record when each task was sent last. Returns False if another beat may lead."""
+    def _record(self, leader: coord.Leadership) -> bool:
+        """Record when each task was sent last. Returns False if leadership was lost."""
         times = json.dumps({name: entry.last_run_at.isoformat() for name, entry in self.get_schedule().items()})
-        while self._leader is not None:
-            try:
-                self._leader.put(self._sent, times)
-                return True
-            except LeadershipLost:
-                break
-            except TRANSIENT:
-                continue  # writing it twice does no harm
-        return False
+        return retry_while_leading(leader, lambda: leader.put(self._sent, times)) is not None

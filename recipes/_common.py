@@ -349,16 +349,32 @@ class Retrier:
 OUTAGE_PAUSE_SECONDS: Final = 5.0
 
 
-async def enduring(port: Port, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
-    """Repeat the work of a background program until no `PASSING` error ends it.
+def grace_period_end(port: Port, ttl: float) -> float:
+    """The instant before which a loop must not acquire anything, because the cluster has lost its data.
+
+    The new store does not know the previous owner, which may take one TTL to notice that.
+    """
+    return port.history_lost_at + ttl
+
+
+async def enduring(port: Port, what: str, attempt: Callable[[], Awaitable[T]], *, ttl: float = 0) -> T:
+    """Repeat the work of a long-running loop until no `PASSING` error ends it.
 
     Without this, a job that ran every five minutes ended in all processes when the server was full for a minute.
+
+    Args:
+        port: The port to wait on.
+        what: Name of the loop in log messages.
+        attempt: The work.
+        ttl: TTL of what the work acquires; see `grace_period_end`.
 
     Raises:
         CoordError: Any other error.
     """
     logged: type[CoordError] | None = None
     while True:
+        while (until := grace_period_end(port, ttl)) > port.now():
+            await port.sleep(until=until)
         began = port.now()
         try:
             return await attempt()
@@ -368,7 +384,8 @@ async def enduring(port: Port, what: str, attempt: Callable[[], Awaitable[T]]) -
             if type(error) is not logged:
                 logged = type(error)
                 logger.warning("%s was interrupted and will continue as soon as possible: %s", what, error)
-        await port.sleep(until=port.now() + OUTAGE_PAUSE_SECONDS)
+        if grace_period_end(port, ttl) <= port.now():
+            await port.sleep(until=port.now() + OUTAGE_PAUSE_SECONDS)
 
 
 LONGEST_BACKOFF: Final = 0.032  # seconds

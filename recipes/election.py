@@ -21,9 +21,12 @@ from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protoc
 from coord import events
 from coord.callables import async_call, async_check_callback, parameters
 from coord.errors import (
+    PASSING,
+    TRANSIENT,
     CallTimeout,
     Compacted,
     CoordError,
+    HistoryLost,
     LeadershipLost,
     LeaseLost,
     LockTimeout,
@@ -33,11 +36,12 @@ from coord.errors import (
     Unavailable,
     UsageError,
 )
-from coord.keys import prefix_end, to_bytes
-from coord.model import DEFAULT, Event, EventKind, KeyValue, LeaseState, TxnResult
+from coord.keys import as_text, prefix_end, to_bytes
+from coord.model import DEFAULT, Default, Event, EventKind, KeyValue, LeaseState, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Order, Relation, Target, Txn
 from coord.port import Port, Session, Ticket, Watching, WatchTarget
 from coord.recipes._common import (
+    OUTAGE_PAUSE_SECONDS,
     Background,
     HasPrograms,
     Retrier,
@@ -46,6 +50,8 @@ from coord.recipes._common import (
     call_deadline,
     client_deadline,
     enduring,
+    grace_period_end,
+    logger,
     seconds,
     waits,
 )
@@ -490,6 +496,7 @@ class Candidacy(WaitQueue, Generic[L]):
         self, port: Port, name: bytes, value: bytes, ttl: float, interval: float, make_guard: Callable[[Ownership], L]
     ) -> None:
         super().__init__(port, election_rules(name))
+        self._name = as_text(name)
         self._value = value
         self._ttl = ttl
         self._interval = interval
@@ -504,8 +511,7 @@ class Candidacy(WaitQueue, Generic[L]):
         """Wait for the next report. It comes when the role changes or the interval ends, the first one at once.
 
         Raises:
-            LeaseLost: If the session was ended on purpose.
-            RequestRefused, HistoryLost, ForkedError, ClosedError: If a request fails for good.
+            RequestRefused, ForkedError, ClosedError: If a request fails permanently.
         """
         until = self._port.now() + self._interval
         if not self._reported:
@@ -524,11 +530,21 @@ class Candidacy(WaitQueue, Generic[L]):
 
     async def _campaign(self, options: AcquireOptions) -> bool:
         """Wait to lead, in the place that this candidate already has. True once it leads."""
-        try:
-            self._guard = await with_session(self._port, options, lambda session: self._campaign_with(session, options))
-        except (CallTimeout, LockTimeout):
-            return False
-        return True
+        port = self._port
+        resume = grace_period_end(port, self._ttl)
+        if resume <= port.now():
+            try:
+                self._guard = await with_session(port, options, lambda session: self._campaign_with(session, options))
+            except (CallTimeout, LockTimeout):
+                return False
+            except PASSING as error:
+                logger.warning("the campaign for %r was interrupted and will continue: %s", self._name, error)
+                resume = port.now() + min(self._ttl, OUTAGE_PAUSE_SECONDS)
+            else:
+                return True
+        if options.wait:
+            await port.sleep(until=resume if options.deadline is None else min(resume, options.deadline))
+        return False
 
     async def _campaign_with(self, session: Session, options: AcquireOptions) -> L:
         retrier = Retrier(self._port, options.deadline, session)
@@ -578,6 +594,8 @@ class Candidacy(WaitQueue, Generic[L]):
                 await self._wait_for_deletion(guard, until)
         except LeaseLost:
             return False
+        except HistoryLost:
+            guard.key_is_gone()
         except CallTimeout:
             return guard.state is not LeaseState.LOST
         return False
@@ -819,7 +837,8 @@ class AsyncElection(Contended):
         """Campaign again and again, and iterate over reports of the own role.
 
         The first report comes at once. Others follow when the role changes, and after each interval without a change.
-        When the iteration ends the candidate resigns or leaves the queue.
+        When the iteration ends the candidate resigns or leaves the queue. It continues through server failures; after
+        `HistoryLost` this process is a follower for at least one TTL.
 
         Args:
             value: The candidate's value, as in `campaign`.
@@ -861,7 +880,8 @@ class AsyncElection(Contended):
         campaigns and runs the function again. The name of the election may refer to arguments of the call:
         ``"shard/{number}"``.
 
-        A call raises what `campaign` and the function raise.
+        A call raises what the function raises. If the election has no timeout, the campaign continues through server
+        failures, as in `run_while_leader`. Otherwise a call also raises what `campaign` raises.
 
         Raises:
             UsageError: If the function lacks an argument to which the name refers, or is a coroutine function in
@@ -878,9 +898,9 @@ class AsyncElection(Contended):
 
             @wraps(function)
             async def work(leader: AsyncLeadership) -> R:
-                return await async_call(function, *before, leader, *after, **kwargs)
+                return cast(R, await async_call(function, *before, leader, *after, **kwargs))
 
-            return await election._work(self._client.port, self._stored_value(None), work, endures=False)
+            return await election._work(self._client.port, self._stored_value(None), work, self._timeout)
 
         return _with_run(leading)
 
@@ -893,6 +913,8 @@ class AsyncElection(Contended):
         must return when ``leader.lost`` is set: before another process can lead, after resigning, and when the client
         or the returned handle is closed. An exception of the function ends the campaign and is kept in the handle.
 
+        After `HistoryLost` it waits one TTL before it campaigns again, because the old leader may not know yet.
+
         Raises:
             UsageError: If the function is a coroutine function in blocking code.
             ClosedError: If the client was closed.
@@ -901,20 +923,21 @@ class AsyncElection(Contended):
         stored = self._stored_value(value)
 
         async def program(port: Port) -> None:
-            await self._work(port, stored, function, endures=True)
+            await self._work(port, stored, function, None)
 
         return self._client.background(program, name=f"lead {self.name}")
 
     async def _work(
-        self, port: Port, value: bytes, function: Callable[[AsyncLeadership], Awaitable[R]], *, endures: bool
+        self, port: Port, value: bytes, function: Callable[[AsyncLeadership], Awaitable[R]], timeout: Timeout
     ) -> R:
         """Lead and call the function, until it returns while this process leads.
 
-        With `endures` the campaign continues through all failures of the server.
+        Without a timeout the campaign continues through all failures of the server.
         """
-        lead = partial(self._lead, port, value, None if endures else DEFAULT)
+        endures = timeout is None or isinstance(timeout, Default)
+        lead = partial(self._lead, port, value, timeout)
         while True:
-            leader = await (enduring(port, repr(self), lead) if endures else lead())
+            leader = await (enduring(port, repr(self), lead, ttl=self._ttl) if endures else lead())
             lost = True  # if it was lost before the block
             try:
                 async with leader:
@@ -926,6 +949,9 @@ class AsyncElection(Contended):
                             lost = bool(leader.lost) or leader.state is LeaseState.LOST
                     if not lost and await leader.release():
                         return result
-            except (LeadershipLost, NotOwner):
+            except HistoryLost as error:  # A request of the function can reveal it before `lost` is set.
+                logger.warning("%r was interrupted and will continue: %s", self, error)
+            except (LeadershipLost, NotOwner, *TRANSIENT):
                 if not lost:
                     raise
+            await port.sleep(until=grace_period_end(port, self._ttl))

@@ -542,7 +542,7 @@ class AsyncEvery:
                 logger.info("this process does not lead %r any more: %s", self.name, end)
 
         while True:
-            await enduring(port, repr(self), lead)
+            await enduring(port, repr(self), lead, ttl=self._options.ttl)
 
     def _job(self, port: Port) -> PeriodicJob[AsyncHeld]:
         return PeriodicJob(port, self._options, time.time, functools.partial(AsyncHeld, port, self.name))

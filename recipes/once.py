@@ -28,8 +28,9 @@ from coord.keys import prefix_end
 from coord.model import DEFAULT, Default, KeyValue
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
 from coord.port import Port, Session
-from coord.recipes._common import PARSE_ERRORS, HasPrograms, Retrier, Seconds, Timeout, client_deadline
+from coord.recipes._common import PARSE_ERRORS, HasPrograms, Retrier, Seconds, Timeout, call_deadline, client_deadline
 from coord.recipes._guard import AsyncHeld, GuardBase
+from coord.recipes._holder import confirm_holder
 from coord.recipes._keys import own_range
 from coord.recipes._names import CallName
 from coord.recipes._wait_queue import (
@@ -235,11 +236,10 @@ class OnceJob(Generic[G]):
         run = _parse(seen.range(0).first)
         return None if run is None else run.judged(seen.range(1).items)
 
-    async def enter(self, by: bytes, options: AcquireOptions, *, skip: bool) -> tuple[G | None, Run | None]:
+    async def enter(self, by: bytes, options: AcquireOptions) -> tuple[G | None, Run | None]:
         """Begin the job unless it is done, as soon as nobody else runs it.
 
-        Returns the guard and the run that begins. If the job is done, returns no guard and the run that did it. With
-        `skip`, also returns no guard if another process runs the job.
+        Returns the guard and the run that begins. If the job is done, returns no guard and the run that did it.
 
         Raises:
             OnceFailed: If the job was begun as many times as allowed.
@@ -254,16 +254,25 @@ class OnceJob(Generic[G]):
                 return None, run
             if run is not None and run.outcome is Outcome.FAILED:
                 self._check_tries(run)
-            try:
-                return await with_session(
-                    self._port, options, lambda session: self._enter_with(session, by, options, seen)
-                )
-            except LockTimeout as busy:
-                if skip and busy.__cause__ is None:
-                    return None, run
-                raise
+            return await with_session(self._port, options, lambda session: self._enter_with(session, by, options, seen))
         except CallTimeout as late:
             raise lock_timeout(f"the job {self.name!r} was not done in time", self.name, late) from late
+
+    async def enter_or_skip(self, by: bytes, ttl: float) -> tuple[G | None, Run | None]:
+        """Like `enter`, but also returns no guard if another process runs the job and proves to be alive."""
+        port = self._port
+        while True:
+            try:
+                return await self.enter(by, AcquireOptions(ttl, call_deadline(port, DEFAULT), wait=False))
+            except LockTimeout as busy:
+                if busy.__cause__ is not None:
+                    raise
+            try:
+                if await confirm_holder(port, self._line, ttl):
+                    seen = await Retrier(port, call_deadline(port, DEFAULT)).read(Get(self._state))
+                    return None, _parse(seen.first)
+            except CallTimeout as late:
+                raise lock_timeout(f"the job {self.name!r} was not done in time", self.name, late) from late
 
     async def _enter_with(
         self, session: Session, by: bytes, options: AcquireOptions, seen: KeyValue | None
@@ -460,7 +469,8 @@ class AsyncOnce(Contended):
         ttl: Seconds after which a process that died loses the job. It does not limit how long the job may run.
         timeout: Seconds to wait while another process runs the job. There is no limit by default, and 0 does not wait.
         tries: How many times the job may be begun before it counts as failed. None means no limit.
-        wait: False to continue at once if another process runs the job, without knowing how that ends.
+        wait: False to continue if another process runs the job, without knowing how that ends. The call only waits
+            until that process proves to be alive, up to about half its `ttl`. If it has died, the call runs the job.
         on_lost: Called with the guard when ownership is lost: on the event loop in asyncio, otherwise on a thread of
             its own.
 
@@ -528,8 +538,11 @@ class AsyncOnce(Contended):
             LockTimeout: If another process ran the job for longer than the timeout.
             LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails for good.
         """
-        job, options = self._job(), self._options(DEFAULT if self._wait else 0)
-        guard, run = await job.enter(describe_caller(self._client), options, skip=not self._wait)
+        job, by = self._job(), describe_caller(self._client)
+        if self._wait:
+            guard, run = await job.enter(by, self._options(DEFAULT))
+        else:
+            guard, run = await job.enter_or_skip(by, self._ttl)
         return AsyncAttempt(job, guard, run)
 
     async def run(self, function: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> Any:

@@ -36,7 +36,7 @@ from coord.keys import prefix_end
 from coord.model import DEFAULT, Event, EventKind, KeyValue, LeaseState
 from coord.ops import Attribute, Compare, Put, Relation, Txn
 from coord.port import Declared, Port, Ticket
-from coord.recipes._common import ATTEMPT_SECONDS, HasPrograms, Seconds, Timeout, lifetime, seconds
+from coord.recipes._common import ATTEMPT_SECONDS, HasPrograms, Seconds, Timeout, grace_period_end, lifetime, seconds
 from coord.recipes._guard import AsyncHeld, GuardBase
 from coord.recipes._keys import looks_like_place, quoted
 from coord.recipes._live_view import AsyncLiveView, RangeFollower
@@ -446,7 +446,7 @@ class Share:
         for number, member in plan.items():
             if member != self.name or number in owners or number in self._held or number in self._releasing:
                 continue
-            if self._port.now() >= end:
+            if not grace_period_end(self._port, self._options.ttl) <= self._port.now() < end:
                 self._retry = True
                 return
             try:

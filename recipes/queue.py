@@ -34,6 +34,7 @@ from coord.recipes._common import (
     Timeout,
     call_deadline,
     client_deadline,
+    enduring,
     lifetime,
     seconds,
 )
@@ -408,9 +409,16 @@ class AsyncQueueMethods(AsyncTakeMethods):
             return None
 
     async def __aiter__(self) -> AsyncIterator[AsyncJob]:
-        """Take one job after the other, for ever. Use each ``with job:``, or acknowledge it."""
+        """Take one job after the other, forever. Use each ``with job:``, or acknowledge it.
+
+        The iteration continues through server failures. After `HistoryLost` it waits one TTL.
+        """
+
+        async def take() -> AsyncJob:
+            return await self._take(None)
+
         while True:
-            yield await self.take(timeout=None)
+            yield await enduring(self._client.port, repr(self), take, ttl=self._ttl)
 
     async def depth(self, *, timeout: Timeout = DEFAULT) -> Depth:
         """How many jobs are ready, taken, delayed and dead, all at one revision.

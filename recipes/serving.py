@@ -18,7 +18,7 @@ from typing import Any, Final, Self, TypeVar, Unpack
 
 from coord.listening import Claim, id_of_address, served_address
 from coord.port import Port
-from coord.recipes._common import HasPrograms, Seconds, seconds
+from coord.recipes._common import HasPrograms, Seconds, enduring, seconds
 from coord.recipes.register import AsyncRegistration, RegisterOptions, new_instance
 from coord.signals import BeforeSigterm
 
@@ -115,8 +115,12 @@ class AsyncServing:
     async def _serve(self, port: Port) -> None:
         try:
             address = await _eventually(port, lambda: served_address(self._address))
-            try:
+
+            async def register() -> None:
                 await self._register(port, address)
+
+            try:
+                await enduring(port, f"serving {self._service!r}", register)
             finally:
                 await self._pause(self._drain)
         finally:

@@ -9,16 +9,27 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, ClassVar, Generic, Literal, ParamSpec, TypeVar
 
 from coord.callables import async_call, async_check_callback, async_check_function
-from coord.errors import CallTimeout, LeaseLost, LeaseNotFound, LockTimeout, NotOwner, UsageError
+from coord.errors import (
+    TRANSIENT,
+    CallTimeout,
+    LeaseLost,
+    LeaseNotFound,
+    LockTimeout,
+    NotOwner,
+    SpaceExceeded,
+    UsageError,
+)
 from coord.model import DEFAULT, LONGEST_TTL
 from coord.ops import Get, Put, Txn
 from coord.port import Port, Session, WatchTarget
-from coord.recipes._common import HasPort, Retrier, Seconds, Timeout, period
+from coord.recipes._common import NO_WAIT, HasPort, Retrier, Seconds, Timeout, call_deadline, period
 from coord.recipes._guard import AsyncHeld, GuardBase
+from coord.recipes._holder import confirm_holder
 from coord.recipes._keys import own_range
 from coord.recipes._names import CallName
 from coord.recipes._wait_queue import (
@@ -57,7 +68,8 @@ class UniqueRuns(Generic[G]):
         self._name = name.decode("utf-8", "backslashreplace")
         self._make_guard = make_guard
         self._done = keys + b"/done"
-        self._queue = WaitQueue(port, lock_rules(keys + b"/line")._replace(name=name))
+        self._line = keys + b"/line"
+        self._queue = WaitQueue(port, lock_rules(self._line)._replace(name=name))
 
     async def enter(self, by: bytes, options: AcquireOptions) -> G:
         """Wait until nobody runs it and the period of the last run is over.
@@ -70,6 +82,27 @@ class UniqueRuns(Generic[G]):
             return await with_session(self._port, options, lambda session: self._enter_with(session, by, options))
         except CallTimeout as late:
             raise lock_timeout(f"{self._name!r} could not begin in time", self._name, late) from late
+
+    async def enter_or_skip(self, by: bytes, ttl: float) -> G | None:
+        """Begin a run. Returns None if it has run in this period, or another run proves to be alive or succeeds.
+
+        Raises:
+            LockTimeout: If the server did not respond.
+            LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails permanently.
+        """
+        port = self._port
+        while True:
+            try:
+                return await self.enter(by, AcquireOptions(ttl, call_deadline(port, DEFAULT), wait=False))
+            except LockTimeout as early:
+                if early.__cause__ is not None:
+                    raise
+            try:
+                done = await Retrier(port, call_deadline(port, DEFAULT)).read(Get(self._done, keys_only=True))
+                if done.items or await confirm_holder(port, self._line, ttl):
+                    return None
+            except CallTimeout as late:
+                raise lock_timeout(f"{self._name!r} could not begin in time", self._name, late) from late
 
     async def _enter_with(self, session: Session, by: bytes, options: AcquireOptions) -> G:
         guard = await self._queue.take_with(session, by, options, self._make_guard)
@@ -100,6 +133,12 @@ class UniqueRuns(Generic[G]):
         Raises:
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
+        if left <= 0:
+            # Only for callers in `confirm_holder`. If the write fails, one of them runs the work again.
+            with suppress(*TRANSIENT, SpaceExceeded):
+                report = Txn(guard.proof, (Put(guard.key, by, guard.lease),))
+                await self._port.txn(report, deadline=self._port.now() + NO_WAIT)
+            return
         retrier = Retrier(self._port, None, guard.session)
         try:
             lease = await retrier.repeat(functools.partial(self._port.grant, left))
@@ -134,7 +173,9 @@ class AsyncUnique(Contended):
         expiry: Shortest time from the beginning of a run that succeeded to the next one, such as ``"10m"``. None only
             prevents runs at the same time.
         on_conflict: What a call that comes too early does: "skip" the work and return None, "wait", or "raise"
-            `LockTimeout`.
+            `LockTimeout`. If the work is running in another process, "skip" returns only once that process has
+            succeeded or renewed its lease, which takes up to about half its `ttl`. If it has died, the call runs the
+            work.
         ttl: Seconds after which a process that died does not prevent other runs any more. It does not limit how long
             the work may take.
         timeout: Seconds for which "wait" waits. There is no limit by default.
@@ -181,13 +222,12 @@ class AsyncUnique(Contended):
         entering = async_caller()
         port, by = self._client.port, describe_caller(self._client)
         runs = UniqueRuns(port, self._key, functools.partial(AsyncHeld, port, self.name, on_lost=self._on_lost))
-        guard: AsyncHeld | None = None
-        try:
+        if self._on_conflict == "skip":
+            guard = await runs.enter_or_skip(by, self._ttl)
+        else:
             guard = await runs.enter(by, self._options(DEFAULT if self._on_conflict == "wait" else 0))
+        if guard is not None:
             await guard.__aenter__()
-        except LockTimeout as early:
-            if self._on_conflict != "skip" or early.__cause__ is not None:
-                raise
         self._entered[Entered(runs, guard, by, port.now())] = entering
         return guard
 
@@ -202,7 +242,7 @@ class AsyncUnique(Contended):
             return
         try:
             left = entered.began + self._expiry - self._client.port.now()
-            if error is None and left > 0:
+            if error is None and guard.remaining() > 0:
                 await entered.runs.record(guard, entered.by, left)
         finally:
             await guard.__aexit__(kind, error, trace)

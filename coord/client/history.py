@@ -18,6 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from coord import clock
 from coord.client import fork
 from coord.errors import TRANSIENT, CoordError, HistoryLost
 from coord.model import ConnectionState, Health
@@ -150,12 +151,14 @@ class History:
 
     Attributes:
         monitor: Tracks whether the servers answer.
+        lost_at: The instant at which the latest loss was detected; minus infinity if there was none.
     """
 
     def __init__(self) -> None:
         self._link = _Link(Mark(0, 0, 0, 0))  # the newest or a recent one: threads may store theirs in any order
         self._listeners: list[Callable[[HistoryLost], None]] = []
         self.monitor = HealthMonitor()
+        self.lost_at = -float("inf")
 
     def __repr__(self) -> str:
         known = self.mark
@@ -232,6 +235,7 @@ class History:
         return True
 
     def _notify(self, lost: HistoryLost) -> None:
+        self.lost_at = clock.now()
         for listener in tuple(self._listeners):
             listener(lost)
 

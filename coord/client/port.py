@@ -36,7 +36,7 @@ from coord.errors import (
     Unavailable,
     warn_caller,
 )
-from coord.model import Joined, RangeResult, TxnResult, WatchBatch
+from coord.model import Joined, LeaseInfo, RangeResult, TxnResult, WatchBatch
 from coord.ops import Get, Join, Txn
 from coord.port import Session as AnySession
 from coord.port import WatchTarget
@@ -113,6 +113,10 @@ class PortBase:
         """See `coord.port.Port.grant`."""
         raise AssertionError("defined by the subclass")
 
+    async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
+        """See `coord.port.Port.time_to_live`."""
+        raise AssertionError("defined by the subclass")
+
     async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
         """Delete keys to the end, also if the caller is cancelled; returns how many existed."""
         raise AssertionError("defined by the subclass")
@@ -136,6 +140,11 @@ class PortBase:
     def healthy(self) -> bool:
         """See `coord.port.Port.healthy`."""
         return True
+
+    @property
+    def history_lost_at(self) -> float:
+        """See `coord.port.Port.history_lost_at`."""
+        return -math.inf
 
     @property
     def keeper(self) -> Keeper:
@@ -452,6 +461,11 @@ class _ClientPort(PortBase):
         return self._history.monitor.health.ok
 
     @property
+    def history_lost_at(self) -> float:
+        """See `coord.port.Port.history_lost_at`."""
+        return self._history.lost_at
+
+    @property
     def closed(self) -> bool:
         """Whether the client is being closed, or was."""
         return self._closing.fired
@@ -470,6 +484,11 @@ class _ClientPort(PortBase):
         """See `coord.port.Port.grant`."""
         self._check(None)
         return (await self._ask(calls.grant(math.ceil(ttl), 0), deadline)).id
+
+    async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
+        """See `coord.port.Port.time_to_live`."""
+        self._check(None)
+        return await self._ask(calls.time_to_live(lease, keys=False), deadline)
 
     async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
         return await self._finish(self._ask(calls.delete_each(keys, self._namespace), deadline))

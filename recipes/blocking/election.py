@@ -5,16 +5,26 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial, wraps
-from typing import Any, ClassVar, Concatenate, overload
+from typing import Any, ClassVar, Concatenate, cast, overload
 
 from coord import events
 from coord.callables import call, check_callback, parameters
-from coord.errors import LeadershipLost, NotOwner, UsageError
+from coord.errors import TRANSIENT, HistoryLost, LeadershipLost, NotOwner, UsageError
 from coord.keys import to_bytes
-from coord.model import DEFAULT, LeaseState
+from coord.model import DEFAULT, Default, LeaseState
 from coord.port import Port
 from coord.program import run_blocking
-from coord.recipes._common import Background, HasPrograms, Seconds, Timeout, client_deadline, enduring, seconds
+from coord.recipes._common import (
+    Background,
+    HasPrograms,
+    Seconds,
+    Timeout,
+    client_deadline,
+    enduring,
+    grace_period_end,
+    logger,
+    seconds,
+)
 from coord.recipes._guard import Held, lost_on_close
 from coord.recipes._names import CallName
 from coord.recipes._wait_queue import Contended, Ownership, describe_caller
@@ -241,7 +251,8 @@ class Election(Contended):
         """Campaign again and again, and iterate over reports of the own role.
 
         The first report comes at once. Others follow when the role changes, and after each interval without a change.
-        When the iteration ends the candidate resigns or leaves the queue.
+        When the iteration ends the candidate resigns or leaves the queue. It continues through server failures; after
+        `HistoryLost` this process is a follower for at least one TTL.
 
         Args:
             value: The candidate's value, as in `campaign`.
@@ -279,7 +290,8 @@ class Election(Contended):
         campaigns and runs the function again. The name of the election may refer to arguments of the call:
         ``"shard/{number}"``.
 
-        A call raises what `campaign` and the function raise.
+        A call raises what the function raises. If the election has no timeout, the campaign continues through server
+        failures, as in `run_while_leader`. Otherwise a call also raises what `campaign` raises.
 
         Raises:
             UsageError: If the function lacks an argument to which the name refers, or is a coroutine function in
@@ -296,9 +308,9 @@ class Election(Contended):
 
             @wraps(function)
             def work(leader: Leadership) -> R:
-                return call(function, *before, leader, *after, **kwargs)
+                return cast(R, call(function, *before, leader, *after, **kwargs))
 
-            return election._work(self._client.port, self._stored_value(None), work, endures=False)
+            return election._work(self._client.port, self._stored_value(None), work, self._timeout)
 
         return _with_run(leading)
 
@@ -309,6 +321,8 @@ class Election(Contended):
         must return when ``leader.lost`` is set: before another process can lead, after resigning, and when the client
         or the returned handle is closed. An exception of the function ends the campaign and is kept in the handle.
 
+        After `HistoryLost` it waits one TTL before it campaigns again, because the old leader may not know yet.
+
         Raises:
             UsageError: If the function is a coroutine function in blocking code.
             ClosedError: If the client was closed.
@@ -317,18 +331,19 @@ class Election(Contended):
         stored = self._stored_value(value)
 
         async def program(port: Port) -> None:
-            self._work(port, stored, function, endures=True)
+            self._work(port, stored, function, None)
 
         return self._client.background(program, name=f"lead {self.name}")
 
-    def _work(self, port: Port, value: bytes, function: Callable[[Leadership], R], *, endures: bool) -> R:
+    def _work(self, port: Port, value: bytes, function: Callable[[Leadership], R], timeout: Timeout) -> R:
         """Lead and call the function, until it returns while this process leads.
 
-        With `endures` the campaign continues through all failures of the server.
+        Without a timeout the campaign continues through all failures of the server.
         """
-        lead = partial(self._lead, port, value, None if endures else DEFAULT)
+        endures = timeout is None or isinstance(timeout, Default)
+        lead = partial(self._lead, port, value, timeout)
         while True:
-            leader = run_blocking(enduring(port, repr(self), lead) if endures else lead())
+            leader = run_blocking(enduring(port, repr(self), lead, ttl=self._ttl) if endures else lead())
             lost = True  # if it was lost before the block
             try:
                 with leader:
@@ -340,6 +355,9 @@ class Election(Contended):
                             lost = bool(leader.lost) or leader.state is LeaseState.LOST
                     if not lost and leader.release():
                         return result
-            except (LeadershipLost, NotOwner):
+            except HistoryLost as error:  # A request of the function can reveal it before `lost` is set.
+                logger.warning("%r was interrupted and will continue: %s", self, error)
+            except (LeadershipLost, NotOwner, *TRANSIENT):
                 if not lost:
                     raise
+            run_blocking(port.sleep(until=grace_period_end(port, self._ttl)))

@@ -194,7 +194,7 @@ class Every:
                 logger.info("this process does not lead %r any more: %s", self.name, end)
 
         while True:
-            await enduring(port, repr(self), lead)
+            await enduring(port, repr(self), lead, ttl=self._options.ttl)
 
     def _job(self, port: Port) -> PeriodicJob[Held]:
         return PeriodicJob(port, self._options, time.time, functools.partial(Held, port, self.name))

@@ -120,7 +120,8 @@ class Once(Contended):
         ttl: Seconds after which a process that died loses the job. It does not limit how long the job may run.
         timeout: Seconds to wait while another process runs the job. There is no limit by default, and 0 does not wait.
         tries: How many times the job may be begun before it counts as failed. None means no limit.
-        wait: False to continue at once if another process runs the job, without knowing how that ends.
+        wait: False to continue if another process runs the job, without knowing how that ends. The call only waits
+            until that process proves to be alive, up to about half its `ttl`. If it has died, the call runs the job.
         on_lost: Called with the guard when ownership is lost: on the event loop in asyncio, otherwise on a thread of
             its own.
 
@@ -188,8 +189,11 @@ class Once(Contended):
             LockTimeout: If another process ran the job for longer than the timeout.
             LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails for good.
         """
-        job, options = self._job(), self._options(DEFAULT if self._wait else 0)
-        guard, run = run_blocking(job.enter(describe_caller(self._client), options, skip=not self._wait))
+        job, by = self._job(), describe_caller(self._client)
+        if self._wait:
+            guard, run = run_blocking(job.enter(by, self._options(DEFAULT)))
+        else:
+            guard, run = run_blocking(job.enter_or_skip(by, self._ttl))
         return Attempt(job, guard, run)
 
     def run(self, function: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> Any:

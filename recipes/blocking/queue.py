@@ -23,6 +23,7 @@ from coord.recipes._common import (
     Timeout,
     call_deadline,
     client_deadline,
+    enduring,
     lifetime,
     seconds,
 )
@@ -151,9 +152,16 @@ class QueueMethods(TakeMethods):
             return None
 
     def __iter__(self) -> Iterator[Job]:
-        """Take one job after the other, for ever. Use each ``with job:``, or acknowledge it."""
+        """Take one job after the other, forever. Use each ``with job:``, or acknowledge it.
+
+        The iteration continues through server failures. After `HistoryLost` it waits one TTL.
+        """
+
+        async def take() -> Job:
+            return self._take(None)
+
         while True:
-            yield self.take(timeout=None)
+            yield run_blocking(enduring(self._client.port, repr(self), take, ttl=self._ttl))
 
     def depth(self, *, timeout: Timeout = DEFAULT) -> Depth:
         """How many jobs are ready, taken, delayed and dead, all at one revision.

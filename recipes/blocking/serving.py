@@ -10,7 +10,7 @@ from typing import Any, Self, Unpack
 from coord.listening import Claim, id_of_address, served_address
 from coord.port import Port
 from coord.program import run_blocking
-from coord.recipes._common import HasPrograms, Seconds, seconds
+from coord.recipes._common import HasPrograms, Seconds, enduring, seconds
 from coord.recipes.blocking.register import Registration
 from coord.recipes.register import RegisterOptions, new_instance
 from coord.recipes.serving import POLL_SECONDS, _eventually
@@ -104,8 +104,12 @@ class Serving:
     def _serve(self, port: Port) -> None:
         try:
             address = run_blocking(_eventually(port, lambda: served_address(self._address)))
-            try:
+
+            async def register() -> None:
                 self._register(port, address)
+
+            try:
+                run_blocking(enduring(port, f"serving {self._service!r}", register))
             finally:
                 self._pause(self._drain)
         finally:

@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import ClassVar
 
 from coord.callables import call, check_callback, check_function
-from coord.errors import LockTimeout, NotOwner, UsageError
+from coord.errors import NotOwner, UsageError
 from coord.model import DEFAULT, LONGEST_TTL
 from coord.program import run_blocking
 from coord.recipes._common import HasPort, Seconds, Timeout, period
@@ -34,7 +34,9 @@ class Unique(Contended):
         expiry: Shortest time from the beginning of a run that succeeded to the next one, such as ``"10m"``. None only
             prevents runs at the same time.
         on_conflict: What a call that comes too early does: "skip" the work and return None, "wait", or "raise"
-            `LockTimeout`.
+            `LockTimeout`. If the work is running in another process, "skip" returns only once that process has
+            succeeded or renewed its lease, which takes up to about half its `ttl`. If it has died, the call runs the
+            work.
         ttl: Seconds after which a process that died does not prevent other runs any more. It does not limit how long
             the work may take.
         timeout: Seconds for which "wait" waits. There is no limit by default.
@@ -81,13 +83,12 @@ class Unique(Contended):
         entering = caller()
         port, by = self._client.port, describe_caller(self._client)
         runs = UniqueRuns(port, self._key, functools.partial(Held, port, self.name, on_lost=self._on_lost))
-        guard: Held | None = None
-        try:
+        if self._on_conflict == "skip":
+            guard = run_blocking(runs.enter_or_skip(by, self._ttl))
+        else:
             guard = run_blocking(runs.enter(by, self._options(DEFAULT if self._on_conflict == "wait" else 0)))
+        if guard is not None:
             guard.__enter__()
-        except LockTimeout as early:
-            if self._on_conflict != "skip" or early.__cause__ is not None:
-                raise
         self._entered[Entered(runs, guard, by, port.now())] = entering
         return guard
 
@@ -102,7 +103,7 @@ class Unique(Contended):
             return
         try:
             left = entered.began + self._expiry - self._client.port.now()
-            if error is None and left > 0:
+            if error is None and guard.remaining() > 0:
                 run_blocking(entered.runs.record(guard, entered.by, left))
         finally:
             guard.__exit__(kind, error, trace)

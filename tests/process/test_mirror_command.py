@@ -51,13 +51,21 @@ def test_it_continues_after_it_was_killed() -> None:
         with command(*words) as mirror:
             mirror.wait_for("was compacted")
             until(equal, "all keys are compared")
+            assert copy.get("/elsewhere") is None
             other.crash()
             change("3")
             until(equal, "it continues after a restart of the destination")
+            other.kill()
+            other.lose_data()
+            other.start()
+            change("4")
+            with coord.connect(other.endpoint, timeout=20) as empty:
+                until(
+                    lambda: keys(source, "/app/") == keys(empty, "/copy/"), "a destination that lost its data is filled"
+                )
             mirror.signal(signal.SIGTERM)
             assert mirror.end() == 128 + signal.SIGTERM, mirror.text
             assert "Traceback" not in mirror.text
-        assert copy.get("/elsewhere") is None
 
 
 def test_each_cluster_has_its_own_user_and_limit() -> None:

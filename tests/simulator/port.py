@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from coord.client.port import PortBase
 from coord.errors import CallTimeout, ClosedError, CoordError, Unavailable
-from coord.model import DeleteResult, LeaseGrant, RangeResult, TxnResult
+from coord.model import DeleteResult, LeaseGrant, LeaseInfo, RangeResult, TxnResult
 from coord.ops import Delete, Get, Txn
 from coord.port import Session
 from coord.waiting import Listen, OneShotEvent
@@ -128,6 +128,11 @@ class SimPort(PortBase):
         grant = partial(self._world.server.grant, self._client.next_lease(), math.ceil(ttl))
         granted: LeaseGrant = await self._ask(grant, deadline, write=True)
         return granted.id
+
+    async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
+        """See `coord.port.Port.time_to_live`."""
+        info: LeaseInfo = await self._ask(partial(self._world.server.time_to_live, lease), deadline, write=False)
+        return info
 
     async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
         request = Txn(then=tuple(Delete(key) for key in keys))

@@ -11,7 +11,7 @@ from typing import Any, overload
 
 from coord.client import calls
 from coord.keys import prefix_end
-from coord.model import Event, EventKind, Joined, KeyValue, LeaseGrant, RangeResult, TxnResult
+from coord.model import Event, EventKind, Joined, KeyValue, LeaseGrant, LeaseInfo, RangeResult, TxnResult
 from coord.ops import Get, Join, Put, Txn
 from coord.server.entry_pb2 import Envelope
 from coord.server.machine.apply import StateMachine
@@ -96,6 +96,10 @@ class SimServer:
     def renew(self, lease: int) -> int:
         """Renew a lease; its TTL, 0 if there is none."""
         return self.machine.lease_keep_alive(convert.keep_alive_request(lease)).TTL
+
+    def time_to_live(self, lease: int) -> LeaseInfo:
+        """The remaining time of a lease."""
+        return convert.lease_info(self.machine.lease_time_to_live(convert.time_to_live_request(lease, False)))
 
     def revoke(self, lease: int) -> None:
         """End a lease and delete its keys.

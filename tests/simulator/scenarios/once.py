@@ -77,7 +77,7 @@ class OnceScenario(Contention):
 
         job = OnceJob(port, NAME, self.shape.tries, self.world.clock.now, own)
         try:
-            guard, run = await job.enter(BY, terms, skip=limit == 0)
+            guard, run = await (job.enter_or_skip(BY, terms.ttl) if limit == 0 else job.enter(BY, terms))
         except LockTimeout:
             self.timeouts += 1
             return

@@ -9,7 +9,9 @@ from celery import Celery
 from celery.schedules import crontab
 
 import coord
+from coord.errors import HistoryLost, SpaceExceeded
 from coord.integrations.celery import Scheduler
+from tests.waiting import until
 
 
 class Sending(Scheduler):
@@ -37,6 +39,21 @@ def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
         assert not hasattr(second, "sent")
         assert second.get_schedule()["daily"].last_run_at == first.get_schedule()["daily"].last_run_at
         assert second.get_schedule()["celery.backend_cleanup"]
+
+
+@pytest.mark.parametrize("error", [HistoryLost, SpaceExceeded])
+@pytest.mark.parametrize("request_name", ["claim", "txn"])  # while it campaigns, and while it takes over
+def test_beat_survives_server_failures(error, request_name, coord_client, monkeypatch) -> None:
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.update(beat_schedule={"often": {"task": "report", "schedule": 0.01}}, beat_max_loop_interval=0.1)
+
+    async def fail_once(*_: object, **__: object) -> None:
+        monkeypatch.undo()
+        raise error("injected")
+
+    monkeypatch.setattr(type(coord_client.port), request_name, fail_once)
+    beat = Sending(app)
+    until(lambda: beat.tick() is not None and hasattr(beat, "sent"), "a task is sent")
 
 
 def test_nothing_is_connected_to_show_the_scheduler() -> None:

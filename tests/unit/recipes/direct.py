@@ -15,7 +15,7 @@ from coord.client.lease_session import Commit, Grant, Renew, Request, Revoke
 from coord.client.lease_session import Session as KeptSession
 from coord.client.port import PortBase
 from coord.errors import CallTimeout, ClosedError, CoordError
-from coord.model import DeleteResult, RangeResult
+from coord.model import DeleteResult, LeaseInfo, RangeResult
 from coord.ops import Delete, Get, Txn
 from coord.port import Session
 from coord.recipes.blocking.register import Registration
@@ -192,6 +192,13 @@ class DirectPort(PortBase):
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
         self._begin("grant", deadline)
         return self.place.server.grant(next(self._other_leases), math.ceil(ttl)).id
+
+    async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
+        self._begin("time to live", deadline)
+        for client in self.place.clients:  # the caller wants to see whether other clients renew their leases
+            client.keep()
+        self.place.server.expire()
+        return self.place.server.time_to_live(lease)
 
     async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
         request = Txn(then=tuple(Delete(key) for key in keys))

@@ -1,0 +1,29 @@
+"""Requests that a scheduler's leader must complete before it may start any work."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import TypeVar
+
+import coord
+from coord.errors import PASSING, TRANSIENT, CoordError, NotOwner
+
+logger = logging.getLogger("coord.background")
+T = TypeVar("T")
+
+RETRY_SECONDS = 1.0
+
+
+def retry_while_leading(leader: coord.Leadership, request: Callable[[], T]) -> T | None:
+    """Repeat an idempotent request through server failures. Returns None if leadership ends first."""
+    logged: type[CoordError] | None = None
+    while not leader.lost:
+        try:
+            return request()
+        except (*TRANSIENT, *PASSING, NotOwner) as error:
+            if type(error) is not logged:
+                logged = type(error)
+                logger.warning("the leader of %r cannot start work: %s", leader.name, error)
+        leader.lost.wait(RETRY_SECONDS)
+    return None

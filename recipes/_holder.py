@@ -1,0 +1,93 @@
+"""Decides whether work may be skipped because another process holds its key.
+
+The key alone proves nothing: it outlives a killed process by up to one TTL, and that is exactly when a task queue
+redelivers the process's task. The proof is a renewal of the holder's lease, or a write to its key, with which a holder
+reports success.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from functools import partial
+from typing import Final
+
+from coord.errors import CallTimeout, Compacted
+from coord.keys import prefix_end
+from coord.model import DEFAULT, EventKind, KeyValue, LeaseInfo
+from coord.ops import Get, Order, Target
+from coord.port import Port, WatchTarget
+from coord.recipes._common import Retrier, call_deadline
+
+POLL_SECONDS: Final = 0.2
+"""Interval between reads of the holder's lease. Renewals cause no watch events."""
+
+STALL_SECONDS: Final = 1.0
+"""A server that was suspended for longer than this extends all leases, which looks like a renewal."""
+
+
+async def confirm_holder(port: Port, queue: bytes, ttl: float) -> bool:
+    """Wait until the first process in a queue proves to be alive, or reports success.
+
+    That takes up to half its TTL plus two seconds.
+
+    Args:
+        port: The port for all requests.
+        queue: Name of the wait queue.
+        ttl: TTL of the caller's own session.
+
+    Returns:
+        False if the holder is gone or the evidence is inconclusive. The caller must then try to acquire again.
+
+    Raises:
+        CallTimeout: If the server did not respond within the client's timeout.
+        RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
+    """
+    first = Get(queue + b"/", prefix_end(queue + b"/"), limit=1, order=Order.ASCEND, target=Target.CREATE)
+    before = await _retrier(port).read(first)
+    holder = before.first
+    if holder is None:
+        return False
+    if holder.version > 1 or holder.lease == (await port.session(ttl, deadline=call_deadline(port, DEFAULT))).lease:
+        return True
+    with closing(port.watch([WatchTarget(holder.key)], from_revision=before.header.revision + 1)) as watch:
+        lease = _LeaseObserver(port, holder)
+        while not await lease.renewed():
+            try:
+                batch = await watch.next(deadline=port.now() + POLL_SECONDS)
+            except CallTimeout:
+                continue
+            except Compacted:
+                return False
+            return batch.events[0].kind is EventKind.PUT
+    # A restart or a leader election renews all leases on behalf of their holders, and starts a new term.
+    after = await _retrier(port).read(first)
+    return not lease.stalled and after.header.term == before.header.term and after.first == holder
+
+
+class _LeaseObserver:
+    """Detects that the expiry time of another client's lease has moved.
+
+    Attributes:
+        stalled: The server was unresponsive, so it may have moved the expiry time itself.
+    """
+
+    def __init__(self, port: Port, holder: KeyValue) -> None:
+        self._port = port
+        self._read = partial(port.time_to_live, holder.lease)
+        self._expires_by = float("inf")  # unless it is renewed
+        self._last_response = port.now()
+        self.stalled = False
+
+    async def renewed(self) -> bool:
+        sent = self._port.now()
+        info: LeaseInfo = await _retrier(self._port).repeat(self._read)
+        received = self._port.now()
+        self.stalled |= received - self._last_response > STALL_SECONDS
+        self._last_response = received
+        # The server rounds down to whole seconds, and reports 0 for a lease that has expired but is not revoked yet.
+        self._expires_by = min(self._expires_by, received + max(info.remaining, 0) + 1)
+        return info.exists and sent + (info.remaining or -1) > self._expires_by
+
+
+def _retrier(port: Port) -> Retrier:
+    return Retrier(port, call_deadline(port, DEFAULT))

@@ -1,0 +1,118 @@
+"""The server restarts, with or without its data, and nobody draws the wrong conclusion."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+
+import pytest
+
+import coord
+from coord.errors import ClosedError
+from coord.testing.server import TroubledServer
+from tests.process.actors import Actor
+from tests.servers import running
+from tests.waiting import in_thread, until
+
+TTL = 3
+Acquired = Callable[[], None]
+
+
+def run_while_leader(client: coord.Client, acquired: Acquired) -> None:
+    def work(leader: coord.Leadership) -> None:
+        acquired()
+        leader.lost.wait()
+
+    client.election("background", ttl=TTL).run_while_leader(work).wait(timeout=None)
+
+
+def leader_only(client: coord.Client, acquired: Acquired) -> None:
+    def work(leader: coord.Leadership) -> None:
+        acquired()
+        while not leader.lost.wait(0.1):
+            client.get("key", timeout=None)  # so that the function's own request reveals the loss
+
+    client.election("foreground", ttl=TTL).leader_only(work)()
+
+
+def transitions(client: coord.Client, acquired: Acquired) -> None:
+    led = False
+    for transition in client.election("roles", ttl=TTL).transitions():
+        if transition.leader and not led:
+            acquired()
+        led = transition.leader is not None
+
+
+def every(client: coord.Client, acquired: Acquired) -> None:
+    client.every(0.2, name="job", ttl=TTL).start(acquired).wait(timeout=None)
+
+
+def partitioner(client: coord.Client, acquired: Acquired) -> None:
+    with client.partitioner("group", shards=1, ttl=TTL) as group:
+        for _ in group.changes():
+            if group.owned:
+                acquired()
+
+
+def queue(client: coord.Client, acquired: Acquired) -> None:
+    for job in client.queue("jobs", ttl=TTL):
+        with job:
+            acquired()
+
+
+LOOPS = (run_while_leader, leader_only, transitions, every, partitioner, queue)
+
+
+def test_all_loops_continue_one_ttl_after_the_server_lost_its_data() -> None:
+    times: dict[str, list[float]] = {loop.__name__: [] for loop in LOOPS}
+    stopping = threading.Event()
+
+    def run(loop: Callable[[coord.Client, Acquired], None], client: coord.Client) -> None:
+        with suppress(ClosedError):
+            loop(client, lambda: times[loop.__name__].append(time.monotonic()))
+        assert stopping.is_set(), f"{loop.__name__} has ended"
+
+    with running("bundled") as server, ExitStack() as stack:
+        with coord.connect(server.endpoint) as setup:
+            for _ in range(200):  # the new server must not reach this revision before every client has noticed
+                setup.put("key")
+            setup.queue("jobs").put(b"before")
+        for loop in LOOPS * 2:  # an owner and a standby each
+            client = coord.connect(server.endpoint)
+            stack.callback(in_thread(partial(run, loop, client)))
+            stack.enter_context(client)
+        stack.callback(stopping.set)
+        until(lambda: all(times.values()), "all loops work")
+        with coord.connect(server.endpoint) as setup:
+            until(lambda: not len(setup.queue("jobs")), "the job is acknowledged")
+        server.kill()
+        server.lose_data()
+        server.start(wait=False)
+        restarted = time.monotonic()
+        server.wait_ready()
+        for found in times.values():
+            found.clear()
+        with coord.connect(server.endpoint) as setup:
+            setup.queue("jobs").put(b"after")
+        until(lambda: all(times.values()), "all loops work again")
+        assert [name for name, found in times.items() if found[0] < restarted + TTL] == []
+
+
+@pytest.mark.slow
+def test_a_lease_that_a_restart_renews_does_not_prove_its_holder_alive() -> None:
+    hold = (
+        "import coord, sys, time\nwith coord.connect(sys.argv[1]).unique('sync', ttl=5): print('held'); time.sleep(60)"
+    )
+    with TroubledServer() as server, coord.connect(server.url, timeout=20) as client:
+        with Actor(sys.executable, "-uc", hold, server.url) as holder:
+            holder.wait_for("held")
+            holder.kill()
+        (lease,) = client.lease.list()
+        result = in_thread(lambda: client.unique("sync").run(lambda: "ran"))
+        until(lambda: client.lease.time_to_live(lease).remaining <= 1, "the lease is about to expire")
+        server.restart()
+        assert result() == "ran"
