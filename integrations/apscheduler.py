@@ -1,30 +1,52 @@
 """APScheduler 3: jobs that run in one process, although several have the same scheduler.
 
-The scheduler of every process starts, but is paused. An election resumes it in the process that leads, and pauses it
-when leadership is lost.
+The scheduler of every process runs, but only the leader of an election processes jobs. For job stores in memory, the
+leader records the time of its last run, so that its successor neither repeats a run nor skips one.
 """
 
 from __future__ import annotations
 
-from typing import TypeVar
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from math import inf
+from typing import Any, TypeVar
 
 import coord
+from coord.errors import TRANSIENT, SpaceExceeded, UsageError
+from coord.integrations._leader import retry_while_leading
 
 try:
-    from apscheduler.events import EVENT_SCHEDULER_SHUTDOWN, EVENT_SCHEDULER_STARTED, SchedulerEvent
+    from apscheduler.events import (
+        EVENT_SCHEDULER_PAUSED,
+        EVENT_SCHEDULER_RESUMED,
+        EVENT_SCHEDULER_SHUTDOWN,
+        EVENT_SCHEDULER_STARTED,
+    )
+    from apscheduler.job import Job
+    from apscheduler.jobstores.base import JobLookupError
     from apscheduler.jobstores.memory import MemoryJobStore
-    from apscheduler.schedulers.base import BaseScheduler
+    from apscheduler.schedulers.base import STATE_RUNNING, BaseScheduler
 except ImportError as error:
     text = "coord.integrations.apscheduler needs APScheduler 3: pip install 'coord[apscheduler]'"
     raise ImportError(text) from error
 
 S = TypeVar("S", bound=BaseScheduler)
 
+POLL_SECONDS = 0.5
+"""How often the leader looks for jobs that other processes added. The default `misfire_grace_time` is one second."""
+
+MAX_CATCH_UP = timedelta(hours=1)
+"""How far back a leader looks for missed runs if no run is recorded, for example after the store has lost its data."""
+
 
 def lead(scheduler: S, name: str, *, ttl: float = 10) -> S:
     """Run the jobs of a scheduler in one process at a time: ``lead(scheduler, "jobs").start()``.
 
-    Call it in each process before the scheduler starts. It uses the default client; see `coord.configure`.
+    Call it in each process before the scheduler starts; until then, a running scheduler runs jobs on its own. A paused
+    scheduler leaves the election until it is resumed. It uses the default client; see `coord.configure`.
 
     Args:
         scheduler: Any scheduler of APScheduler 3.
@@ -35,32 +57,92 @@ def lead(scheduler: S, name: str, *, ttl: float = 10) -> S:
         The same scheduler.
 
     Raises:
-        UsageError: If the name is empty or `ttl` is invalid.
+        UsageError: If the name is empty, `ttl` is invalid, or `lead` was already called for this scheduler.
     """
-    election = coord.election(name, ttl=ttl)
-
-    def work(leader: coord.Leadership) -> None:
-        _skip_past_runs(scheduler)
-        scheduler.resume()
-        leader.lost.wait()
-        if scheduler.running:
-            scheduler.pause()
-
-    def started(_: SchedulerEvent) -> None:
-        scheduler.pause()  # before its first job: it looks for jobs only after this event
-        campaign = election.run_while_leader(work)
-        scheduler.add_listener(lambda _: campaign.stop(), EVENT_SCHEDULER_SHUTDOWN)
-
-    scheduler.add_listener(started, EVENT_SCHEDULER_STARTED)
+    if "_process_jobs" in vars(scheduler):
+        raise UsageError("lead() was already called for this scheduler")
+    gate = _Gate(scheduler, coord.election(name, ttl=ttl))
+    scheduler._process_jobs = gate.process_jobs  # private, but every scheduler class starts its jobs through it
+    changes = EVENT_SCHEDULER_STARTED | EVENT_SCHEDULER_PAUSED | EVENT_SCHEDULER_RESUMED | EVENT_SCHEDULER_SHUTDOWN
+    scheduler.add_listener(gate.update_campaign, changes)
+    gate.update_campaign()
     return scheduler
 
 
-def _skip_past_runs(scheduler: BaseScheduler) -> None:
-    """Continue with the next run of each job: the last leader has made the earlier ones.
+class _Gate:
+    """Lets a scheduler process its jobs only while this process leads."""
 
-    Job stores that processes share know which runs were made. Those in memory do not.
-    """
-    for alias, store in scheduler._jobstores.items():  # APScheduler has no public list of them
-        for job in scheduler.get_jobs(alias) if isinstance(store, MemoryJobStore) else ():
-            if job.next_run_time is not None:  # otherwise the job itself is paused
-                scheduler.resume_job(job.id, alias)
+    def __init__(self, scheduler: BaseScheduler, election: coord.Election) -> None:
+        self._scheduler = scheduler
+        self._election = election
+        self._key = f"apscheduler/{election.name}/last-run"
+        self._process_jobs: Callable[[], float | None] = scheduler._process_jobs
+        self._leader: coord.Leadership | None = None
+        self._campaign: Any = None
+        self._campaign_lock = threading.RLock()  # reentrant, because signal handlers call shutdown()
+
+    def update_campaign(self, _event: object = None) -> None:
+        """Campaign only while the scheduler runs: a paused leader would block all other processes."""
+        with self._campaign_lock:
+            if self._scheduler.state == STATE_RUNNING:
+                self._campaign = self._campaign or self._election.run_while_leader(self._lead)
+                return
+            campaign, self._campaign = self._campaign, None
+        if campaign is not None:
+            campaign.stop()
+
+    def process_jobs(self) -> float | None:
+        """Start the jobs that are due, if this process leads. Returns the seconds until the next call."""
+        if self._leader is None or self._leader.lost:
+            return None
+        for store in self._memory_stores().values():  # on every call, because stores can be added at any time
+            if "get_due_jobs" not in vars(store):
+                store.get_due_jobs = partial(self._record_due_jobs, store.get_due_jobs)
+        return self._process_jobs()
+
+    def _lead(self, leader: coord.Leadership) -> None:
+        stored = retry_while_leading(leader, lambda: leader.txn().get(self._key).commit().range(0))
+        if stored is None:
+            return
+        self._skip_runs_until(
+            datetime.fromisoformat(stored.first.value.decode()) if stored.first else datetime.now(UTC) - MAX_CATCH_UP
+        )
+        self._leader = leader
+        while not leader.lost:
+            if self._scheduler.running:
+                self._scheduler.wakeup()
+            leader.lost.wait(POLL_SECONDS)
+
+    def _memory_stores(self) -> dict[str, MemoryJobStore]:
+        """The job stores that do not know which runs other processes have started."""
+        stores = self._scheduler._jobstores.copy()  # APScheduler has no public list of them
+        return {alias: store for alias, store in stores.items() if isinstance(store, MemoryJobStore)}
+
+    def _record_due_jobs(self, get_due_jobs: Callable[[datetime], list[Job]], now: datetime) -> list[Job]:
+        """Return the due jobs of a store, after recording that all runs up to `now` are started.
+
+        APScheduler logs an exception and leaves the jobs due, so the next poll retries.
+        """
+        jobs, leader = get_due_jobs(now), self._leader
+        if jobs and leader is not None:
+            try:
+                leader.put(self._key, now.isoformat(), timeout=POLL_SECONDS)
+            except (*TRANSIENT, SpaceExceeded):
+                # A run needs no record if its grace time ends before another process can take over.
+                if any((job.misfire_grace_time or inf) >= leader.remaining() for job in jobs):
+                    raise
+        return jobs
+
+    def _skip_runs_until(self, last_run: datetime) -> None:
+        """Skip the runs that earlier leaders started. APScheduler applies `misfire_grace_time` to the later ones."""
+        scheduler = self._scheduler
+        for alias in self._memory_stores():
+            for job in scheduler.get_jobs(alias):
+                if job.next_run_time is None or job.next_run_time > last_run:
+                    continue
+                following = job.trigger.get_next_fire_time(None, last_run + timedelta(microseconds=1))
+                with suppress(JobLookupError):  # removed by another thread
+                    if following is not None and following > last_run:
+                        job.modify(next_run_time=following)
+                    else:
+                        job.remove()

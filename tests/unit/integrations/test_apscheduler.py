@@ -1,0 +1,109 @@
+"""Several APScheduler schedulers and a server in this process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
+from apscheduler.schedulers.asyncio import AsyncIOScheduler
+from apscheduler.schedulers.background import BackgroundScheduler
+
+import coord
+from coord.integrations.apscheduler import lead
+from tests.waiting import until
+
+ran: list[str] = []
+NewScheduler = Callable[..., Any]
+
+
+def record(name: str) -> None:
+    ran.append(name)
+
+
+@pytest.fixture(autouse=True)
+def election() -> Iterator[coord.Election]:
+    ran.clear()
+    with coord.connect("memory://") as client, coord.use_as_default(client):
+        yield client.election("jobs")
+
+
+@pytest.fixture
+def new_scheduler(election: coord.Election) -> Iterator[NewScheduler]:
+    made = []
+
+    def make(**options: Any) -> Any:
+        made.append(BackgroundScheduler(timezone="UTC", job_defaults={"misfire_grace_time": 3600}, **options))
+        return made[-1]
+
+    yield make
+    for scheduler in made:
+        if scheduler.running:
+            scheduler.shutdown()
+
+
+@pytest.mark.parametrize(
+    "steps", ["lead start resume", "lead start_paused resume", "start lead", "lead start pause resume"]
+)
+def test_a_standby_runs_no_jobs(steps: str, election: coord.Election) -> None:
+    async def main() -> None:
+        scheduler = AsyncIOScheduler(timezone="UTC")
+        special = {"lead": lambda: lead(scheduler, "jobs"), "start_paused": lambda: scheduler.start(paused=True)}
+        with election.lead():
+            for step in steps.split():
+                (special.get(step) or getattr(scheduler, step))()
+            job = scheduler.add_job(record, args=["job"], misfire_grace_time=3600)
+            await asyncio.sleep(0)  # the scheduler's wakeup is already in the loop's queue
+            assert scheduler.get_jobs() == [job]
+        await asyncio.to_thread(until, lambda: ran == ["job"], "the new leader runs the job")
+        scheduler.shutdown()
+        await asyncio.sleep(0)
+
+    asyncio.run(main())
+
+
+def test_a_paused_scheduler_does_not_block_the_others(new_scheduler: NewScheduler, election: coord.Election) -> None:
+    scheduler = lead(new_scheduler(), "jobs")
+    scheduler.start()
+    until(election.leader, "it leads")
+    scheduler.pause()
+    assert election.candidates() == []
+    with pytest.raises(coord.UsageError, match="already"):
+        lead(scheduler, "jobs")
+
+
+def test_the_leader_runs_a_job_that_a_standby_adds(new_scheduler: NewScheduler, tmp_path: Path) -> None:
+    leader, standby = (
+        lead(new_scheduler(jobstores={"default": SQLAlchemyJobStore(f"sqlite:///{tmp_path}/jobs")}), "jobs")
+        for _ in range(2)
+    )
+    leader.start()
+    leader.add_job(record, args=["leader"])
+    until(lambda: ran and not leader.get_jobs(), "the leader is idle")
+    standby.start()
+    standby.add_job(record, "date", run_date=datetime.now(UTC) + timedelta(seconds=0.3), args=["standby"])
+    until(lambda: ran == ["leader", "standby"], "the job has run")
+
+
+@pytest.mark.parametrize("trigger", ["date", "interval"])
+def test_a_successor_makes_up_missed_runs_and_repeats_none(trigger: str, new_scheduler: NewScheduler) -> None:
+    def add(scheduler: Any, name: str, due: datetime) -> None:
+        options = {"run_date": due} if trigger == "date" else {"days": 1, "start_date": due, "next_run_time": due}
+        scheduler.add_job(record, trigger, args=[name], **options)
+
+    first, second = lead(new_scheduler(), "jobs"), lead(new_scheduler(), "jobs")
+    due = datetime.now(UTC)
+    for scheduler in first, second:
+        add(scheduler, "before", due)
+    first.start()
+    until(lambda: ran, "the first leader has run the job")
+    first.shutdown()
+    add(second, "during the failover", datetime.now(UTC))
+    second.start()
+    until(lambda: "during the failover" in ran, "the run is made up")
+    second.shutdown()
+    assert ran == ["before", "during the failover"]
