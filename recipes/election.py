@@ -897,10 +897,11 @@ class AsyncElection(Contended):
             election = self._named(name.fill((*before, None, *after), kwargs))
 
             @wraps(function)
-            async def work(leader: AsyncLeadership) -> R:
-                return cast(R, await async_call(function, *before, leader, *after, **kwargs))
+            async def work(leader: AsyncLeadership) -> Any:
+                return await async_call(function, *before, leader, *after, **kwargs)
 
-            return await election._work(self._client.port, self._stored_value(None), work, self._timeout)
+            result: R = await election._work(self._client.port, self._stored_value(None), work, self._timeout)
+            return result
 
         return _with_run(leading)
 

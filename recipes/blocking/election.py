@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial, wraps
-from typing import Any, ClassVar, Concatenate, cast, overload
+from typing import Any, ClassVar, Concatenate, overload
 
 from coord import events
 from coord.callables import call, check_callback, parameters
@@ -307,10 +307,11 @@ class Election(Contended):
             election = self._named(name.fill((*before, None, *after), kwargs))
 
             @wraps(function)
-            def work(leader: Leadership) -> R:
-                return cast(R, call(function, *before, leader, *after, **kwargs))
+            def work(leader: Leadership) -> Any:
+                return call(function, *before, leader, *after, **kwargs)
 
-            return election._work(self._client.port, self._stored_value(None), work, self._timeout)
+            result: R = election._work(self._client.port, self._stored_value(None), work, self._timeout)
+            return result
 
         return _with_run(leading)
 
