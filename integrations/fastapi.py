@@ -23,6 +23,8 @@ try:
     from starlette.exceptions import HTTPException
     from starlette.requests import HTTPConnection, Request
     from starlette.responses import JSONResponse
+
+    from coord.integrations._request_locks import RequestLocks, request_locks
 except ImportError as error:
     raise ImportError("coord.integrations.fastapi needs FastAPI or Starlette: pip install 'coord[fastapi]'") from error
 
@@ -63,6 +65,7 @@ class Coord:
         self._jobs: dict[str, Callable[[], object]] = {}
         self._client: aio.Client | None = None
         self._serving: Any = None
+        self._has_locks = False
 
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncIterator[None]:
@@ -83,7 +86,8 @@ class Coord:
                         self._serving = client.serving(
                             self._service, self._address, drain=self._drain, metadata=self._metadata
                         )
-                    yield
+                    async with request_locks(app if self._has_locks else None):
+                        yield
                 finally:
                     if self._serving:
                         await self._serving.close()
@@ -101,14 +105,18 @@ class Coord:
 
     def lock(
         self, name: str, *, timeout: float = 0, ttl: float = 10
-    ) -> Callable[[HTTPConnection], AsyncIterator[aio.Guard]]:
+    ) -> Callable[[HTTPConnection], Awaitable[aio.Guard]]:
         """A dependency that holds a lock during the request: ``held: Guard = Depends(coord.lock("report/{id}"))``.
 
         The name may refer to parameters of the path. If the lock is not free within `timeout` seconds, the response has
         the status 409, and 503 if coord's server does not answer.
-        """
 
-        async def dependency(connection: HTTPConnection) -> AsyncIterator[aio.Guard]:
+        The lock covers the endpoint and its streamed body, but not background tasks. It is released before the last
+        byte of the response is sent. If the request is cancelled, it is held until the request's threads have ended.
+        """
+        self._has_locks = True
+
+        async def dependency(connection: HTTPConnection) -> aio.Guard:
             try:
                 wanted = name.format_map(connection.path_params)
             except KeyError as missing:
@@ -116,6 +124,7 @@ class Coord:
                     f"the lock {name!r} refers to {missing}, which is not a parameter of the path"
                 ) from None
             lock = (await self.client()).lock(wanted, ttl=ttl)
+            locks = RequestLocks.of(connection.scope)
             try:
                 held = await lock.acquire(timeout=timeout)
             except CoordError as error:
@@ -123,8 +132,8 @@ class Coord:
                     raise HTTPException(409, f"{wanted!r} is locked by another request or program") from error
                 logger.warning("a request failed, because the lock %r could not be acquired: %s", wanted, error)
                 raise HTTPException(503, f"the lock {wanted!r} cannot be acquired at the moment") from error
-            async with held:
-                yield held
+            await locks.hold(held)
+            return held
 
         return dependency
 
@@ -198,7 +207,7 @@ class Coord:
         return function
 
     async def ready(self, request: Request) -> JSONResponse:
-        """Endpoint for readiness probes, without a request to coord's server: status 200, or 503 if it is away."""
+        """Endpoint for readiness probes that never waits: status 200, or 503 while coord's server is unreachable."""
         health = (await self.client()).health
         ready = health.ok and not (self._serving and self._serving.leaving)
         return JSONResponse({"ready": ready, "coord": health.state.value}, 200 if ready else 503)

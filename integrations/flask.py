@@ -50,6 +50,6 @@ class Coord:
         app.extensions["coord"] = self
 
     def ready(self) -> tuple[dict[str, object], int]:
-        """View for readiness probes, without a request to coord's server: status 200, or 503 if it is away."""
+        """View for readiness probes that never blocks: status 200, or 503 while coord's server is unreachable."""
         health = coord.default_client().health
         return {"ready": health.ok, "coord": health.state.value}, 200 if health.ok else 503

@@ -123,6 +123,8 @@ class HasPort(Protocol):
 class Background(Protocol):
     """A background program of a client; see `coord.client.background`."""
 
+    outlasts_close: bool
+
     @property
     def running(self) -> bool:
         """Whether the program runs."""

@@ -18,8 +18,8 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from types import TracebackType
-from typing import Any, ClassVar, Self
+from types import FrameType, TracebackType
+from typing import Any, ClassVar, Final, Self
 
 from coord import events
 from coord.builder import TxnBuilder
@@ -29,10 +29,13 @@ from coord.ops import Attribute, Compare, Relation, Txn
 from coord.port import Port, Session
 from coord.program import run_blocking
 from coord.recipes._common import Seconds, Timeout, call_deadline, seconds
+from coord.recipes._generators import enclosing_generator, is_advancing
 from coord.recipes._wait_queue import Ownership
 from coord.waiting import Mailbox
 
 logger = logging.getLogger("coord.lock")
+
+GENERATOR_POLL_SECONDS: Final = 0.005
 
 
 class GuardBase:
@@ -474,7 +477,7 @@ class AsyncLost:
 class AsyncHeld(GuardBase):
     """A guard for asyncio. If ownership is lost, its block is cancelled and then raises `LockLost`."""
 
-    __slots__ = ("_answering", "_block", "_cancelled", "_earlier_cancellations", "_loop", "_lost")
+    __slots__ = ("_answering", "_block", "_cancelled", "_earlier_cancellations", "_generator", "_loop", "_lost")
 
     def __init__(
         self, port: Port, name: str, ownership: Ownership, on_lost: Callable[[Any], object] | None = None
@@ -482,6 +485,7 @@ class AsyncHeld(GuardBase):
         self._loop = asyncio.get_running_loop()
         self._lost = AsyncLost(ownership.ticket.session)
         self._block: asyncio.Task[Any] | None = None  # the task inside of the block
+        self._generator: FrameType | None = None  # of the async generator that contains the block
         self._earlier_cancellations = 0  # of that task, when it entered the block
         self._cancelled = False  # by the guard
         self._answering: asyncio.Future[Any] | None = None  # an on_lost that is a coroutine, while it runs
@@ -508,12 +512,13 @@ class AsyncHeld(GuardBase):
         self.check()
         self._block = asyncio.current_task()
         self._earlier_cancellations = self._block.cancelling() if self._block is not None else 0
+        self._generator = enclosing_generator(self._block)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        task, self._block = self._block, None
+        task, self._block, self._generator = self._block, None, None
         only_ours = self._cancelled and task is not None and task.uncancel() <= self._earlier_cancellations
         self._cancelled = False
         cancelled = only_ours and isinstance(error, asyncio.CancelledError)
@@ -553,9 +558,35 @@ class AsyncHeld(GuardBase):
 
     def _cancel_block(self) -> None:
         """Cancel the block, unless it is the caller; only on the event loop."""
-        if self._block is not None and not self._cancelled and self._block is not asyncio.current_task():
-            self._cancelled = True
-            self._block.cancel(f"{self.kind.lower()} {self.name!r} was lost")
+        if self._block is None or self._cancelled or self._block is asyncio.current_task():
+            return
+        if self._generator is not None and enclosing_generator(asyncio.current_task()) is self._generator:
+            return
+        if self._generator is None or not self._cancel_generator():
+            self._cancel(self._block)
+
+    def _cancel_generator(self, idle_at: int = -1) -> bool:
+        """Cancel the task that advances the block's generator; returns False if there is none yet.
+
+        Python reports nothing when a generator is resumed, so an idle one is polled until it moves.
+        """
+        frame = self._generator
+        if frame is None:
+            return False
+        if frame.f_lasti != idle_at:
+            task = next((each for each in asyncio.all_tasks(self._loop) if is_advancing(each, frame)), None)
+            if task is not None:
+                if not (self._cancelled and task is self._block):
+                    self._cancel(task)
+                return True
+        self._loop.call_later(GENERATOR_POLL_SECONDS, self._cancel_generator, frame.f_lasti)
+        return False
+
+    def _cancel(self, task: asyncio.Task[Any]) -> None:
+        if task is not self._block:
+            self._block, self._earlier_cancellations = task, task.cancelling()
+        self._cancelled = True
+        task.cancel(f"{self.kind.lower()} {self.name!r} was lost")
 
 
 @contextmanager

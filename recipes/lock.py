@@ -112,12 +112,12 @@ class Guards(dict[T, object]):
 
     __slots__ = ("__weakref__",)
 
-    def take(self, caller: object, otherwise: Callable[[object], bool] | None = None) -> T | None:
-        """Remove and return the newest guard of `caller`, else the newest whose acquirer satisfies `otherwise`."""
+    def take(self, caller: object, otherwise: Callable[[object], bool] | None = None, oldest: bool = False) -> T | None:
+        """Remove and return the newest guard of `caller`, else the newest (or `oldest`) that `otherwise` accepts."""
         newest_first = list(reversed(self.copy().items()))
         own = [guard for guard, acquirer in newest_first if acquirer == caller]
         others = [guard for guard, acquirer in newest_first if otherwise is not None and otherwise(acquirer)]
-        for guard in (*own, *others):
+        for guard in (*own, *(reversed(others) if oldest else others)):
             if self.pop(guard, False) is not False:
                 return guard
         return None
@@ -221,7 +221,8 @@ class AsyncAcquirable(Contended, Generic[A]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         caller = self._caller()
-        guard = self._entered.take(caller, anybody)
+        # If another task entered the block: the oldest guard may be lost, and the newest belong to its successor.
+        guard = self._entered.take(caller, anybody, oldest=True)
         if guard is None:
             raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name)
         # As with locks of `threading`, the block may have released its lock and acquired it again.

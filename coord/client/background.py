@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from coord.client import fork
 from coord.client.history import HealthMonitor
+from coord.client.keeper_thread import before_exit
 from coord.client.port import BlockingPort, PortBase
 from coord.errors import CallTimeout, ClosedError, ForkedError
 from coord.model import Health
@@ -43,7 +44,13 @@ class Handle:
         port: The port of the client.
         program: The program.
         name: For the log and the name of the thread.
+
+    Attributes:
+        outlasts_close: Closing the client and exiting wait for the program without a limit. It owns something while
+            it runs a user's function, and revoking the leases earlier would admit a second owner.
     """
+
+    outlasts_close = False
 
     def __init__(self, port: BlockingPort, program: Program, name: str) -> None:
         self.name = name
@@ -120,6 +127,7 @@ class Programs:
         self._port = port
         self._handles: dict[Handle, None] = {}
         self._closed = False
+        before_exit[self] = Programs._finish_work
 
     def start(self, program: Program, *, name: str) -> Handle:
         """Run `program` in a thread until it ends, is stopped, or the client is closed.
@@ -151,7 +159,15 @@ class Programs:
         for handle in handles:
             ended = handle.stop(timeout=max(0.0, deadline - time.monotonic()))
             if not ended and handle._thread is not threading.current_thread() and not _process_is_exiting():
-                logger.warning("the background program %r has not ended in time", handle.name)
+                _log_overdue(handle)
+        self._finish_work()
+
+    def _finish_work(self) -> None:
+        handles = [each for each in tuple(self._handles) if each.outlasts_close]
+        for handle in handles:
+            handle.end()
+        for handle in handles:
+            handle.stop(timeout=None)
 
 
 class AsyncHandle:
@@ -161,7 +177,12 @@ class AsyncHandle:
         port: The port of the client.
         program: The program.
         name: For the log and the name of the task.
+
+    Attributes:
+        outlasts_close: As in `Handle`.
     """
+
+    outlasts_close = False
 
     def __init__(self, port: Port, program: Program, name: str) -> None:
         self.name = name
@@ -272,7 +293,15 @@ class AsyncPrograms:
             await asyncio.wait([handle._task for handle in handles], timeout=STOP_SECONDS)
         for handle in handles:
             if handle.running:
-                logger.warning("the background program %r has not ended in time", handle.name)
+                _log_overdue(handle)
+        for handle in handles:
+            if handle.outlasts_close and handle.running:
+                await asyncio.wait([handle._task])
+
+
+def _log_overdue(handle: Handle | AsyncHandle) -> None:
+    consequence = "; waiting for it" if handle.outlasts_close else ""
+    logger.warning("the background program %r has not ended in time%s", handle.name, consequence)
 
 
 def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]) -> Program:

@@ -7,6 +7,7 @@ watches and the keeper of its leases.
 
 from __future__ import annotations
 
+import threading
 import warnings
 from collections.abc import AsyncIterator, Callable, Sequence
 from datetime import timedelta
@@ -27,6 +28,7 @@ from coord.client.lease_session import Session
 from coord.client.leases import AsyncLeases, whole_seconds
 from coord.client.maintenance import AsyncMaintenance
 from coord.client.port import AsyncPort
+from coord.client.probe import start_probe
 from coord.client.retry import Timeout
 from coord.client.watch import AsyncWatch, OnCompacted, watch_spec
 from coord.clock import now
@@ -58,6 +60,7 @@ class ClientBase:
 
     _core: Core
     _place: connection_url.ServerAddress
+    _probe: threading.Thread | None = None
 
     def __init__(self, *, namespace: str | bytes, timeout: Timeout) -> None:
         self._namespace = to_bytes(namespace)
@@ -102,11 +105,16 @@ class ClientBase:
 
     @property
     def health(self) -> Health:
-        """Whether the servers answer, for readiness probes. This makes no request.
+        """Whether the servers answer, for readiness probes. Reading it never blocks.
 
-        It is updated by the calls, lease renewals and watches of this client.
+        It is updated by the calls, lease renewals and watches of this client. While it is not `ok`, reading it also
+        sends a request in the background, so that an idle client recovers.
         """
-        return self._history.monitor.health
+        health = self._history.monitor.health
+        if not health.ok and not self.closed and not (self._probe and self._probe.is_alive()):
+            revive = None if self._place.local is None else self._place.revive
+            self._probe = start_probe(self._core.settings, self._history, revive)
+        return health
 
     def _limits(self, timeout: Timeout) -> tuple[float | None, bool]:
         return retry.limits(timeout, self._timeout, now())
@@ -206,7 +214,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Close the client: stop background programs, deregister instances, revoke the leases and end all calls.
 
         Calls that wait raise `ClosedError`. Writes that were sent and not answered raise `OutcomeUnknown`. This takes a
-        few seconds at most, whatever the servers do, and continues if it is interrupted. Closing again is harmless.
+        few seconds at most, whatever the servers do, and continues if it is interrupted. Only a periodic job's run in
+        progress is awaited without a limit. Closing again is harmless.
         """
         try:
             if self._programs is not None:

@@ -367,9 +367,14 @@ class _Workers:
 _drivers: Final[weakref.WeakSet[_Driver]] = weakref.WeakSet()
 _finalized_child = 0  # id of the process in which multiprocessing was told to call `_revoke_at_end_of_child`
 
+before_exit: Final[weakref.WeakKeyDictionary[Any, Callable[[Any], None]]] = weakref.WeakKeyDictionary()
+"""Objects whose work needs the leases, each with the function that finishes that work."""
+
 
 def _revoke_at_exit() -> None:
-    """Revoke all leases of this process, so that nobody has to wait until they expire. It takes a limited time."""
+    """Revoke all leases of this process, so that nobody has to wait until they expire."""
+    for owner, finish in list(before_exit.items()):
+        finish(owner)
     drivers = [driver for driver in _drivers if driver.thread is not None]
     for driver in drivers:
         driver.stop(_EXIT_SECONDS / 1.5)

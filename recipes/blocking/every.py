@@ -112,14 +112,16 @@ class Every:
 
         It continues until the handle is stopped or the client is closed. An exception of the function is recorded and
         logged, and the next run follows as usual. A function that gets the guard should return when ``lost`` is set:
-        before another process can lead, and when the job is stopped.
+        before another process can lead, and when the job is stopped. Closing the client waits for a run in progress.
 
         Raises:
             UsageError: If the function cannot be called this way.
             ClosedError: If the client was closed.
         """
         self._check(function)
-        return self._client.background(functools.partial(self._program, function=function), name=f"every {self.name}")
+        job = self._client.background(functools.partial(self._program, function=function), name=f"every {self.name}")
+        job.outlasts_close = True
+        return job
 
     def run(self, function: Callable[..., object]) -> None:
         """Do the same as `start`, but in the calling thread or task, for a process that does nothing else.

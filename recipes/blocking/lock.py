@@ -105,7 +105,8 @@ class Acquirable(Contended, Generic[A]):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         caller = self._caller()
-        guard = self._entered.take(caller, anybody)
+        # If another task entered the block: the oldest guard may be lost, and the newest belong to its successor.
+        guard = self._entered.take(caller, anybody, oldest=True)
         if guard is None:
             raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name)
         # As with locks of `threading`, the block may have released its lock and acquired it again.

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import pickle
 import threading
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -447,5 +448,53 @@ def test_a_block_entered_in_one_task_may_be_left_in_another() -> None:
         assert keys(place)
         await asyncio.create_task(lock.__aexit__(None, None, None))
         assert keys(place) == []
+
+    run(program())
+
+
+@pytest.mark.parametrize("idle", [False, True], ids=["while it waits", "while it is idle"])
+def test_a_loss_stops_a_generator_that_is_advanced_by_different_tasks(idle: bool) -> None:
+    async def program() -> None:
+        client = Place().client()
+
+        @asynccontextmanager
+        async def locked() -> AsyncIterator[None]:
+            async with AsyncLock(client, "stock"):
+                yield
+
+        async def rows() -> AsyncIterator[int]:
+            async with locked():
+                yield 1
+                await asyncio.Event().wait()
+
+        async def following(items: AsyncIterator[int]) -> int | None:
+            return await anext(items, None)
+
+        items = rows()
+        assert await asyncio.create_task(following(items)) == 1
+        if idle:
+            lose_from_a_thread(client)
+            await turns()
+        step = asyncio.create_task(following(items))
+        if not idle:
+            await turns()
+            lose_from_a_thread(client)
+        with pytest.raises(LockLost):
+            await step
+
+    run(program())
+
+
+def test_a_lost_block_that_ends_in_another_task_does_not_release_its_successor() -> None:
+    async def program() -> None:
+        client = Place().client()
+        lock = AsyncLock(client, "stock")
+        first = await asyncio.create_task(lock.__aenter__())
+        take_away(client.place, first, "delete")
+        second = await asyncio.create_task(lock.__aenter__())
+        with pytest.raises(LockLost):
+            await lock.__aexit__(None, None, None)
+        assert keys(client.place) == [second.key]
+        await lock.__aexit__(None, None, None)
 
     run(program())

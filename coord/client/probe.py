@@ -1,0 +1,41 @@
+"""Finds out whether unreachable servers are back, for a client that makes no other requests.
+
+A load balancer sends no traffic to a process that is not ready. If only traffic could clear the state, the process
+would never become ready again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Callable
+from typing import Final
+
+from coord.client import calls
+from coord.client.blocking.connection import Connection
+from coord.client.endpoints import Settings
+from coord.client.history import History
+from coord.clock import now
+from coord.errors import CoordError
+
+logger = logging.getLogger("coord.connection")
+
+PROBE_SECONDS: Final = 2.0
+
+
+def start_probe(
+    settings: Settings, history: History, revive: Callable[[float | None], None] | None
+) -> threading.Thread:
+    """Send one request in a new thread. Its connection reports the outcome to the health monitor of `history`."""
+
+    def probe() -> None:
+        with contextlib.closing(Connection(settings, history, unreachable=revive)) as connection:
+            try:
+                connection.unary(calls.members(linearizable=True), deadline=now() + PROBE_SECONDS)
+            except CoordError as error:
+                logger.debug("a health probe failed: %s", error)
+
+    thread = threading.Thread(target=probe, name="coord-probe", daemon=True)
+    thread.start()
+    return thread

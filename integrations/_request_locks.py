@@ -1,0 +1,159 @@
+"""ASGI middleware that owns the locks of requests.
+
+A dependency cannot own them. Depending on FastAPI's version it exits before the body is streamed or after the
+background tasks, and a cancelled request unwinds it while a ``def`` endpoint is still running in its thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import math
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Final
+
+import anyio
+from starlette.applications import Starlette
+from starlette.datastructures import Headers
+from starlette.routing import Router
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from coord import aio
+from coord.errors import UsageError
+
+logger = logging.getLogger("coord.fastapi")
+
+SCOPE_KEY: Final = "coord.locks"
+
+UNWIND_SECONDS: Final = 0.25
+"""How long a cancellation waits for the locks to be released. After that, a thread finishes in the background."""
+
+
+class RequestLocks:
+    """The locks of one request, held until the response is complete or the request's code has ended."""
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        self._locked = False
+        self._blocks = AsyncExitStack()
+        self._cancel_scope = anyio.CancelScope()
+        self._abandoned = False
+        self._unsent_bytes = math.inf
+        self._withheld: list[Message] = []
+
+    @staticmethod
+    def of(scope: Scope) -> RequestLocks:
+        """Return the locks of a request.
+
+        Raises:
+            UsageError: If the middleware is not installed.
+        """
+        if SCOPE_KEY not in scope:
+            raise UsageError("create lock dependencies before startup, and pass the application: coord.lifespan(app)")
+        locks: RequestLocks = scope[SCOPE_KEY]
+        return locks
+
+    async def hold(self, guard: aio.Guard) -> None:
+        """Take over an acquired lock. Losing it cancels the calling task."""
+        await self._blocks.enter_async_context(guard)
+        self._locked = True
+
+    async def run(self, app: ASGIApp, scope: Scope, receive: Receive) -> None:
+        """Handle the request."""
+        scope[SCOPE_KEY] = self
+        async with self._blocks:
+            with self._cancel_scope:
+                await app(scope, receive, self._intercept)
+
+    async def cancel(self, task: asyncio.Task[None]) -> None:
+        """Pass the caller's cancellation on to the task in `run`."""
+        self._abandoned = True
+        task.add_done_callback(_log_failure)
+        if self._locked or anyio.current_effective_deadline() == -math.inf:
+            self._cancel_scope.cancel()  # unlike Task.cancel(), this waits for worker threads
+        else:
+            task.cancel()
+        with anyio.CancelScope(shield=True):
+            await asyncio.wait([task], timeout=UNWIND_SECONDS if self._locked else None)
+
+    async def _intercept(self, message: Message) -> None:
+        """Send a message, but release the locks before the client can consider the response complete."""
+        if self._abandoned:
+            return  # whoever cancelled the request responds
+        if not self._locked:
+            await self._send(message)
+            return
+        self._withheld.append(message)
+        if message["type"] == "http.response.start":
+            self._unsent_bytes = _body_length(message)
+            if self._unsent_bytes < math.inf:
+                return  # sent with the body, so that a lost lock can still become an error response
+        elif message["type"] in ("http.response.body", "http.response.pathsend"):
+            self._unsent_bytes -= len(message.get("body", b""))
+            if not message.get("more_body"):
+                self._locked = False
+                await self._blocks.aclose()
+            elif self._unsent_bytes <= 0:
+                return
+        while self._withheld:
+            await self._send(self._withheld.pop(0))
+
+
+def _body_length(start: Message) -> float:
+    if start["status"] in (204, 304):
+        return 0
+    return float(Headers(raw=list(start.get("headers", ()))).get("content-length", math.inf))
+
+
+def _log_failure(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and task.exception() is not None:
+        logger.error("a request failed after it was cancelled", exc_info=task.exception())
+
+
+class LockMiddleware:
+    """Runs each request in a task of its own, which can outlive the cancellation of the request."""
+
+    def __init__(self, app: ASGIApp, running: set[asyncio.Task[None]]) -> None:
+        self.app = app
+        self._running = running
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        locks, context = RequestLocks(send), contextvars.copy_context()
+        task = asyncio.create_task(locks.run(self.app, scope, receive), context=context)
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            await locks.cancel(task)
+            raise
+        finally:
+            for variable, value in context.items():  # outer middleware may read what the endpoint has set
+                variable.set(value)
+        task.result()
+
+
+@asynccontextmanager
+async def request_locks(app: object) -> AsyncIterator[None]:
+    """Install the middleware below all others of `app`. On exit, wait for requests whose code is still running."""
+    running: set[asyncio.Task[None]] = set()
+    originals = [(router, router.middleware_stack) for router in _routers(app)]
+    for router, original in originals:
+        router.middleware_stack = LockMiddleware(original, running)
+    try:
+        yield
+    finally:
+        for router, original in originals:
+            router.middleware_stack = original
+        if running:
+            await asyncio.wait(running)
+
+
+def _routers(app: object) -> Iterator[Router]:
+    """The routers of an application and of those mounted in it, which may have timeout middleware of their own."""
+    if isinstance(app, Starlette):
+        yield app.router
+        for route in app.routes:
+            yield from _routers(getattr(route, "app", None))

@@ -1,0 +1,59 @@
+"""A periodic job that runs in a thread keeps its leadership until the run has ended, however the program shuts down."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.waiting import PATIENCE
+
+PROGRAM = """
+import asyncio, sys, threading, time
+import coord
+from coord.client import background
+
+background.STOP_SECONDS = 0.01
+url, started = sys.argv[1], threading.Event()
+
+def job(held):
+    started.set()
+    while not held.lost and not stopping.is_set():
+        time.sleep(0.01)
+    time.sleep(0.5)
+    print(held.state.name, flush=True)
+
+stopping = threading.Event()
+"""
+
+ENDINGS = {
+    "close": """
+with coord.connect(url) as client:
+    client.every("20ms", name="job", guard="held").start(job)
+    started.wait()
+""",
+    "exit": """
+client = coord.connect(url)
+client.every("20ms", name="job", guard="held").start(job)
+started.wait()
+""",
+    "lifespan": """
+from coord.integrations.fastapi import Coord
+
+async def main():
+    bound = Coord(url=url)
+    bound.every("20ms", name="job", guard="held")(job)
+    async with bound.lifespan():
+        await asyncio.to_thread(started.wait)
+        stopping.set()
+
+asyncio.run(main())
+""",
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS.values(), ids=ENDINGS)
+def test_shutdown_waits_for_the_run_in_progress(coord_server, coord_client, ending):
+    command = [sys.executable, "-c", PROGRAM + ending, coord_server.url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=False)
+    assert (done.returncode, done.stdout) == (0, "HELD\n"), done.stderr
+    assert coord_client.lease.list() == ()

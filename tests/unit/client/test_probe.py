@@ -1,0 +1,19 @@
+"""The health of a client that makes no requests of its own."""
+
+import pytest
+
+import coord
+from coord.client import history
+from tests.any_client import KINDS, any_client
+from tests.waiting import until
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_health_recovers_without_traffic(coord_server, monkeypatch, kind):
+    monkeypatch.setattr(history, "SUSPENDED_SECONDS", 0)
+    with any_client(kind, coord_server.url) as f:
+        with coord_server.partition():
+            with pytest.raises(coord.CoordError):
+                f.do(f.client.get("key", timeout=0.3))
+            assert not f.client.health.ok
+        until(lambda: f.client.health.ok, "the client is healthy again")

@@ -1,0 +1,169 @@
+"""When a request's lock is released. The applications are called through ASGI, to see each message as it is sent."""
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Annotated, Any
+
+import anyio
+import pytest
+from fastapi import BackgroundTasks, Depends, FastAPI, Response
+from fastapi.responses import StreamingResponse
+from fastapi.testclient import TestClient
+
+import coord
+from coord.integrations.fastapi import Coord
+from tests.waiting import PATIENCE, until
+
+
+async def get(app: Any, path: str, on_message: Callable[[Any], object] = lambda _: None) -> None:
+    async def send(message: Any) -> None:
+        on_message(message)
+
+    scope = {"type": "http", "method": "GET", "path": path, "headers": [], "query_string": b""}
+    await app(scope, asyncio.Queue[Any]().get, send)
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [
+        ("plain", [("start", False), (b"ab", False)]),
+        ("empty", [("start", False), (b"", False)]),
+        ("stream", [("start", True), (b"a", True), (b"b", True), ("end of body", True), (b"", False)]),
+        ("sized", [("start", True), (b"a", True), ("end of body", True), (b"b", False), (b"", False)]),
+    ],
+)
+def test_the_lock_covers_the_body_and_is_free_before_the_last_byte(coord_client, kind, expected):
+    bound = Coord()
+    app = FastAPI(lifespan=bound.lifespan)
+    seen = []
+
+    def note(what: object) -> None:
+        seen.append((what, coord_client.lock("report").holder() is not None))
+
+    async def body() -> AsyncIterator[bytes]:
+        yield b"a"
+        yield b"b"
+        note("end of body")
+
+    @app.get("/", dependencies=[Depends(bound.lock("report"))])
+    async def report(later: BackgroundTasks) -> Response:
+        later.add_task(note, "background")
+        if kind in ("stream", "sized"):
+            return StreamingResponse(body(), headers={"content-length": "2"} if kind == "sized" else {})
+        return Response(b"ab") if kind == "plain" else Response(status_code=204)
+
+    async def main() -> None:
+        async with bound.lifespan(app):
+            await get(app, "/", lambda message: note(message.get("body", "start")))
+
+    asyncio.run(main())
+    assert seen == [*expected, ("background", False)]
+
+
+@pytest.mark.parametrize("path", ["/endpoint", "/stream"])
+def test_a_cancelled_request_keeps_its_lock_until_its_thread_ends(coord_client, path):
+    bound = Coord()
+    app = FastAPI(lifespan=bound.lifespan, dependencies=[Depends(bound.lock("report"))])
+    started, finish = threading.Event(), threading.Event()
+    held_at_end, sent = [], list[Any]()
+
+    @app.get("/endpoint")
+    def work() -> None:
+        started.set()
+        finish.wait(PATIENCE)
+        held_at_end.append(coord_client.lock("report").holder() is not None)
+
+    @app.get("/stream")
+    async def stream() -> Response:
+        def body() -> Iterator[bytes]:
+            work()
+            yield b"late"
+
+        return StreamingResponse(body())
+
+    async def main() -> None:
+        async with bound.lifespan(app):
+            request = asyncio.create_task(get(app, path, sent.append))
+            await asyncio.to_thread(started.wait, PATIENCE)
+            request.cancel()
+            await asyncio.wait([request])
+            assert request.cancelled()
+            sent.clear()
+            asyncio.get_running_loop().call_later(0.2, finish.set)  # during the shutdown
+        assert (held_at_end, sent) == ([True], [])
+
+    asyncio.run(main())
+    assert coord_client.lock("report").holder() is None
+
+
+@pytest.mark.parametrize("library", ["asyncio", "anyio"])
+def test_requests_without_a_lock_keep_their_context_and_cancellation(coord_client, library):
+    bound = Coord()
+    app = FastAPI(lifespan=bound.lifespan)
+    bound.lock("elsewhere")
+    user = contextvars.ContextVar[str]("user")
+
+    async def main() -> None:
+        scope, task, cleaned = anyio.CancelScope(), asyncio.current_task(), []
+        assert task is not None
+
+        @app.get("/")
+        async def wait() -> None:
+            user.set("ann")
+            (task if library == "asyncio" else scope).cancel()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(0.01)  # only a cancel scope interrupts this too
+                cleaned.append(True)
+
+        async with bound.lifespan(app):
+            with scope, pytest.raises(asyncio.CancelledError):
+                await get(app, "/")
+            assert (user.get(), bool(cleaned)) == ("ann", library == "asyncio")
+
+    asyncio.run(main())
+
+
+def test_a_loss_that_only_the_release_reveals_fails_the_request(coord_client):
+    bound = Coord()
+    app = FastAPI(lifespan=bound.lifespan)
+
+    @app.get("/")
+    async def report(held: Annotated[coord.aio.Guard, Depends(bound.lock("report"))]) -> None:
+        coord_client.delete(held.key)
+
+    with TestClient(app, raise_server_exceptions=False) as browser:
+        assert browser.get("/").status_code == 500
+
+
+def test_a_timeout_in_a_mounted_application_does_not_free_the_lock(coord_client):
+    bound = Coord()
+    app, mounted = FastAPI(lifespan=bound.lifespan), FastAPI()
+    app.mount("/v1", mounted)
+    started, finish = threading.Event(), threading.Event()
+
+    def time_limit(app: Any) -> Any:
+        async def limited(scope: Any, receive: Any, send: Any) -> None:
+            request = asyncio.create_task(app(scope, receive, send))
+            await asyncio.to_thread(started.wait, PATIENCE)
+            request.cancel()
+            await asyncio.wait([request])
+            await Response(status_code=504)(scope, receive, send)
+
+        return limited
+
+    mounted.add_middleware(time_limit)
+
+    @mounted.get("/", dependencies=[Depends(bound.lock("report"))])
+    def report() -> None:
+        started.set()
+        finish.wait(PATIENCE)
+
+    with TestClient(app) as browser:
+        assert browser.get("/v1/").status_code == 504
+        assert coord_client.lock("report").holder() is not None
+        finish.set()
+        until(lambda: coord_client.lock("report").holder() is None, "the lock is released")
