@@ -130,6 +130,8 @@ class Client(DirectPort, Recipes):  # pyright: ignore[reportIncompatibleVariable
     "ignore::pytest.PytestUnraisableExceptionWarning",  # what is raised while a generator is being closed is lost
 )
 def test_a_signal_handler_raises(recipe: str) -> None:
+    for name in dir(Recipes):
+        getattr(Recipes, name)  # imports the recipe; an interrupted import can leave its lock held
     for number in itertools.count():
         place = Place()
         client = Client(place)
