@@ -479,8 +479,8 @@ def test_a_loss_stops_a_generator_that_is_advanced_by_different_tasks(idle: bool
         if not idle:
             await turns()
             lose_from_a_thread(client)
-        with pytest.raises(LockLost):
-            await step
+        await asyncio.wait([step])  # awaiting it directly would turn the test's own timeout into LockLost
+        assert isinstance(step.exception(), LockLost)
 
     run(program())
 
