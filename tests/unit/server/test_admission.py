@@ -18,7 +18,8 @@ def test_with_low_space_only_alarms_revocations_and_logins_of_root_are_accepted(
         replica = await bench.start()
         bench.journal.low_space = True
         bodies: list[dict[str, Any]] = [{"put": put(b"a")}, {"delete_range": DeleteRangeRequest(key=b"a")}]
-        for body in (*bodies, {"login": Login(user="ann")}):
+        bodies.append({"login": Login(user="ann")})
+        for body in bodies:
             with pytest.raises(Refused) as refused:
                 replica.propose(**body)
             assert refused.value.status == NO_SPACE
