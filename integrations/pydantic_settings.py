@@ -39,19 +39,25 @@ def live(
         CallTimeout: If coord's server does not answer and there is no `cache` file.
         UsageError: If an argument is invalid.
     """
-    base: Any = settings
+    model: Any = _with_stored_values(settings, arguments, first=False)
+    # Writes are also validated with the stored values on top, because other processes may not override them.
+    model.__coord_stored_first__ = _with_stored_values(settings, arguments, first=True)
+    return coord.config(prefix, model, **options).__enter__()
 
-    class Live(base):  # type: ignore[misc]  # checkers refuse a variable as a base class
+
+def _with_stored_values(settings: Any, arguments: Mapping[str, Any] | None, *, first: bool) -> type[BaseSettings]:
+    """A subclass whose init arguments, in which coord passes the stored values, are its first or its last source."""
+
+    class Live(settings):  # type: ignore[misc]  # checkers refuse a variable as a base class
         model_config = SettingsConfigDict(extra="ignore")
 
-        # coord passes the stored values as arguments, which usually come first. Here they come last.
         @classmethod
         def settings_customise_sources(
             cls, settings_cls: type[BaseSettings], init_settings: PydanticBaseSettingsSource, **others: Any
         ) -> tuple[PydanticBaseSettingsSource, ...]:
             given = InitSettingsSource(settings_cls, init_kwargs=dict(arguments or {}))
-            return (*super().settings_customise_sources(settings_cls, given, **others), init_settings)
+            sources = super().settings_customise_sources(settings_cls, given, **others)
+            return (init_settings, *sources) if first else (*sources, init_settings)
 
     Live.__name__ = Live.__qualname__ = settings.__name__  # for messages
-    model: type[S] = Live
-    return coord.config(prefix, model, **options).__enter__()
+    return Live

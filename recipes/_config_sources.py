@@ -39,12 +39,13 @@ from coord.recipes._config_model import (
     OnUnknownField,
     Record,
     build_model,
+    check_round_trip,
     decode_fields,
     find_field,
     flatten,
-    nest,
     parent_paths,
 )
+from coord.recipes._frozen import freeze_fields
 from coord.recipes._keys import ROOT, is_reserved
 from coord.recipes._live_view import RangeFollower
 
@@ -157,6 +158,9 @@ class Entry:
     changed: tuple[str, ...]
     texts: Mapping[str, str]
 
+    def __post_init__(self) -> None:
+        freeze_fields(self, "texts")
+
     def __hash__(self) -> int:
         return hash(self.revision)
 
@@ -259,6 +263,9 @@ class Rollout:
     percent: float
     labels: Mapping[str, str]
     fields: Mapping[str, str | None]
+
+    def __post_init__(self) -> None:
+        freeze_fields(self, "labels", "fields")
 
     def __hash__(self) -> int:
         return hash(self.id)
@@ -447,6 +454,25 @@ class Layers:
         Raises:
             ConfigInvalid: If the values do not fit the model.
         """
+        values, origins = self._merge(texts)
+        return BuiltConfig(build_model(self.model, self.schema, values), origins)
+
+    def check(self, texts: Mapping[str, str], requested: Mapping[str, Any]) -> None:
+        """Check texts before they are written. `requested` are the values by path from which new texts were made.
+
+        Raises:
+            ConfigInvalid: If the values do not fit the model.
+            UsageError: If a requested value would be read back as a different one.
+        """
+        values, _ = self._merge(texts)
+        # A model with sources of its own, such as settings, would hide an invalid value that this process overrides.
+        unmasked = getattr(self.model, "__coord_stored_first__", None)
+        if unmasked is not None:
+            check_round_trip(unmasked, self.schema, values, requested)
+        check_round_trip(self.model, self.schema, values, requested)
+
+    def _merge(self, texts: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, str]]:
+        """The value and the origin of each field, by path."""
         values: dict[str, Any] = {}
         origins: dict[str, str] = {}
         stored = Layer(STORED_ORIGIN, decode_fields(without_rollout(texts), self.schema, self._on_unknown))
@@ -455,7 +481,7 @@ class Layers:
                 del values[hidden], origins[hidden]
             values.update(layer.values)
             origins.update(dict.fromkeys(layer.values, layer.origin))
-        return BuiltConfig(build_model(self.model, self.schema, nest(values)), origins)
+        return values, origins
 
 
 def _hidden_paths(below: Mapping[str, Any], layer: Mapping[str, Any]) -> list[str]:

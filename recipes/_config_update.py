@@ -23,13 +23,12 @@ from coord.port import Port
 from coord.recipes._common import Retrier
 from coord.recipes._config_model import (
     UNTYPED,
-    Leaf,
     Record,
-    as_record,
     encode,
     find_field,
     flatten,
     json_or_text,
+    leaf_at,
     parent_paths,
 )
 from coord.recipes._config_sources import (
@@ -65,7 +64,7 @@ def requested_values(changes: Any, current: Any, schema: Record) -> dict[str, An
         raise UsageError(f"the model has no field {path!r}")
 
     found = flatten(changes, schema, refuse)
-    if isinstance(changes, Mapping) or as_record(current) is None:
+    if isinstance(changes, Mapping) or current is None:
         return found
     before = flatten(current, schema, refuse)
     return {path: value for path, value in found.items() if path not in before or before[path] != value}
@@ -84,7 +83,7 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
             continue  # none of its fields is changed
         _clear_path(after, path, schema)
         if not isinstance(value, Default):
-            after[path] = encode(value, node if isinstance(node, Leaf) else Leaf(), path)
+            after[path] = encode(value, leaf_at(schema, path), path)
     return after
 
 
@@ -104,8 +103,7 @@ def _clear_path(texts: dict[str, str], path: str, schema: Record) -> None:
             continue  # it was invalid, and is replaced by valid fields
         for part, value in parts.items():
             if part not in (path, parent) and not part.startswith(path + "/"):
-                node = find_field(schema, part)
-                texts.setdefault(part, encode(value, node if isinstance(node, Leaf) else Leaf(), part))
+                texts.setdefault(part, encode(value, leaf_at(schema, part), part))
 
 
 # --- Reading and updating the stored configuration

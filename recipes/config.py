@@ -80,6 +80,7 @@ DEFAULT_KEEP: Final = 100
 """Default number of entries in a history."""
 
 Changes = Mapping[str, Any] | Callable[[Any], Any] | None
+Values = Mapping[str, Any] | None
 Labels = Mapping[str, str] | None
 
 
@@ -376,7 +377,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         Raises:
             ConfigInvalid: If the result does not fit the model. Nothing was written.
             ConfigConflict: If someone else changed the configuration. Nothing was written.
-            UsageError: If there is no such field, or its value cannot be stored.
+            UsageError: If there is no such field, or its value would not be read back unchanged.
             CallTimeout: If the timeout passed. Nothing was written.
             OutcomeUnknown: If the change may have been written.
             RequestRefused, HistoryLost, ClosedError.
@@ -526,7 +527,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
             def computed(found: Snapshot) -> Mapping[str, str]:
                 current = self._layers.build(found.texts).value
                 values = requested_values(function(current), current, self._schema)
-                return self._validated(apply_changes(found.texts, values, self._schema))
+                return self._validated(apply_changes(found.texts, values, self._schema), values)
 
             return computed
         values = requested_values(fields if changes is None else changes, None, self._schema)
@@ -541,7 +542,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
                         fields=others,
                         revision=found.last_modified,
                     )
-            return self._validated(apply_changes(found.texts, values, self._schema))
+            return self._validated(apply_changes(found.texts, values, self._schema), values)
 
         return transform
 
@@ -557,17 +558,19 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
 
         def transform(found: Snapshot) -> Mapping[str, str]:
             goal = apply_changes(found.texts, values, self._schema)
-            return self._validated(start_rollout(found.texts, goal, name, percent, labels))
+            return self._validated(start_rollout(found.texts, goal, name, percent, labels), staged=values)
 
         return transform
 
-    def _validated(self, texts: Mapping[str, str]) -> Mapping[str, str]:
+    def _validated(
+        self, texts: Mapping[str, str], requested: Values = None, staged: Values = None
+    ) -> Mapping[str, str]:
         """The texts, if they are valid both with and without the staged values."""
-        self._layers.build(texts)
+        self._layers.check(texts, requested or {})
         rollout = parse_rollout(texts.get(ROLLOUT_PATH))
         if rollout is not None:
             try:
-                self._layers.build(rollout.apply_to(texts))
+                self._layers.check(rollout.apply_to(texts), staged or {})
             except ConfigInvalid as error:
                 raise ConfigInvalid(f"with the staged values: {error}") from error
         return texts

@@ -26,6 +26,7 @@ from coord.keys import prefix_end
 from coord.model import DEFAULT, Default, KeyValue
 from coord.port import Port
 from coord.recipes._common import PARSE_ERRORS, HasPrograms, Seconds, Timeout, call_deadline, waits
+from coord.recipes._frozen import freeze_fields
 from coord.recipes._kept_entry import AsyncKeptEntry
 from coord.recipes._keys import quoted
 from coord.recipes._live_view import AsyncLiveView, RangeFollower
@@ -60,6 +61,9 @@ class Member:
     metadata: Mapping[str, str] = field(default_factory=dict)
     revision: int = 0
     leaving: bool = False
+
+    def __post_init__(self) -> None:
+        freeze_fields(self, "metadata")
 
     def __hash__(self) -> int:
         return hash((self.party, self.id))

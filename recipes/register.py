@@ -37,6 +37,7 @@ from coord.errors import CallTimeout, CheckFailed, ClosedError, UsageError
 from coord.model import DEFAULT, KeyValue
 from coord.port import Port
 from coord.recipes._common import PARSE_ERRORS, Background, HasPrograms, Seconds, Timeout, seconds
+from coord.recipes._frozen import freeze_fields
 from coord.recipes._kept_entry import AsyncKeptEntry
 from coord.recipes._layouts import FOREIGN_LAYOUTS, Layout
 from coord.recipes._names import CallName, check_stable
@@ -89,6 +90,9 @@ class Instance:
     state: str = UP
     layout: Layout = "coord"
     _report: Callable[[Instance], None] | None = field(default=None, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        freeze_fields(self, "metadata")
 
     def __hash__(self) -> int:
         return hash((self.service, self.id))

@@ -57,7 +57,7 @@ from coord.recipes._config_update import (
 )
 from coord.recipes._live_view import FollowTask, StateFile, StateFollower
 from coord.recipes.blocking._live_view import LiveView
-from coord.recipes.config import DEFAULT_KEEP, Changes, Labels, T, logger
+from coord.recipes.config import DEFAULT_KEEP, Changes, Labels, T, Values, logger
 from coord.waiting import Mailbox, caller, in_thread
 
 if TYPE_CHECKING:
@@ -357,7 +357,7 @@ class Config(LiveView[Change[T], ConfigState[T]]):
         Raises:
             ConfigInvalid: If the result does not fit the model. Nothing was written.
             ConfigConflict: If someone else changed the configuration. Nothing was written.
-            UsageError: If there is no such field, or its value cannot be stored.
+            UsageError: If there is no such field, or its value would not be read back unchanged.
             CallTimeout: If the timeout passed. Nothing was written.
             OutcomeUnknown: If the change may have been written.
             RequestRefused, HistoryLost, ClosedError.
@@ -507,7 +507,7 @@ class Config(LiveView[Change[T], ConfigState[T]]):
             def computed(found: Snapshot) -> Mapping[str, str]:
                 current = self._layers.build(found.texts).value
                 values = requested_values(function(current), current, self._schema)
-                return self._validated(apply_changes(found.texts, values, self._schema))
+                return self._validated(apply_changes(found.texts, values, self._schema), values)
 
             return computed
         values = requested_values(fields if changes is None else changes, None, self._schema)
@@ -522,7 +522,7 @@ class Config(LiveView[Change[T], ConfigState[T]]):
                         fields=others,
                         revision=found.last_modified,
                     )
-            return self._validated(apply_changes(found.texts, values, self._schema))
+            return self._validated(apply_changes(found.texts, values, self._schema), values)
 
         return transform
 
@@ -538,17 +538,19 @@ class Config(LiveView[Change[T], ConfigState[T]]):
 
         def transform(found: Snapshot) -> Mapping[str, str]:
             goal = apply_changes(found.texts, values, self._schema)
-            return self._validated(start_rollout(found.texts, goal, name, percent, labels))
+            return self._validated(start_rollout(found.texts, goal, name, percent, labels), staged=values)
 
         return transform
 
-    def _validated(self, texts: Mapping[str, str]) -> Mapping[str, str]:
+    def _validated(
+        self, texts: Mapping[str, str], requested: Values = None, staged: Values = None
+    ) -> Mapping[str, str]:
         """The texts, if they are valid both with and without the staged values."""
-        self._layers.build(texts)
+        self._layers.check(texts, requested or {})
         rollout = parse_rollout(texts.get(ROLLOUT_PATH))
         if rollout is not None:
             try:
-                self._layers.build(rollout.apply_to(texts))
+                self._layers.check(rollout.apply_to(texts), staged or {})
             except ConfigInvalid as error:
                 raise ConfigInvalid(f"with the staged values: {error}") from error
         return texts

@@ -20,6 +20,7 @@ HEAVY = (
     "click",
     "rich",
     "yaml",
+    "pydantic",
     "fastapi",
     "django",
     "flask",

@@ -8,10 +8,11 @@ from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, IntEnum
 from pathlib import Path
-from typing import Annotated, Any, Literal, NewType, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NewType, NotRequired
 from uuid import UUID
 
 import pydantic
+from typing_extensions import TypedDict
 
 from coord.recipes._config_model import schema_of
 from coord.recipes._config_sources import Layer, Layers

@@ -1,0 +1,140 @@
+"""What `update` accepts, every other process reads back equal."""
+
+import dataclasses
+import os
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from pathlib import PurePosixPath
+from typing import Annotated, Any
+from uuid import UUID
+
+import pydantic
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+from pydantic_settings import BaseSettings
+
+import coord
+from coord.errors import ConfigInvalid, UsageError
+from coord.integrations.pydantic_settings import live
+from tests.unit.recipes.config_models import Colour, Db, Level, PydanticDb
+from tests.unit.recipes.direct import Place
+from tests.unit.recipes.stepped import Client, config, stored
+
+TEXT = st.text() | st.sampled_from(["5", "true", '"x"', "[]", "1e999", " 1"])
+FLOATS = st.floats(allow_nan=False, allow_infinity=False)
+BYTES = TEXT.map(str.encode)
+SECRETS = TEXT.map(pydantic.SecretStr)
+Tags = pydantic.RootModel[list[str]]
+
+VALUES: dict[Any, st.SearchStrategy[Any]] = {
+    str: TEXT,
+    bytes: BYTES,
+    int: st.integers(),
+    float: FLOATS,
+    bool | None: st.none() | st.booleans(),
+    int | str: st.integers() | TEXT,
+    Decimal: st.decimals(allow_nan=False, allow_infinity=False),
+    date: st.dates(),
+    datetime: st.datetimes(),
+    timedelta: st.timedeltas(timedelta(days=-9999), timedelta(days=9999)),
+    UUID: st.uuids(),
+    PurePosixPath: TEXT.map(PurePosixPath),
+    Colour: st.sampled_from(Colour),
+    Level: st.sampled_from(Level),
+    pydantic.SecretStr: SECRETS,
+    pydantic.SecretBytes: BYTES.map(pydantic.SecretBytes),
+    list[pydantic.SecretStr]: st.lists(SECRETS),
+    tuple[int, bytes]: st.tuples(st.integers(), BYTES),
+    set[date]: st.sets(st.dates()),
+    dict[int, str]: st.dictionaries(st.integers(), TEXT),
+    Db | None: st.none() | st.builds(Db, TEXT),
+    list[PydanticDb]: st.lists(st.builds(PydanticDb, host=TEXT)),
+    Tags: st.lists(TEXT).map(Tags),
+}
+
+
+def model_of(flavour: str, kind: Any) -> Any:
+    if flavour == "dataclass":
+        return dataclasses.make_dataclass("Model", [("value", kind)])
+    return pydantic.create_model("Model", __config__={"strict": flavour == "strict"}, value=(kind, ...))
+
+
+def read_back(model: Any, changes: Any) -> Any:
+    server = Place()
+    config(Client(server, 1), model).update(changes)
+    with config(Client(server, 2), model) as reader:
+        return reader.current
+
+
+@pytest.mark.parametrize("flavour", ["dataclass", "lax", "strict"])
+@settings(max_examples=150, deadline=None)
+@given(data=st.data())
+def test_a_value_of_the_declared_type_is_read_back_equal(flavour: str, data: st.DataObject) -> None:
+    kind = data.draw(st.sampled_from(list(VALUES)))
+    value = data.draw(VALUES[kind])
+    assert read_back(model_of(flavour, kind), {"value": value}).value == value
+
+
+@pytest.mark.parametrize("model", [dict, model_of("lax", Any), model_of("lax", str | bytes | float | date | list[Any])])
+@settings(max_examples=60, deadline=None)
+@given(value=st.one_of(st.binary(), st.floats(), st.dates(), TEXT, st.lists(st.dates() | st.integers() | BYTES)))
+@example(value=b"secret")
+def test_an_ambiguous_value_is_refused_or_read_back_equal(model: Any, value: Any) -> None:
+    try:
+        current = read_back(model, {"value": value})
+    except (UsageError, ConfigInvalid):
+        assert not isinstance(value, str)
+    else:
+        assert dict(current)["value"] == value
+
+
+def test_binary_data_is_stored_in_the_encoding_of_the_model() -> None:
+    model = pydantic.create_model("Model", __config__={"val_json_bytes": "base64"}, value=(bytes, ...))
+    assert read_back(model, {"value": b"\xff\x00"}).value == b"\xff\x00"
+
+
+@pytest.mark.parametrize(
+    ("model", "changes", "root"),
+    [
+        (pydantic.RootModel[dict[str, int]], {"a": 1}, {"a": 1}),
+        (pydantic.RootModel[Db], {"host": "a"}, Db("a")),
+        (Tags, {"root": ["a"]}, ["a"]),
+    ],
+)
+def test_root_models(model: Any, changes: Any, root: Any) -> None:
+    assert read_back(model, changes) == model(root)
+
+
+@pytest.mark.parametrize(
+    ("model", "value"),
+    [
+        (model_of("dataclass", Annotated[int, pydantic.Field(ge=1)]), -3),
+        (model_of("strict", bool), 1),
+        (model_of("lax", str), 5),
+    ],
+)
+def test_an_invalid_value_is_not_stored(model: Any, value: Any) -> None:
+    server = Place()
+    with pytest.raises(ConfigInvalid, match=r"^value: "):
+        config(Client(server, 1), model).update(value=value)
+    assert stored(server) == {}
+
+
+@pytest.mark.parametrize("field", ["workers", "db/port"])
+def test_settings_refuse_an_invalid_value_that_the_writer_overrides(
+    coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch, field: str
+) -> None:
+    class Settings(BaseSettings, env_prefix="APP_", env_nested_delimiter="__"):
+        password: pydantic.SecretStr
+        workers: int = pydantic.Field(1, alias="APP_THREADS")
+        db: PydanticDb = PydanticDb()
+
+    monkeypatch.setattr(os, "environ", {"APP_PASSWORD": "secret", "APP_THREADS": "2", "APP_DB__PORT": "2"})
+    writer = live(Settings, "/app/")
+    with pytest.raises(ConfigInvalid, match="valid integer"):
+        writer.update({field: "many"})
+    writer.update({field: 3})
+    assert (writer.current.workers, writer.current.db.port) == (2, 2)
+    assert [each.value for each in coord_client.range("/app/", prefix=True).items] == [b"3"]
+    writer.close()

@@ -1,0 +1,46 @@
+"""Results that all readers of a view share cannot be modified."""
+
+import copy
+import dataclasses
+from typing import Any
+
+import pydantic
+import pytest
+
+import coord
+
+
+@dataclasses.dataclass(frozen=True)
+class Limits:
+    ports: list[int]
+
+
+class Settings(pydantic.BaseModel):
+    tags: set[str] = {"a"}
+    limits: dict[str, Limits] = {"a": Limits([1])}
+
+
+def test_shared_results_are_read_only(coord_client: coord.Client) -> None:
+    with (
+        coord_client.register("orders", "127.0.0.1:1", metadata={"a": "b"}) as registration,
+        coord_client.discover("orders") as view,
+        coord_client.party("workers").join(metadata={"a": "b"}) as membership,
+        coord_client.config("/app/", Settings) as config,
+    ):
+        config.rollout({"tags": {"b"}}, labels={"zone": "a"})
+        assert config.staged is not None
+        shared: list[Any] = [
+            registration.instance.metadata,
+            view.pick().metadata,
+            membership.member.metadata,
+            config.current.tags,
+            config.current.limits,
+            config.current.limits["a"].ports,
+            config.staged.labels,
+            config.staged.fields,
+        ]
+        for container in shared:
+            with pytest.raises(TypeError, match="read-only"):
+                container.clear()
+            copy.deepcopy(container).clear()
+        assert config.current.model_dump() == Settings().model_dump()
