@@ -455,8 +455,8 @@ def check_round_trip(model: Any, schema: Record, stored: Mapping[str, Any], requ
     actual, expected = (flatten(each, schema, lambda _: None) for each in (read, meant))
     for path in requested:
         got, wanted = actual.get(path), expected.get(path)
-        kind: Any = type(got)
-        incomparable = kind is type(wanted) and kind.__eq__ is object.__eq__
+        equals: object = type(got).__eq__
+        incomparable = type(got) is type(wanted) and equals is object.__eq__
         if got != wanted and not incomparable:
             raise UsageError(
                 f"{path}: this {type(requested[path]).__name__} would be read back as a different value; "

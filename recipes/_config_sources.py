@@ -696,6 +696,8 @@ def _error_text(state: ConfigState[Any]) -> str | None:
 class ConfigFollower(RangeFollower[Change[T]]):
     """Reads a configuration and follows its changes. Only one program may use it at a time."""
 
+    _reports_every_revision = True  # a writer waits for its revision, even if it staged values for others only
+
     def __init__(self, port: Port, keys: KeyRanges, layers: Layers, process: Process) -> None:
         self.config_mirror: ConfigMirror[T] = ConfigMirror(layers, keys, process)
         super().__init__(port, keys.prefix, keys.end, self.config_mirror, "a configuration")

@@ -152,6 +152,9 @@ class RangeFollower(Generic[C]):
         what: Description of the range for log messages, such as "the registered instances".
     """
 
+    _reports_every_revision: ClassVar[bool] = False
+    """`next` also returns, with no changes, after a write that changes nothing visible."""
+
     def __init__(self, port: Port, start: bytes, end: bytes, mirror: Mirror[C], what: str) -> None:
         self._port = port
         self._start = start
@@ -197,7 +200,7 @@ class RangeFollower(Generic[C]):
                 self.close()
                 await self._pause(deadline, lost)
             else:
-                if changes or not self._began:
+                if changes or self._reports_every_revision or not self._began:
                     self._began = True
                     return changes
 

@@ -69,8 +69,10 @@ def catch_up(opened: Config[Any], deadline: float = 1.0) -> list[Change[Any]]:
     """Let the follower receive the next events; returns the changes."""
     following: Any = opened._following
     following.follower.move(opened._client.port)
+    changes: list[Change[Any]] = []
     try:
-        changes: list[Change[Any]] = run_blocking(following.follower.next(opened._client.port.now() + deadline))
+        while not changes:
+            changes = run_blocking(following.follower.next(opened._client.port.now() + deadline))
     except CallTimeout:
         return []
     following.tell()

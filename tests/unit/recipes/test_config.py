@@ -303,7 +303,6 @@ def test_a_follower_reports_each_change_once(server: Server, client: Client) -> 
     (first,) = run_blocking(follower.next(client.now() + 1))
     assert first == Change(None, Settings(1), ("level",), 2)
     server.server.put(b"/app/level", b"1")
-    with pytest.raises(CallTimeout):
-        run_blocking(follower.next(client.now() + 1))
+    assert run_blocking(follower.next(client.now() + 1)) == []
     assert follower.seen.stored_revision == 3
     follower.close()
