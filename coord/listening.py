@@ -6,19 +6,29 @@ import hashlib
 import os
 import re
 import socket
-from typing import Final
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from coord.errors import UsageError
 
 ANY_HOST: Final = ("", "0.0.0.0", "::")
 
+Address = tuple[str, int] | str
+"""Host and port, or the path of a Unix socket."""
 
-def served_address(given: str | None = None) -> str | None:
+
+def served_address(given: str | None = None, *, event_loop: bool = False) -> str | None:
     """The address at which others reach this process; None while it accepts no connections.
 
     The first of these: `given`, ``COORD_ADVERTISE``, ``POD_IP``, the listening socket. A missing port is that of the
     listening socket. 0.0.0.0 is replaced by the address from which this host reaches others.
+
+    The sockets of prometheus_client are ignored. So are all blocking sockets if the server runs on an `event_loop`,
+    which cannot serve them. Such ports are usually open before that of the server, and would be mistaken for it.
 
     Raises:
         UsageError: If the port is not given, and the process listens on several.
@@ -33,7 +43,7 @@ def served_address(given: str | None = None) -> str | None:
     parts = urlsplit(f"//[{given}]" if given.count(":") > 1 and "[" not in given else f"//{given}")
     host, port = parts.hostname or "", parts.port
     if port is None:
-        found = sorted(each for each in sockets if isinstance(each, tuple))
+        found = sorted(each for each in _without_side_ports(sockets, event_loop) if isinstance(each, tuple))
         if not found:
             return None
         if len({number for _, number in found}) > 1:
@@ -44,9 +54,29 @@ def served_address(given: str | None = None) -> str | None:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _listening() -> list[tuple[str, int] | str]:
-    """The sockets on which this process accepts connections: host and port, or the path of a Unix socket."""
-    found: list[tuple[str, int] | str] = []
+def async_served_address(given: str | None = None) -> str | None:
+    """`served_address` for a server that runs on an event loop."""
+    return served_address(given, event_loop=True)
+
+
+def _without_side_ports(sockets: dict[int, Address], event_loop: bool) -> list[Address]:
+    ignored = set()
+    for thread in threading.enumerate():
+        # prometheus_client keeps no list of its servers. Each runs `serve_forever` in a thread.
+        server: Any = getattr(getattr(thread, "_target", None), "__self__", None)
+        if type(server).__module__.startswith("prometheus_client."):
+            ignored.add(server.fileno())
+    found = []
+    for descriptor, address in sockets.items():
+        with suppress(OSError):  # it was closed
+            if descriptor not in ignored and not (event_loop and os.get_blocking(descriptor)):
+                found.append(address)
+    return found
+
+
+def _listening() -> dict[int, Address]:
+    """The sockets on which this process accepts connections, by file descriptor."""
+    found: dict[int, Address] = {}
     for descriptor in os.listdir("/proc/self/fd"):
         try:  # SOCK_NONBLOCK: otherwise Python changes the mode of other people's sockets after `setdefaulttimeout`
             each = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=int(descriptor))
@@ -56,7 +86,8 @@ def _listening() -> list[tuple[str, int] | str]:
             if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
                 name = each.getsockname()
                 # gRPC listens on IPv4 addresses through IPv6 sockets.
-                found.append(str(name) if each.family == socket.AF_UNIX else (name[0].removeprefix("::ffff:"), name[1]))
+                is_unix = each.family == socket.AF_UNIX
+                found[int(descriptor)] = str(name) if is_unix else (name[0].removeprefix("::ffff:"), name[1])
         finally:
             each.detach()  # without closing it
     return found
@@ -74,6 +105,50 @@ def _own_address() -> str:
 def id_of_address(address: str) -> str:
     """An id for the instance at this address. Hosts can have the same address, such as 127.0.0.1."""
     return re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
+
+
+class GunicornMaster:
+    """The parent of a gunicorn worker, which keeps the port open while it replaces its workers.
+
+    When gunicorn shuts down, the master closes its sockets before it stops the workers. Other servers close them last,
+    so their sockets do not tell a reload from a shutdown.
+    """
+
+    def __init__(self) -> None:
+        self._worker = os.getpid()
+        self._sockets: set[str] = set()
+        if "gunicorn.arbiter" in sys.modules:
+            own = _open_files(self._worker)
+            self._sockets = {own.get(descriptor, "") for descriptor in _listening()}
+            self._sockets &= set(_open_files(os.getppid()).values())
+
+    @property
+    def listening(self) -> bool:
+        """True if this process is a gunicorn worker whose master still has the port open."""
+        if not self._sockets or os.getpid() != self._worker:
+            return False
+        return self._sockets <= set(_open_files(os.getppid()).values())
+
+
+def before_worker_exit(master: GunicornMaster, stop: Callable[[], object]) -> None:
+    """Call `stop` if this worker exits while its master keeps listening, as with ``--max-requests``."""
+    if master.listening:
+        # These hooks run before those of `atexit`, one of which revokes all leases.
+        threading._register_atexit(lambda: master.listening and stop())  # type: ignore[attr-defined]  # it is private
+
+
+def async_before_worker_exit(master: GunicornMaster, stop: Callable[[], object]) -> None:
+    """Do nothing: the application's lifespan ends while the event loop still runs."""
+
+
+def _open_files(pid: int) -> dict[int, str]:
+    """What the file descriptors of a process refer to; empty if it belongs to another user."""
+    found = {}
+    with suppress(OSError):
+        for descriptor in os.listdir(f"/proc/{pid}/fd"):
+            with suppress(OSError):  # it was closed
+                found[int(descriptor)] = os.readlink(f"/proc/{pid}/fd/{descriptor}")
+    return found
 
 
 class Claim:

@@ -2,7 +2,8 @@
 
 **Workers.** All worker processes of an address are one instance, with one id. One of them registers it: the one that
 has the `coord.listening.Claim` of the address. The kernel frees the claim when that process dies, and another worker
-replaces the registration before its lease ends.
+replaces the registration before its lease ends. gunicorn may have no worker at all for a moment, while its master keeps
+the port open. So its workers leave the registration behind, with a lease that lasts until the next worker is ready.
 
 **Stopping.** Web servers close their port when SIGTERM arrives, while clients still choose this instance. So the signal
 is withheld from the server until the instance is deregistered and clients had time to notice.
@@ -10,22 +11,30 @@ is withheld from the server until the instance is deregistered and clients had t
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from contextlib import closing
 from math import inf
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar, Unpack
 
-from coord.listening import Claim, id_of_address, served_address
+from coord.errors import CoordError
+from coord.listening import Claim, GunicornMaster, async_before_worker_exit, async_served_address, id_of_address
+from coord.model import KeyValue
+from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.port import Port
-from coord.recipes._common import HasPrograms, Seconds, enduring, seconds
+from coord.recipes._common import HasPrograms, Seconds, enduring, lifetime, seconds
 from coord.recipes.register import AsyncRegistration, RegisterOptions, new_instance
 from coord.signals import BeforeSigterm
 
+logger = logging.getLogger("coord.registry")
 T = TypeVar("T")
 
 POLL_SECONDS: Final = 0.1
 """How often to look whether this process listens, and whether the worker that is registered has ended."""
+
+HANDOVER_SECONDS: Final = 0.5
+"""Timeout of each request with which a worker leaves the registration to its successor."""
 
 
 class AsyncServing:
@@ -36,7 +45,8 @@ class AsyncServing:
 
     The address is the first of these: the argument, the environment variables ``COORD_ADVERTISE`` and ``POD_IP``, and
     the address on which this process listens. If it has no port, that of the listening socket is added. Instead of
-    0.0.0.0, the address is used from which this machine reaches others.
+    0.0.0.0, the address is used from which this machine reaches others. A metrics port of prometheus_client is
+    ignored; so are, in asyncio, the ports of all threaded servers.
 
     Call it after the server has set its signal handlers, in the main thread. It returns at once, and continues in the
     background. Without a block, the server stays registered until `close`, or until the program ends. Linux only.
@@ -51,14 +61,15 @@ class AsyncServing:
         UsageError: If an argument is invalid.
 
     Example:
-        >>> import coord, http.server
+        >>> import asyncio, coord
         >>> async with coord.aio.connect("memory://") as client:
-        ...     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), http.server.SimpleHTTPRequestHandler)
+        ...     server = await asyncio.start_server(print, "127.0.0.1", 0)
+        ...     port = server.sockets[0].getsockname()[1]
         ...     async with client.serving("orders", drain=0), client.discover("orders") as view:
         ...         async for change in view.changes():
         ...             break
-        ...     server.server_close()
-        ...     change.instance.address == f"127.0.0.1:{server.server_port}"
+        ...     server.close()
+        ...     change.instance.address == f"127.0.0.1:{port}"
         True
     """
 
@@ -78,6 +89,7 @@ class AsyncServing:
         self._drain = seconds(drain, "drain")
         self._options = options
         self._leaving = False
+        self._master = GunicornMaster()
         self._before_sigterm = BeforeSigterm(self._leave)
 
         async def program(port: Port) -> None:
@@ -85,6 +97,7 @@ class AsyncServing:
 
         self._program = client.background(program, name=f"serve {service}")
         self._before_sigterm.install()
+        async_before_worker_exit(self._master, self._program.stop)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._service!r} {self._program!r}>"
@@ -114,7 +127,7 @@ class AsyncServing:
 
     async def _serve(self, port: Port) -> None:
         try:
-            address = await _eventually(port, lambda: served_address(self._address))
+            address = await _eventually(port, lambda: async_served_address(self._address))
 
             async def register() -> None:
                 await self._register(port, address)
@@ -122,7 +135,8 @@ class AsyncServing:
             try:
                 await enduring(port, f"serving {self._service!r}", register)
             finally:
-                await self._pause(self._drain)
+                if not self._master.listening:
+                    await self._pause(self._drain)
         finally:
             self._before_sigterm.done()
 
@@ -130,12 +144,32 @@ class AsyncServing:
         with closing(Claim(self._service, address)) as claim:
             await _eventually(port, claim.take)
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
-            async with AsyncRegistration(self._client, self._service, address, **options).keep():
+            async with AsyncRegistration(self._client, self._service, address, **options).keep() as registration:
                 try:
                     await port.sleep(until=inf)
                 finally:
-                    claim.close()
-                    await self._pause(2 * POLL_SECONDS)  # lets another worker replace the registration without a gap
+                    await self._hand_over(claim, registration.instance.key)
+
+    async def _hand_over(self, claim: Claim, key: bytes) -> None:
+        """Let another worker replace the registration without a gap."""
+        port = self._client.port
+        try:
+            own = None
+            if self._master.listening:
+                own = (await port.range(Get(key), deadline=port.now() + HANDOVER_SECONDS)).first
+            claim.close()
+            await self._pause(2 * POLL_SECONDS)
+            # Checked again, because a signal to the whole process group may reach this worker before the master.
+            if own is not None and self._master.listening:
+                await self._leave_behind(port, own)
+        except CoordError as error:
+            logger.warning("the registration of %r was not handed over to the next worker: %s", self._service, error)
+
+    async def _leave_behind(self, port: Port, own: KeyValue) -> None:
+        """Move the registration to a lease that outlives this process, unless another worker has replaced it."""
+        lease = await port.grant(lifetime(self._options.get("ttl", 10)), deadline=port.now() + HANDOVER_SECONDS)
+        unchanged = Compare(own.key, Attribute.LEASE, Relation.EQUAL, own.lease)
+        await port.txn(Txn((unchanged,), (Put(own.key, own.value, lease),)), deadline=port.now() + HANDOVER_SECONDS)
 
     async def _pause(self, length: float) -> None:
         port = self._client.port

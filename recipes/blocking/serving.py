@@ -7,13 +7,16 @@ from math import inf
 from types import TracebackType
 from typing import Any, Self, Unpack
 
-from coord.listening import Claim, id_of_address, served_address
+from coord.errors import CoordError
+from coord.listening import Claim, GunicornMaster, before_worker_exit, id_of_address, served_address
+from coord.model import KeyValue
+from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.port import Port
 from coord.program import run_blocking
-from coord.recipes._common import HasPrograms, Seconds, enduring, seconds
+from coord.recipes._common import HasPrograms, Seconds, enduring, lifetime, seconds
 from coord.recipes.blocking.register import Registration
 from coord.recipes.register import RegisterOptions, new_instance
-from coord.recipes.serving import POLL_SECONDS, _eventually
+from coord.recipes.serving import HANDOVER_SECONDS, POLL_SECONDS, _eventually, logger
 from coord.signals import BeforeSigterm
 
 
@@ -25,7 +28,8 @@ class Serving:
 
     The address is the first of these: the argument, the environment variables ``COORD_ADVERTISE`` and ``POD_IP``, and
     the address on which this process listens. If it has no port, that of the listening socket is added. Instead of
-    0.0.0.0, the address is used from which this machine reaches others.
+    0.0.0.0, the address is used from which this machine reaches others. A metrics port of prometheus_client is
+    ignored; so are, in asyncio, the ports of all threaded servers.
 
     Call it after the server has set its signal handlers, in the main thread. It returns at once, and continues in the
     background. Without a block, the server stays registered until `close`, or until the program ends. Linux only.
@@ -40,14 +44,15 @@ class Serving:
         UsageError: If an argument is invalid.
 
     Example:
-        >>> import coord, http.server
+        >>> import asyncio, coord
         >>> with coord.connect("memory://") as client:
-        ...     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), http.server.SimpleHTTPRequestHandler)
+        ...     server = asyncio.start_server(print, "127.0.0.1", 0)
+        ...     port = server.sockets[0].getsockname()[1]
         ...     with client.serving("orders", drain=0), client.discover("orders") as view:
         ...         for change in view.changes():
         ...             break
-        ...     server.server_close()
-        ...     change.instance.address == f"127.0.0.1:{server.server_port}"
+        ...     server.close()
+        ...     change.instance.address == f"127.0.0.1:{port}"
         True
     """
 
@@ -67,6 +72,7 @@ class Serving:
         self._drain = seconds(drain, "drain")
         self._options = options
         self._leaving = False
+        self._master = GunicornMaster()
         self._before_sigterm = BeforeSigterm(self._leave)
 
         async def program(port: Port) -> None:
@@ -74,6 +80,7 @@ class Serving:
 
         self._program = client.background(program, name=f"serve {service}")
         self._before_sigterm.install()
+        before_worker_exit(self._master, self._program.stop)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._service!r} {self._program!r}>"
@@ -111,7 +118,8 @@ class Serving:
             try:
                 run_blocking(enduring(port, f"serving {self._service!r}", register))
             finally:
-                self._pause(self._drain)
+                if not self._master.listening:
+                    self._pause(self._drain)
         finally:
             self._before_sigterm.done()
 
@@ -119,12 +127,34 @@ class Serving:
         with closing(Claim(self._service, address)) as claim:
             run_blocking(_eventually(port, claim.take))
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
-            with Registration(self._client, self._service, address, **options).keep():
+            with Registration(self._client, self._service, address, **options).keep() as registration:
                 try:
                     run_blocking(port.sleep(until=inf))
                 finally:
-                    claim.close()
-                    self._pause(2 * POLL_SECONDS)  # lets another worker replace the registration without a gap
+                    self._hand_over(claim, registration.instance.key)
+
+    def _hand_over(self, claim: Claim, key: bytes) -> None:
+        """Let another worker replace the registration without a gap."""
+        port = self._client.port
+        try:
+            own = None
+            if self._master.listening:
+                own = (run_blocking(port.range(Get(key), deadline=port.now() + HANDOVER_SECONDS))).first
+            claim.close()
+            self._pause(2 * POLL_SECONDS)
+            # Checked again, because a signal to the whole process group may reach this worker before the master.
+            if own is not None and self._master.listening:
+                self._leave_behind(port, own)
+        except CoordError as error:
+            logger.warning("the registration of %r was not handed over to the next worker: %s", self._service, error)
+
+    def _leave_behind(self, port: Port, own: KeyValue) -> None:
+        """Move the registration to a lease that outlives this process, unless another worker has replaced it."""
+        lease = run_blocking(port.grant(lifetime(self._options.get("ttl", 10)), deadline=port.now() + HANDOVER_SECONDS))
+        unchanged = Compare(own.key, Attribute.LEASE, Relation.EQUAL, own.lease)
+        run_blocking(
+            port.txn(Txn((unchanged,), (Put(own.key, own.value, lease),)), deadline=port.now() + HANDOVER_SECONDS)
+        )
 
     def _pause(self, length: float) -> None:
         port = self._client.port

@@ -35,7 +35,7 @@ REGISTRATION = """
 import coord
 
 def post_worker_init(worker):
-    coord.serving("shop", drain=0.1)
+    coord.serving("shop", drain=0.1, metadata={"worker": str(worker.pid)})
 """
 
 
@@ -57,6 +57,32 @@ def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
         with coord.connect(endpoint, namespace="/shop/") as own:
             expected = sorted(f"127.0.0.1:{port}" for port in (usual, preloaded))
             until(lambda: sorted(each.address for each in own.instances("shop")) == expected, "both are registered")
+
+
+def test_stays_registered_while_workers_are_replaced(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
+    """SIGHUP and --max-requests leave the instance registered; a shutdown deregisters it."""
+    write_application(tmp_path, endpoint)
+    with (
+        coord.connect(endpoint, namespace="/shop/") as own,
+        gunicorn(tmp_path, "shop:app", "--workers=1", "--max-requests=1") as (master, port),
+    ):
+        (first,) = until(lambda: own.instances("shop"), "it is registered")
+        seen = set()
+
+        def workers_seen() -> int:
+            (instance,) = own.instances("shop")
+            assert instance.revision == first.revision, "it was deleted in between"
+            seen.add(instance.metadata["worker"])
+            return len(seen)
+
+        assert workers_seen() == 1
+        master.signal(signal.SIGHUP)
+        until(lambda: workers_seen() == 2, "the worker after the reload has registered")
+        assert ask(port, "/reports/monday")[0] == 200
+        until(lambda: workers_seen() == 3, "the worker after the last request has registered")
+        master.signal(signal.SIGTERM)
+        assert master.end() == 0, master.text
+        assert own.instances("shop") == ()
 
 
 def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> None:

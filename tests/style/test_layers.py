@@ -57,7 +57,7 @@ LAYERS = (
     Layer("coord.callables", ("coord.errors",), (*TASKS, *NETWORK, *DISK, *CHANCE)),
     Layer("coord.waiting", ("coord.clock",), (*NETWORK, *DISK, *CHANCE)),
     Layer("coord.signals", (), (*NETWORK, "io", "pathlib", *CHANCE)),
-    Layer("coord.listening", ("coord.errors",), (*TASKS, *CHANCE)),
+    Layer("coord.listening", ("coord.errors",), (*(name for name in TASKS if name != "threading"), *CHANCE)),
     Layer("coord.defaults", (), (*TASKS, *NETWORK, *DISK, *CHANCE)),
     # wire: messages and translation, no policy
     Layer("coord.wire*", (*VALUES, WIRE), (*TASKS, *NETWORK, *DISK, *CHANCE)),

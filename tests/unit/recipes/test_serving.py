@@ -6,7 +6,9 @@ import os
 import signal
 import socket
 import threading
+from contextlib import ExitStack
 
+import prometheus_client
 import pytest
 
 import coord
@@ -17,7 +19,7 @@ from tests.waiting import until
 @pytest.fixture
 def port(monkeypatch):
     """A port on which this process seems to listen, and no other."""
-    monkeypatch.setattr(listening, "_listening", lambda: [("0.0.0.0", 8080)])
+    monkeypatch.setattr(listening, "_listening", lambda: {3: ("0.0.0.0", 8080)})
     monkeypatch.setattr(listening, "_own_address", lambda: "10.0.0.7")
 
 
@@ -38,10 +40,28 @@ def test_the_address(port, monkeypatch, given, environment, address):
 
 
 def test_a_process_with_several_ports_must_name_one(monkeypatch):
-    monkeypatch.setattr(listening, "_listening", lambda: [("127.0.0.1", 80), ("127.0.0.1", 81)])
+    monkeypatch.setattr(listening, "_listening", lambda: {3: ("127.0.0.1", 80), 4: ("127.0.0.1", 81)})
     with pytest.raises(coord.UsageError, match="listens on several ports"):
         listening.served_address()
     assert listening.served_address("127.0.0.1:80") == "127.0.0.1:80"
+
+
+@pytest.mark.parametrize("event_loop", [False, True])
+def test_a_side_port_that_opens_first_is_not_the_address(monkeypatch, event_loop):
+    for name in ("COORD_ADVERTISE", "POD_IP"):
+        monkeypatch.delenv(name, raising=False)
+    all_sockets, unrelated = listening._listening, listening._listening()
+    monkeypatch.setattr(listening, "_listening", lambda: {k: v for k, v in all_sockets().items() if k not in unrelated})
+    with ExitStack() as stack:
+        metrics, _ = prometheus_client.start_http_server(0, "127.0.0.1")
+        stack.enter_context(metrics)
+        stack.callback(metrics.shutdown)
+        if event_loop:
+            stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        assert listening.served_address(event_loop=event_loop) is None
+        server = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        server.setblocking(not event_loop)
+        assert listening.served_address(event_loop=event_loop) == f"127.0.0.1:{server.getsockname()[1]}"
 
 
 def test_sigterm_reaches_the_server_after_the_instance_was_deregistered(coord_client):
