@@ -410,6 +410,10 @@ async def back_off(port: Port, conflicts: int, salt: bytes, session: Session | N
 # --- Functions that callers give
 
 
+SHUTDOWN: Final = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
+"""Exceptions that stop a program from outside, and say nothing about the work that it was doing."""
+
+
 def ended_itself(error: BaseException) -> bool:
     """Whether `error` ends only the function that raised it, and not the program that calls it again and again.
 

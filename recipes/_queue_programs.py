@@ -38,7 +38,7 @@ from coord.errors import (
 from coord.model import Event, EventKind, KeyValue, RangeResult, TxnResult, WatchBatch
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing
 from coord.port import Port, Session, Ticket, WatchTarget
-from coord.recipes._common import PARSE_ERRORS, Retrier
+from coord.recipes._common import PARSE_ERRORS, SHUTDOWN, Retrier
 from coord.recipes._queue_keys import (
     DEFAULT_PRIORITY,
     Content,
@@ -58,6 +58,9 @@ from coord.recipes._wait_queue import AcquireOptions, Ownership, PlaceLost, Wait
 
 logger = logging.getLogger("coord.queue")
 J = TypeVar("J")
+
+UNDO_SECONDS: Final = 1.0
+"""How long an interrupted `take` may delay the shutdown in order to return its job."""
 
 DEDUP_SECONDS: Final = 300.0
 """How long deduplication keys are remembered, unless a queue says otherwise."""
@@ -371,6 +374,7 @@ class Consumer:
         self._wall = wall
         self._waiting = WaitQueue(port, election_rules(head.keys.consumer_queue))
         self._last_page: HeadPage | None = None  # may be outdated; transactions compare what matters
+        self._claiming: set[bytes] = set()  # keys of the tickets whose `take` has sent a claim
 
     async def take(self, options: AcquireOptions, make: Callable[[ClaimedJob], J]) -> J:
         """Take the first job, waiting for one if necessary, and return `make(claimed)`.
@@ -399,9 +403,28 @@ class Consumer:
             job = make(claimed)
             self._port.hold(ticket, job)
             return job
-        except BaseException:
-            await self._port.withdraw(ticket)
+        except BaseException as error:
+            try:
+                if isinstance(error, SHUTDOWN) and ticket.key in self._claiming:
+                    await self._undo_claim(ticket)
+            finally:
+                await self._port.withdraw(ticket)
             raise
+        finally:
+            self._claiming.discard(ticket.key)
+
+    async def _undo_claim(self, ticket: Ticket) -> None:
+        """Return the job that an interrupted `take` may have claimed, so that the try does not count."""
+        retrier = Retrier(self._port, self._port.now() + UNDO_SECONDS, ticket.session)
+        try:
+            # Deleting a key that never exists makes this a write, which is applied after a claim still in progress.
+            found = await retrier.txn(Txn(then=(Get(ticket.key), Delete(ticket.key + b"/"))))
+            claimed = await self._taken_before(ticket, found, retrier)
+            if claimed is not None:
+                completion = JobCompletion(self._port, self.maintenance, claimed, self._wall)
+                await completion.nack(0, "", retrier.deadline, counts=False)
+        except (CoordError, PlaceLost) as error:
+            logger.debug("an interrupted take from the queue %r may count as a try: %r", self.keys.queue, error)
 
     def _empty(self) -> QueueEmpty:
         return QueueEmpty(f"no job came to the queue {self.keys.queue!r} in time", queue=self.keys.queue)
@@ -444,6 +467,7 @@ class Consumer:
     async def _try_jobs(self, ticket: Ticket, page: HeadPage, retrier: Retrier) -> ClaimedJob | HeadPage:
         """Take one of the first jobs of a page. Returns the current page if all of them are gone."""
         request = self._head.take_txn(ticket.key, ticket.session.lease, page)
+        self._claiming.add(ticket.key)
         result = await retrier.claim(ticket, request)
         self._last_page = current = self._head.parse_page(result)
         if not result.succeeded:
@@ -590,14 +614,20 @@ class JobCompletion:
         ops = delete_job_ops(self._keys, self.claimed.entry.job, self.claimed.content)
         return await self._complete("ack", ops, deadline, is_done=lambda job: not job.items)
 
-    async def nack(self, delay: float, reason: str, deadline: float | None) -> bool:
+    async def nack(self, delay: float, reason: str, deadline: float | None, *, counts: bool = True) -> bool:
         """Return the job to its place, `delay` seconds later, or to the dead jobs. Returns False if it was lost before.
+
+        Unless the try `counts`, the job returns as if it had not been taken.
 
         Raises:
             OutcomeUnknown, CallTimeout, RequestRefused, HistoryLost, ClosedError: See `ack`.
         """
         entry = self.claimed.entry
-        put_back = self._maintenance.return_op(entry, reason)
+        if counts:
+            put_back = self._maintenance.return_op(entry, reason)
+        else:
+            entry = replace(entry, tries=entry.tries - 1)
+            put_back = Put(self._keys.ready_key(entry), entry.encode_ready())
         ops: tuple[Op, ...] = (put_back, Put(self._keys.returned))
         if delay and put_back.key == self._keys.ready_key(entry):
             ops = (Put(self._keys.delayed_key(self._wall() + delay, entry.job), entry.encode()),)

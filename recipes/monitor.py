@@ -285,5 +285,7 @@ class AsyncMonitor(AsyncOpenable[MonitorEvent, Seen]):
                 for event in await follower.next(None):
                     yield event
 
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
+
     def __aiter__(self) -> AsyncIterator[MonitorEvent]:
         return self.events()

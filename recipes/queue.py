@@ -28,6 +28,7 @@ from coord.model import DEFAULT, Default, LeaseState
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn
 from coord.port import Port
 from coord.recipes._common import (
+    SHUTDOWN,
     HasPrograms,
     Retrier,
     Seconds,
@@ -169,10 +170,11 @@ class JobBase(GuardBase):
         self.check()
         self._completed(await self._completion.ack(call_deadline(self.port, timeout)), "done")
 
-    async def _nack(self, delay: Seconds, reason: str, timeout: Timeout) -> None:
+    async def _nack(self, delay: Seconds, reason: str, timeout: Timeout, *, counts: bool = True) -> None:
         pause = seconds(delay, "delay")
         self.check()
-        self._completed(await self._completion.nack(pause, reason, call_deadline(self.port, timeout)), "returned")
+        deadline = call_deadline(self.port, timeout)
+        self._completed(await self._completion.nack(pause, reason, deadline, counts=counts), "returned")
 
     def _completed(self, succeeded: bool, outcome: str) -> None:
         if not succeeded:
@@ -189,8 +191,9 @@ class JobBase(GuardBase):
             if error is None and self.state is not LeaseState.LOST:
                 await self._ack(DEFAULT)
             elif error is not None and self.state is not LeaseState.LOST:
+                counts = not isinstance(error, (*SHUTDOWN, GeneratorExit))
                 try:
-                    await self._nack(0, f"{type(error).__name__}: {error}"[:200], DEFAULT)
+                    await self._nack(0, f"{type(error).__name__}: {error}"[:200], DEFAULT, counts=counts)
                 except CoordError:
                     pass  # The error of the block matters more, and `_release` returns the job as well.
         finally:
@@ -200,8 +203,9 @@ class JobBase(GuardBase):
 class AsyncJob(JobBase, AsyncHeld):
     """A job that this consumer has: ``async with queue.take() as job: work(job.value)``.
 
-    Leaving the block acknowledges the job; an exception gives it back to the queue. A job that is garbage-collected
-    without either is given back, too, with a `RuntimeWarning`.
+    Leaving the block acknowledges the job; an exception gives it back to the queue. A shutdown (`SystemExit`,
+    `KeyboardInterrupt`, cancellation) does not count as a try. A job that is garbage-collected before it was
+    acknowledged is given back, too, with a `RuntimeWarning`.
 
     Like the guard of a lock, a job has `check`, `remaining`, `lost` and `txn`, to make sure that no other consumer has
     it.
@@ -407,6 +411,8 @@ class AsyncQueueMethods(AsyncTakeMethods):
             return await self.take(timeout=0)
         except QueueEmpty:
             return None
+
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
 
     async def __aiter__(self) -> AsyncIterator[AsyncJob]:
         """Take one job after the other, forever. Use each ``with job:``, or acknowledge it.

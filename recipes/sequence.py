@@ -176,6 +176,8 @@ class AsyncSequence(Named):
         """
         return await self._allocator().last(self._deadline(timeout))
 
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
+
     async def __aiter__(self) -> AsyncIterator[int]:
         while True:
             yield await self.next()

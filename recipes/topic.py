@@ -441,6 +441,8 @@ class AsyncSubscription:
         deadline = call_deadline(self._client.port, None if isinstance(timeout, Default) else timeout)
         return await self._reader.next(deadline, wait=waits(timeout))
 
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
+
     def __aiter__(self) -> AsyncIterator[Message]:
         return self
 

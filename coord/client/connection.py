@@ -424,6 +424,8 @@ class AsyncStream:
         self._connection._worked(self._pool)
         return response
 
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
+
     async def __aiter__(self) -> AsyncIterator[Any]:
         """Iterate over all responses."""
         try:

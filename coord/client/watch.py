@@ -179,6 +179,8 @@ class AsyncWatch(WatchBase):
     ) -> None:
         self._reader.close()
 
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
+
     def __aiter__(self) -> AsyncIterator[WatchBatch]:
         return self
 

@@ -93,5 +93,7 @@ class Monitor(Openable[MonitorEvent, Seen]):
                 for event in run_blocking(follower.next(None)):
                     yield event
 
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
+
     def __iter__(self) -> Iterator[MonitorEvent]:
         return self.events()

@@ -59,8 +59,9 @@ from coord.recipes.queue import DeadJob, Depth, JobBase, TakeMethods, _check_cou
 class Job(JobBase, Held):
     """A job that this consumer has: ``with queue.take() as job: work(job.value)``.
 
-    Leaving the block acknowledges the job; an exception gives it back to the queue. A job that is garbage-collected
-    without either is given back, too, with a `RuntimeWarning`.
+    Leaving the block acknowledges the job; an exception gives it back to the queue. A shutdown (`SystemExit`,
+    `KeyboardInterrupt`, cancellation) does not count as a try. A job that is garbage-collected before it was
+    acknowledged is given back, too, with a `RuntimeWarning`.
 
     Like the guard of a lock, a job has `check`, `remaining`, `lost` and `txn`, to make sure that no other consumer has
     it.
@@ -150,6 +151,8 @@ class QueueMethods(TakeMethods):
             return self.take(timeout=0)
         except QueueEmpty:
             return None
+
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
 
     def __iter__(self) -> Iterator[Job]:
         """Take one job after the other, forever. Use each ``with job:``, or acknowledge it.

@@ -83,6 +83,8 @@ class Sequence(Named):
         """
         return run_blocking(self._allocator().last(self._deadline(timeout)))
 
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
+
     def __iter__(self) -> Iterator[int]:
         while True:
             yield self.next()

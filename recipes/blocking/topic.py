@@ -57,6 +57,8 @@ class Subscription:
         deadline = call_deadline(self._client.port, None if isinstance(timeout, Default) else timeout)
         return run_blocking(self._reader.next(deadline, wait=waits(timeout)))
 
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
+
     def __iter__(self) -> Iterator[Message]:
         return self
 

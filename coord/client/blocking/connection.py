@@ -367,6 +367,8 @@ class Stream:
         self._connection._worked(self._pool)
         return response
 
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
+
     def __iter__(self) -> Iterator[Any]:
         """Iterate over all responses."""
         try:

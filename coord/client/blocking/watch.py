@@ -37,6 +37,8 @@ class Watch(WatchBase):
     ) -> None:
         self._reader.close()
 
+    __contains__ = None  # `in` would fall back to iterating, and consume the items
+
     def __iter__(self) -> Iterator[WatchBatch]:
         return self
 

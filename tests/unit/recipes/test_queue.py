@@ -487,6 +487,6 @@ def test_a_cancelled_block_returns_the_job() -> None:
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert (await mail.take()).tries == 2
+        assert (await mail.take()).tries == 1
 
     run(program())
