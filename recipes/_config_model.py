@@ -282,12 +282,12 @@ def as_record(value: Any) -> dict[str, Any] | None:
     """The fields of a mapping, a dataclass or a pydantic model; None for any other value."""
     if isinstance(value, Mapping):
         return dict(value)
-    if is_dataclass(value) and not isinstance(value, type):
-        return {field.name: getattr(value, field.name) for field in fields(value) if field.init}
     if _is_root_model(type(value)):
         return as_record(value.root)
     if _is_pydantic(type(value)):
         return {name: getattr(value, name) for name in type(value).model_fields} | (value.model_extra or {})
+    if is_dataclass(value) and not isinstance(value, type):
+        return {field.name: getattr(value, field.name) for field in fields(value) if field.init}
     return None
 
 

@@ -7,8 +7,6 @@ from typing import Any
 import pydantic
 import pytest
 
-import coord
-
 
 @dataclasses.dataclass(frozen=True)
 class Limits:
@@ -20,7 +18,7 @@ class Settings(pydantic.BaseModel):
     limits: dict[str, Limits] = {"a": Limits([1])}
 
 
-def test_shared_results_are_read_only(coord_client: coord.Client) -> None:
+def test_shared_results_are_read_only(coord_client: Any) -> None:
     with (
         coord_client.register("orders", "127.0.0.1:1", metadata={"a": "b"}) as registration,
         coord_client.discover("orders") as view,
