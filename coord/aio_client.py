@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AbstractContextManager
-from typing import Any
+from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager, asynccontextmanager
 
 from coord import sync
 from coord.client.background import AsyncHandle, Program
 from coord.client.client import AsyncClient
 from coord.client.port import AsyncPort
-from coord.defaults import DefaultClientChoice, chosen_client, client_choices, configured, loop_clients, settings_of
+from coord.defaults import (
+    DefaultClientChoice,
+    chosen_client,
+    client_choices,
+    loop_clients,
+    merged,
+    newest_choice,
+    same_keys,
+)
 from coord.recipes import AsyncRecipes
 
 
@@ -41,17 +49,12 @@ def default_client() -> AsyncClient:
     client: AsyncClient | None = chosen_client(loop)
     if client is not None:
         return client
-    client = loop_clients.get(loop)
+    choice = newest_choice()
+    client = loop_clients.get(loop, {}).get(choice)
     if client is None or client.closed:
         discard_ended_loops()
-        client = loop_clients[loop] = AsyncClient(**_settings())
+        client = loop_clients.setdefault(loop, {})[choice] = AsyncClient(**sync.shared_settings())
     return client
-
-
-def _settings() -> dict[str, Any]:
-    if client_choices:
-        return settings_of(client_choices[-1].client)
-    return settings_of(sync.default_client()) if configured else {}
 
 
 def discard_ended_loops() -> None:
@@ -62,25 +65,40 @@ def discard_ended_loops() -> None:
     for reference in loop_clients.keyrefs():
         loop = reference()
         if loop is not None and loop.is_closed():
-            left = loop_clients.pop(loop, None)  # another thread may have done so at the same time
-            if left is not None:
+            for left in loop_clients.pop(loop, {}).values():  # another thread may have done so at the same time
                 left._core.closed = True  # prevents the warning about a client that was not closed
 
 
 def use_as_default(client: AsyncClient) -> AbstractContextManager[AsyncClient]:
     """Make `client` the one that the functions of `coord.aio` use in the running event loop.
 
-    See `coord.use_as_default`. Other event loops, also of forked child processes, get clients of their own with the
+    See `coord.use_as_default`. Blocking code, other event loops and child processes get clients of their own with the
     same settings.
 
     Raises:
         RuntimeError: If no event loop runs.
     """
-    choice = DefaultClientChoice(client, _running_loop())
+    choice = DefaultClientChoice(client, _running_loop(), sync.publish)
     for older in client_choices.copy():
-        if older.loop is not None and older.loop.is_closed():
+        if older.loop is not None and older.loop.is_closed() and older.companion is None:
             older.__exit__()  # otherwise a program that creates many loops would keep all their clients
     return choice
+
+
+@asynccontextmanager
+async def application_client(url: str | None, namespace: str | None) -> AsyncIterator[AsyncClient]:
+    """Create a client that is the program's default during the block. Its other settings are those of the program.
+
+    Raises:
+        UsageError: If a default client of another server or namespace is in use.
+        NotConfigured: If no endpoint is given and a local server is not allowed here.
+    """
+    async with AsyncClient(**merged(sync.shared_settings(), url=url, namespace=namespace)) as client:
+        for other in () if client_choices else sync.clients_in_use():
+            if not same_keys(client, other):
+                raise sync.already_in_use(other)
+        with use_as_default(client):
+            yield client
 
 
 class AsyncDefaultClient(AsyncRecipes):
@@ -89,28 +107,47 @@ class AsyncDefaultClient(AsyncRecipes):
     def __repr__(self) -> str:
         return "<the default client>"
 
+    def _client(self) -> AsyncClient:
+        return default_client()
+
     @property
     def port(self) -> AsyncPort:
         """See `AsyncClient.port`."""
-        return default_client().port
+        return self._client().port
 
     @property
     def timeout(self) -> float | None:
         """See `AsyncClient.timeout`."""
-        return default_client().timeout
+        return self._client().timeout
 
     def background(self, program: Program, *, name: str) -> AsyncHandle:
         """See `AsyncClient.background`."""
-        return default_client().background(program, name=name)
+        return self._client().background(program, name=name)
 
 
 default = AsyncDefaultClient()
 
 
+class _BoundOnFirstUse(AsyncDefaultClient):
+    """Like `coord.sync._BoundOnFirstUse`, but bound again in each event loop."""
+
+    _bound: tuple[asyncio.AbstractEventLoop, AsyncClient] | None = None
+
+    def _client(self) -> AsyncClient:
+        if client_choices:
+            return default_client()
+        loop, bound = _running_loop(), self._bound
+        if bound is None or bound[0] is not loop:
+            bound = self._bound = loop, default_client()
+        return bound[1]
+
+
 def default_or_later() -> AsyncClient | AsyncDefaultClient:
-    """The default client; outside of a running event loop, a stand-in that finds it when it is used."""
+    """The default client; if there is none yet, a stand-in that finds it on first use."""
     try:
-        asyncio.get_running_loop()
+        loop = asyncio.get_running_loop()
     except RuntimeError:
-        return default
-    return default_client()
+        return _BoundOnFirstUse()
+    # A running loop does not mean that the settings are known: uvicorn imports the application in it.
+    client = loop_clients.get(loop, {}).get(None)
+    return default_client() if client_choices or (client and not client.closed) else _BoundOnFirstUse()

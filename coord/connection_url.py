@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from coord.client import address
 from coord.errors import ForkedError, UsageError
 from coord.local import START_TIMEOUT, LocalServer, check_allowed, warn_local_server
 
@@ -74,6 +75,32 @@ class ServerAddress:
             self.embedded.stop()
 
 
+def endpoints_from_environment() -> str | None:
+    """Return the URL in the environment, if there is one."""
+    return next((os.environ[name] for name in _VARIABLES if os.environ.get(name)), None)
+
+
+def namespace_from_environment() -> bytes:
+    """Return `COORD_NAMESPACE`, empty if it is not set."""
+    return os.fsencode(os.environ.get("COORD_NAMESPACE", ""))
+
+
+def is_embedded(url: object) -> bool:
+    """Whether connecting to the URL starts a server in this process."""
+    return isinstance(url, str) and url.startswith(("memory://", "embedded://"))
+
+
+def same_server(*urls: str | Sequence[str] | None) -> bool:
+    """Whether the URLs are equal or have the same endpoints, regardless of spelling and credentials."""
+    if all(url == urls[0] for url in urls):
+        return True
+    try:
+        targets = [address.parse(url if isinstance(url, str) else ",".join(url or ())) for url in urls]
+    except (UsageError, TypeError):
+        return False  # missing, embedded or malformed
+    return len({frozenset(endpoint.address for endpoint in target.endpoints) for target in targets}) == 1
+
+
 def find(url: str | Sequence[str] | None = None) -> ServerAddress:
     """Find the server for `url`, or for the environment if `url` is None.
 
@@ -86,10 +113,9 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
     """
     use_variables = False
     if url is None:
-        configured = [os.environ[name] for name in _VARIABLES if os.environ.get(name)]
-        url = configured[0] if configured else None
+        url = endpoints_from_environment()
         # If the two variables name different clusters, the password of etcdctl's must not go to ours.
-        use_variables = len(set(configured)) == 1
+        use_variables = {os.environ.get(name) or url for name in _VARIABLES} == {url}
     if url is None:
         check_allowed()
         local = LocalServer()

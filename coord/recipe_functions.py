@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from coord.defaults import bound_at_call
-from coord.sync import default, default_client
+from coord.sync import default, default_or_later
 
 if TYPE_CHECKING:
     from coord.recipes.blocking.barrier import Barrier
@@ -103,41 +103,41 @@ if TYPE_CHECKING:
         "unique",
     ]
 
-    lock = bound_at_call(default.lock, default_client)
-    rlock = bound_at_call(default.rlock, default_client)
-    rwlock = bound_at_call(default.rwlock, default_client)
-    semaphore = bound_at_call(default.semaphore, default_client)
-    locks = bound_at_call(default.locks, default_client)
+    lock = bound_at_call(default.lock, default_or_later)
+    rlock = bound_at_call(default.rlock, default_or_later)
+    rwlock = bound_at_call(default.rwlock, default_or_later)
+    semaphore = bound_at_call(default.semaphore, default_or_later)
+    locks = bound_at_call(default.locks, default_or_later)
     synchronized = default.synchronized
-    lock_graph = bound_at_call(default.lock_graph, default_client)
+    lock_graph = bound_at_call(default.lock_graph, default_or_later)
     election = default.election
     once = default.once
     unique = default.unique
     every = default.every
-    partitioner = bound_at_call(default.partitioner, default_client)
-    register = bound_at_call(default.register, default_client)
+    partitioner = bound_at_call(default.partitioner, default_or_later)
+    register = bound_at_call(default.register, default_or_later)
     service = default.service
-    serving = bound_at_call(default.serving, default_client)
-    discover = bound_at_call(default.discover, default_client)
-    instances = bound_at_call(default.instances, default_client)
-    party = bound_at_call(default.party, default_client)
-    monitor = bound_at_call(default.monitor, default_client)
-    config = bound_at_call(default.config, default_client)
-    cache = bound_at_call(default.cache, default_client)
-    stm = bound_at_call(default.stm, default_client)
-    counter = bound_at_call(default.counter, default_client)
-    sequence = bound_at_call(default.sequence, default_client)
-    rate_limit = bound_at_call(default.rate_limit, default_client)
-    queue = bound_at_call(default.queue, default_client)
-    priority_queue = bound_at_call(default.priority_queue, default_client)
-    delay_queue = bound_at_call(default.delay_queue, default_client)
-    gated_queue = bound_at_call(default.gated_queue, default_client)
-    topic = bound_at_call(default.topic, default_client)
-    progress = bound_at_call(default.progress, default_client)
-    barrier = bound_at_call(default.barrier, default_client)
-    latch = bound_at_call(default.latch, default_client)
-    double_barrier = bound_at_call(default.double_barrier, default_client)
-    cyclic_barrier = bound_at_call(default.cyclic_barrier, default_client)
+    serving = bound_at_call(default.serving, default_or_later)
+    discover = bound_at_call(default.discover, default_or_later)
+    instances = bound_at_call(default.instances, default_or_later)
+    party = bound_at_call(default.party, default_or_later)
+    monitor = bound_at_call(default.monitor, default_or_later)
+    config = bound_at_call(default.config, default_or_later)
+    cache = bound_at_call(default.cache, default_or_later)
+    stm = bound_at_call(default.stm, default_or_later)
+    counter = bound_at_call(default.counter, default_or_later)
+    sequence = bound_at_call(default.sequence, default_or_later)
+    rate_limit = bound_at_call(default.rate_limit, default_or_later)
+    queue = bound_at_call(default.queue, default_or_later)
+    priority_queue = bound_at_call(default.priority_queue, default_or_later)
+    delay_queue = bound_at_call(default.delay_queue, default_or_later)
+    gated_queue = bound_at_call(default.gated_queue, default_or_later)
+    topic = bound_at_call(default.topic, default_or_later)
+    progress = bound_at_call(default.progress, default_or_later)
+    barrier = bound_at_call(default.barrier, default_or_later)
+    latch = bound_at_call(default.latch, default_or_later)
+    double_barrier = bound_at_call(default.double_barrier, default_or_later)
+    cyclic_barrier = bound_at_call(default.cyclic_barrier, default_or_later)
 else:
 
     def __getattr__(name: str) -> object:
@@ -174,5 +174,5 @@ else:
             "stm",
             "topic",
         ):
-            return bound_at_call(getattr(default, name), default_client)
+            return bound_at_call(getattr(default, name), default_or_later)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -9,13 +9,28 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
+from coord import inheritance
+from coord.client import retry
 from coord.client.address import Password, Tls
 from coord.client.background import Handle, Program
 from coord.client.blocking.client import Client
 from coord.client.port import BlockingPort
 from coord.client.retry import Timeout
-from coord.defaults import DefaultClientChoice, chosen_client, client_choices, configured, loop_clients
+from coord.connection_url import endpoints_from_environment, is_embedded, same_server
+from coord.defaults import (
+    DefaultClientChoice,
+    chosen_client,
+    client_choices,
+    configured,
+    loop_clients,
+    merged,
+    newest_choice,
+    same_keys,
+    settings_of,
+    url_of,
+)
 from coord.errors import UsageError
+from coord.model import DEFAULT
 from coord.recipes.blocking import Recipes
 
 connect = Client
@@ -23,83 +38,134 @@ connect = Client
 
 _lock = threading.RLock()  # reentrant, since a signal handler may call `default_client` while its thread does
 _default: Client | None = None
+_in_use = False  # whether the program has `_default`; until then, `configure` may replace it
 
 
 def configure(
     url: str | Sequence[str] | None = None,
     *,
-    namespace: str | bytes = "",
-    timeout: Timeout = 5.0,
+    namespace: str | bytes | None = None,
+    timeout: Timeout = DEFAULT,
     user: str | None = None,
     password: Password | None = None,
     tls: Tls | None = None,
 ) -> None:
-    """Configure the default clients of `coord` and `coord.aio`, also in forked child processes.
+    """Configure the default clients of `coord` and `coord.aio`, in this process and its children.
 
-    Call it once when the program starts, before any other function of coord. Calling it again with the same arguments
-    has no effect. The arguments are those of `Client`::
+    Call it at startup, before the first operation. The arguments are those of `Client`. Omitted ones keep the values of
+    earlier calls or of the environment, except that credentials are dropped if the server changes::
 
         coord.configure("http://10.0.0.1:2379", namespace="/shop/")
 
+    It sets ``COORD_ENDPOINTS`` and ``COORD_NAMESPACE`` for child processes. Credentials are passed only to forked
+    children and to workers of `multiprocessing`.
+
     Raises:
-        UsageError: If an argument is malformed, or a default client with other settings is open already.
-        NotConfigured: If no endpoint is given and a local server is not allowed here.
+        UsageError: If an argument is malformed, or a default client with other settings is in use.
     """
-    global _default
-    settings: dict[str, Any] = {
-        "url": url,
-        "namespace": namespace,
-        "timeout": timeout,
-        "user": user,
-        "password": password,
-        "tls": tls,
-    }
+    global _default, _in_use
     with _lock:
-        if settings == configured:
+        settings = merged(configured, url=url, namespace=namespace, user=user, password=password, tls=tls)
+        if timeout is not DEFAULT:
+            settings["timeout"] = retry.seconds(timeout, None)
+        used = clients_in_use()
+        if settings == (merged(configured) if used else configured):
             return
-        loops = [client for loop, client in list(loop_clients.items()) if not loop.is_closed()]
-        for client in (_default, *loops):
-            # Its locks would remain on the old server and no longer exclude anybody.
-            if client is not None and client._core.forgotten:
-                raise UsageError(
-                    f"the default client is open already: {client!r}; call coord.configure() before any other function"
-                    " of coord, or close that client first"
-                )
-        _default = Client(**settings)
+        if used:
+            raise already_in_use(used[0])
+        if b"\0" in settings["namespace"]:
+            raise UsageError("the namespace of the default client must not contain a null byte")
+        if _default is not None:
+            _default.close()
+        # Without a URL nothing is checked yet: `manage.py collectstatic` runs where no server is configured.
+        _default, _in_use = Client(**settings) if "url" in settings else None, False
+        configured.clear()
         configured.update(settings)
+        publish()
+
+
+def clients_in_use() -> list[Any]:
+    """Return the open default clients that were created from `configure` or the environment."""
+    loops = [clients.get(None) for loop, clients in list(loop_clients.items()) if not loop.is_closed()]
+    return [each for each in (_default if _in_use else None, *loops) if each is not None and each._core.forgotten]
+
+
+def already_in_use(client: object) -> UsageError:
+    """The error for new settings that come too late: the client's locks would not exclude those of the new one."""
+    return UsageError(
+        f"the default client is open already with other settings: {client!r}; call coord.configure() before the first"
+        " operation, or close that client first"
+    )
 
 
 def default_client() -> Client:
     """Return the client that the functions of `coord` use.
 
-    This is the client given to `use_as_default`. If there is none, a client is created at the first use, configured by
-    `configure` or by the environment, and closed when the interpreter exits. A forked child process uses the same
-    settings and its own connections.
+    This is the client given to `use_as_default`, or one with the settings of the client given to
+    `coord.aio.use_as_default`. Otherwise a client is created on first use, configured by `configure` or by the
+    environment, and closed when the interpreter exits. A forked child uses the same settings and its own connections.
 
     Raises:
         NotConfigured: If no endpoint is given and a local server is not allowed here.
     """
-    global _default
-    current: Client | None = chosen_client()
-    if current is not None:
-        return current
+    global _in_use
     with _lock:
-        current = _default
-        if current is not None and not current.closed:
-            return current
-        created = Client(**configured)
-        if _default is not None and _default is not current:
-            created.close()  # a signal handler has created one in the meantime and may hold locks with it
-            return _default
-        _default = created
-        return created
+        if choice := newest_choice():
+            return _blocking_client(choice)
+        client = _own_client()
+        _in_use = True
+        return client
+
+
+def _own_client() -> Client:
+    global _default
+    current = _default
+    if current is not None and not current.closed:
+        return current
+    created = Client(**configured)
+    if _default is not None and _default is not current:
+        created.close()  # a signal handler has created one in the meantime and may hold locks with it
+        return _default
+    _default = created
+    if is_embedded(configured.get("url")):
+        publish()  # the new server has another socket
+    return created
+
+
+def _blocking_client(choice: DefaultClientChoice[Any]) -> Client:
+    client: Client | None = choice.client if choice.loop is None else choice.companion
+    if client is not None and (choice.loop is None or not client.closed):
+        return client
+    for client in (chosen_client(), _default if _in_use else None):
+        if client is not None and not client.closed and same_keys(client, choice.client):
+            return client
+    client = choice.companion = Client(**shared_settings())
+    return client
+
+
+def shared_settings() -> dict[str, Any]:
+    """Return the arguments for a further client of this program's server and namespace.
+
+    Raises:
+        ForkedError: If the server is embedded in the parent process.
+    """
+    with _lock:
+        if choice := newest_choice():
+            client = choice.client
+        elif is_embedded(configured.get("url") or endpoints_from_environment()):
+            client = _own_client()  # connecting to the same URL would start a second server
+        else:
+            return dict(configured)
+    client._place.check_process()
+    return settings_of(client)
 
 
 def use_as_default(client: Client) -> AbstractContextManager[Client]:
     """Make `client` the one that the functions of `coord` use.
 
     This is useful in tests, and in programs that create their client themselves. The result can be used as a context
-    manager, which restores the previous default client at its end. Forked child processes use the client too.
+    manager, which restores the previous default client at its end. `coord.aio` and child processes use the same
+    settings, as after `configure`.
 
     Example:
         >>> import coord
@@ -107,7 +173,41 @@ def use_as_default(client: Client) -> AbstractContextManager[Client]:
         ...     coord.counter("visits").add()
         1
     """
-    return DefaultClientChoice(client)
+    return DefaultClientChoice(client, None, publish)
+
+
+def publish() -> None:
+    """Make the current settings those of future child processes."""
+    with _lock:
+        if choice := newest_choice():
+            inheritance.export(settings_of(choice.client)["url"], choice.client.namespace)
+        else:
+            inheritance.export(url_of(_default) if "url" in configured else None, configured.get("namespace"))
+    _handover.install()
+
+
+def _settings_for_children() -> dict[str, Any]:
+    if choice := newest_choice():
+        return settings_of(choice.client)
+    return settings_of(_default) if is_embedded(configured.get("url")) else dict(configured)
+
+
+def _adopt(settings: dict[str, Any]) -> inheritance.Handover:
+    """Apply the parent's settings in a worker. Importing the main module there may have configured or used coord."""
+    if settings.get("password") is inheritance.missing_password and "password" in configured:
+        settings["password"] = configured["password"]
+    wanted = settings.get("url") or endpoints_from_environment()
+    used = clients_in_use()
+    if not used:
+        configure(**settings)
+    for client in used:
+        is_same = same_server(wanted or url_of(client), url_of(client))
+        if not is_same or settings.get("namespace", client.namespace) != client.namespace:
+            raise already_in_use(client)
+    return _handover
+
+
+_handover = inheritance.Handover(_settings_for_children, _adopt)
 
 
 class DefaultClient(Recipes):
@@ -120,26 +220,46 @@ class DefaultClient(Recipes):
     def __repr__(self) -> str:
         return "<the default client>"
 
+    def _client(self) -> Client:
+        return default_client()
+
     @property
     def port(self) -> BlockingPort:
         """See `Client.port`."""
-        return default_client().port
+        return self._client().port
 
     @property
     def timeout(self) -> float | None:
         """See `Client.timeout`."""
-        return default_client().timeout
+        return self._client().timeout
 
     def background(self, program: Program, *, name: str) -> Handle:
         """See `Client.background`."""
-        return default_client().background(program, name=name)
+        return self._client().background(program, name=name)
 
 
 default = DefaultClient()
 
 
+class _BoundOnFirstUse(DefaultClient):
+    """For an object that is created before there is a default client, usually when its module is imported."""
+
+    _bound: Client | None = None
+
+    def _client(self) -> Client:
+        if client_choices:  # the object outlives the client of a test or of a lifespan
+            return default_client()
+        self._bound = self._bound or default_client()
+        return self._bound
+
+
+def default_or_later() -> Client | DefaultClient:
+    """The default client; if there is none yet, a stand-in that finds it on first use."""
+    return default_client() if client_choices or (_in_use and _default and not _default.closed) else _BoundOnFirstUse()
+
+
 def _close_default() -> None:
-    for client in (*(choice.client for choice in client_choices if choice.loop is None), _default):
+    for client in (*(each.client if each.loop is None else each.companion for each in client_choices), _default):
         if client is not None and client._core.forgotten:  # a forked child does not close clients that it never used
             client.close()
 

@@ -15,6 +15,7 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar, cast
 
 from coord import aio
+from coord.aio_client import application_client
 from coord.callables import is_async
 from coord.errors import CoordError, LockTimeout, UsageError
 from coord.waiting import async_in_thread
@@ -45,8 +46,8 @@ class Coord:
             listens on. If it has no port, that of the server is added.
         metadata: Further information about the instance.
         drain: Seconds for which the server still accepts connections after the instance was deregistered.
-        url: Where to connect. By default the application uses the default client; see `coord.configure`.
-        namespace: A prefix for all keys.
+        url: Where to connect. By default the server of `coord.configure` or of the environment.
+        namespace: A prefix for all keys, with the same default.
     """
 
     def __init__(
@@ -57,7 +58,7 @@ class Coord:
         metadata: Mapping[str, str] | None = None,
         drain: float = 0.5,
         url: str | None = None,
-        namespace: str = "",
+        namespace: str | None = None,
     ) -> None:
         self._service, self._address, self._metadata, self._drain = service, address, metadata, drain
         self._url, self._namespace = url, namespace
@@ -71,27 +72,29 @@ class Coord:
     async def lifespan(self, app: object = None) -> AsyncIterator[None]:
         """Connect, start the jobs and register. In a lifespan of your own: ``async with coord.lifespan(app): yield``.
 
-        The functions of `coord.aio` use the same client meanwhile.
+        The application has its own client, which the functions of `coord.aio` use until the lifespan ends. Blocking
+        code and worker processes use the same server and namespace.
+
+        Raises:
+            UsageError: If the program already uses a default client with another server or namespace.
         """
-        chosen = self._url or self._namespace
-        async with aio.connect(self._url, namespace=self._namespace) if chosen else aio.default_client() as client:
-            with aio.use_as_default(client):
-                self._client = client
-                try:
-                    for follow in self._configs:
-                        await follow()
-                    for start in self._jobs.values():
-                        start()
-                    if self._service:
-                        self._serving = client.serving(
-                            self._service, self._address, drain=self._drain, metadata=self._metadata
-                        )
-                    async with request_locks(app if self._has_locks else None):
-                        yield
-                finally:
-                    if self._serving:
-                        await self._serving.close()
-                    self._client = self._serving = None
+        async with application_client(self._url or None, self._namespace) as client:
+            self._client = client
+            try:
+                for follow in self._configs:
+                    await follow()
+                for start in self._jobs.values():
+                    start()
+                if self._service:
+                    self._serving = client.serving(
+                        self._service, self._address, drain=self._drain, metadata=self._metadata
+                    )
+                async with request_locks(app if self._has_locks else None):
+                    yield
+            finally:
+                if self._serving:
+                    await self._serving.close()
+                self._client = self._serving = None
 
     async def client(self) -> aio.Client:
         """The client of the application, as a dependency: ``client: Client = Depends(coord.client)``.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import coord
 
 try:
@@ -11,13 +13,15 @@ try:
 except ImportError as error:
     raise ImportError("coord.integrations.flask needs Flask: pip install 'coord[flask]'") from error
 
+_SETTINGS = frozenset(("url", "namespace", "timeout", "user", "password", "tls"))
+
 
 class Coord:
     """coord in a Flask application: ``Coord(app)``, or in an application factory ``coord_extension.init_app(app)``.
 
-    The configuration of the application has the arguments of `coord.configure`: ``COORD_URL``, ``COORD_NAMESPACE``,
-    ``COORD_TIMEOUT``, ``COORD_USER``, ``COORD_PASSWORD`` and ``COORD_TLS``. Without them, the environment says where
-    the server is.
+    The configuration of the application has the arguments of `coord.configure`: ``COORD_URL`` (or ``COORD_ENDPOINTS``),
+    ``COORD_NAMESPACE``, ``COORD_TIMEOUT``, ``COORD_USER``, ``COORD_PASSWORD`` and ``COORD_TLS``. Missing ones are read
+    from the environment.
     """
 
     def __init__(self, app: Flask | None = None) -> None:
@@ -35,11 +39,15 @@ class Coord:
             def report(day): ...
 
         Raises:
-            UsageError: If an argument is malformed, or the default client was used before with other settings.
-            NotConfigured: If no endpoint is given and a local server is not allowed here.
+            UsageError: If a setting is unknown or malformed, or the default client is in use with other settings.
         """
-        if options := app.config.get_namespace("COORD_"):
-            coord.configure(**options)
+        options = app.config.get_namespace("COORD_")
+        endpoints = options.pop("endpoints", None)
+        options["url"] = options.get("url") or endpoints
+        for name in sorted(options.keys() - _SETTINGS):
+            if f"COORD_{name.upper()}" not in os.environ:  # some applications copy the environment to their config
+                raise coord.UsageError(f"unknown setting COORD_{name.upper()} in app.config")
+        coord.configure(**{name: options[name] for name in options.keys() & _SETTINGS})
 
         def refuse(error: coord.LockTimeout) -> HTTPException | ResponseReturnValue:
             if error.unanswered:

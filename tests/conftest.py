@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+import sys
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -102,6 +103,18 @@ def fresh_server(server_kind: str) -> Iterator[Callable[..., ServerProcess]]:
     yield start
     for process in started:
         process.close()
+
+
+@pytest.fixture(autouse=True)
+def _forget_default_client() -> Iterator[None]:
+    """Keep the settings of one test from the next, and from the processes that it starts."""
+    yield
+    if (sync := sys.modules.get("coord.sync")) and (sync._default is not None or sync.configured):
+        if sync._default is not None:
+            sync._default.close()
+        vars(sync)["_default"] = None
+        sync.configured.clear()
+        sync.publish()
 
 
 @pytest.fixture

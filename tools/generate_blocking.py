@@ -356,7 +356,7 @@ def classes(blocking: bool) -> dict[str, tuple[str, str]]:
 
 def functions(blocking: bool) -> str:
     """The module with all recipes as functions of the default client, and with their classes."""
-    default, client = ("coord.sync", "default_client") if blocking else ("coord.aio_client", "default_or_later")
+    default, client = "coord.sync" if blocking else "coord.aio_client", "default_or_later"
     lines = [
         f'"""The recipes as functions of the default client{"" if blocking else " for asyncio"}; generated."""\n',
         "from typing import TYPE_CHECKING",

@@ -82,7 +82,7 @@ def options(
         ),
     ] = None,
     write_out: Annotated[Format, typer.Option("-w", "--write-out", help="Output format.")] = Format.SIMPLE,
-    namespace: Annotated[str, typer.Option(help="Prefix for all keys.")] = "",
+    namespace: Annotated[str, typer.Option(envvar="COORD_NAMESPACE", help="Prefix for all keys.")] = "",
     command_timeout: Annotated[
         str, typer.Option(envvar="ETCDCTL_COMMAND_TIMEOUT", help="Timeout of a request: seconds, or such as 500ms.")
     ] = "5s",

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, NamedTuple
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from coord.errors import UsageError
 
@@ -37,6 +37,13 @@ class Endpoint(NamedTuple):
 
     def __str__(self) -> str:
         return self.address
+
+    @property
+    def url(self) -> str:
+        """The URL of this endpoint."""
+        if self.address.startswith("unix:"):
+            return f"{'unixs' if self.secure else 'unix'}://{quote(self.address.removeprefix('unix:'))}"
+        return f"{'https' if self.secure else 'http'}://{self.address}"
 
 
 @dataclass(frozen=True, slots=True)

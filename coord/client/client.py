@@ -166,7 +166,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
         url: The URL of the cluster, see `coord.connection_url`; several in a list or separated by commas. None uses the
             environment, or else the local server. With endpoints from the environment, ``ETCDCTL_USER``,
             ``ETCDCTL_CACERT`` and etcdctl's other variables are the defaults of `user`, `password` and `tls`.
-        namespace: A prefix for all keys, including those of recipes. Results have the keys without it.
+        namespace: A prefix for all keys, including those of recipes. Results have the keys without it. If `url` is
+            None, the default is ``COORD_NAMESPACE``.
         timeout: The default timeout of all calls.
         user: The user, if the servers use authentication.
         password: The password of the user. If it changes from time to time, a `pathlib.Path` of a file with it, or a
@@ -185,12 +186,14 @@ class AsyncClient(ClientBase, AsyncRecipes):
         self,
         url: str | Sequence[str] | None = None,
         *,
-        namespace: str | bytes = "",
+        namespace: str | bytes | None = None,
         timeout: Timeout = CALL_SECONDS,
         user: str | None = None,
         password: Password | None = None,
         tls: Tls | None = None,
     ) -> None:
+        if namespace is None:
+            namespace = connection_url.namespace_from_environment() if url is None else b""
         super().__init__(namespace=namespace, timeout=timeout)
         self._place = connection_url.find(url)
         try:

@@ -58,7 +58,8 @@ LAYERS = (
     Layer("coord.waiting", ("coord.clock",), (*NETWORK, *DISK, *CHANCE)),
     Layer("coord.signals", (), (*NETWORK, "io", "pathlib", *CHANCE)),
     Layer("coord.listening", ("coord.errors",), (*(name for name in TASKS if name != "threading"), *CHANCE)),
-    Layer("coord.defaults", (), (*TASKS, *NETWORK, *DISK, *CHANCE)),
+    Layer("coord.defaults", ("coord.connection_url", "coord.keys"), (*TASKS, *NETWORK, *DISK, *CHANCE)),
+    Layer("coord.inheritance", ("coord.connection_url", "coord.errors"), (*NETWORK, *CHANCE)),
     # wire: messages and translation, no policy
     Layer("coord.wire*", (*VALUES, WIRE), (*TASKS, *NETWORK, *DISK, *CHANCE)),
     # the client's state machines: told things, return actions; only chance for jitter
@@ -108,16 +109,30 @@ LAYERS = (
     # integrations: public names
     Layer(
         "coord.integrations*",
-        ("coord.aio", "coord.callables", "coord.waiting", "coord.recipes", "coord.integrations", *VALUES),
+        (
+            "coord.aio",
+            "coord.aio_client",
+            "coord.callables",
+            "coord.waiting",
+            "coord.recipes",
+            "coord.integrations",
+            *VALUES,
+        ),
     ),
     # testing: everything; nobody imports it
     Layer("coord.testing*", ("coord",)),
     # the places that know client and server
-    Layer("coord.connection_url", (*VALUES, "coord.local", "coord.server.embedded", "coord.client.fork"), FRAMEWORKS),
+    Layer(
+        "coord.connection_url", (*VALUES, "coord.local", "coord.server.embedded", "coord.client.address"), FRAMEWORKS
+    ),
     Layer("coord.local", VALUES, (*FRAMEWORKS, "grpc", "asyncio")),
     Layer("coord.cli*", ("coord",)),
     Layer("coord.__main__", ("coord.cli.main",)),
-    Layer("coord.sync", ("coord.defaults", "coord.client", "coord.recipes", *PROGRAMS), ("asyncio", *FRAMEWORKS)),
+    Layer(
+        "coord.sync",
+        ("coord.connection_url", "coord.defaults", "coord.inheritance", "coord.client", "coord.recipes", *PROGRAMS),
+        ("asyncio", *FRAMEWORKS),
+    ),
     Layer("coord.recipe_functions", ("coord.sync", "coord.defaults", "coord.recipes")),
     Layer(
         "coord.aio*",

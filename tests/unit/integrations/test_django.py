@@ -5,8 +5,9 @@ from django.conf import settings
 from django.test import RequestFactory, override_settings
 
 import coord
+import coord.integrations.django
 from coord.integrations.django import LeaderCommand, LockMiddleware
-from coord.integrations.django.apps import check_server
+from coord.integrations.django.apps import CoordConfig, check_server
 
 if not settings.configured:
     settings.configure()
@@ -14,6 +15,15 @@ if not settings.configured:
 
 def test_a_server_that_answers_is_right(coord_client):
     assert check_server(None) == []
+
+
+def test_startup_needs_no_server_but_deployment_does(monkeypatch):
+    monkeypatch.setenv("COORD_LOCAL", "0")
+    for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
+        monkeypatch.delenv(name, raising=False)
+    with override_settings(COORD={"url": None, "namespace": "shop/"}):
+        CoordConfig("coord.integrations.django", coord.integrations.django).ready()
+        assert [each.id for each in check_server(None)] == ["coord.W003"]
 
 
 def test_a_server_in_each_process_is_reported():

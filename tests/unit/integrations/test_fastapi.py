@@ -1,6 +1,7 @@
 """The integration with FastAPI and Starlette, in one process. tests/integrations has real servers."""
 
 import asyncio
+import contextlib
 import importlib
 import socket
 import sys
@@ -36,6 +37,45 @@ def test_endpoints_get_the_client_of_the_application():
 
     with TestClient(app) as browser:
         assert browser.get("/").json() == ["apples"]
+
+
+@pytest.mark.parametrize("given", [(), ("url",), ("namespace",), ("url", "namespace")])
+def test_blocking_and_asyncio_code_share_server_and_namespace(given, coord_server):
+    settings = {"url": coord_server.url, "namespace": "shop/"}
+    stock = coord.lock("stock")
+    coord.configure(**{name: value for name, value in settings.items() if name not in given})
+    bound = Coord(**{name: settings[name] for name in given})
+    app = FastAPI(lifespan=bound.lifespan)
+
+    @app.get("/")
+    async def busy() -> list[bool]:
+        attempts = [await asyncio.to_thread(stock.try_acquire), await coord.aio.lock("stock").try_acquire()]
+        return [held is None for held in attempts]
+
+    with coord.connect(**settings) as other, other.lock("stock"):
+        for _ in range(2):
+            with TestClient(app) as browser:
+                assert browser.get("/").json() == [True, True]
+
+
+def test_the_lifespan_refuses_a_second_namespace(coord_server):
+    coord.configure(coord_server.url)
+    app = FastAPI(lifespan=Coord(namespace="shop/").lifespan)
+    with coord.lock("stock"), pytest.raises(coord.UsageError, match="other settings"), TestClient(app):
+        pass
+
+
+@pytest.mark.parametrize("chosen", [False, True])
+def test_the_lifespan_leaves_the_programs_client_open(chosen):
+    async def program() -> None:
+        async with coord.aio.default_client() as client:
+            with coord.aio.use_as_default(client) if chosen else contextlib.nullcontext():
+                async with Coord().lifespan():
+                    await coord.aio.counter("visits").add()
+                assert await client.counter("visits").add() == 2
+
+    coord.configure("memory://")
+    asyncio.run(program())
 
 
 def test_without_a_lifespan_the_error_says_what_to_do():

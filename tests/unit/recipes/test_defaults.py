@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import os
 from collections.abc import Iterator
 
 import pytest
 
 import coord
-from coord import defaults, sync
+from coord import defaults
+from coord.aio_client import discard_ended_loops
 from coord.errors import ClosedError, UsageError
 from coord.recipes.blocking.election import Leadership
 from coord.recipes.election import AsyncLeadership
@@ -19,12 +21,9 @@ from coord.recipes.election import AsyncLeadership
 def _as_in_a_new_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Whoever asks the environment where to connect fails."""
     monkeypatch.setenv("COORD_ENDPOINTS", "no://where")
-    monkeypatch.setattr(sync, "_default", None)
     yield
-    if sync._default is not None:
-        sync._default.close()
-    defaults.configured.clear()
-    defaults.client_choices.clear()
+    for choice in defaults.client_choices.copy():
+        choice.__exit__()
 
 
 def test_a_decorated_leader_may_stand_in_a_module() -> None:
@@ -136,3 +135,51 @@ def test_a_recipe_keeps_the_client_that_was_the_default_when_it_was_made() -> No
         assert first.counter("visits").add() == 2
     with pytest.raises(ClosedError):
         visits.add()
+
+
+def test_objects_may_be_created_before_the_settings_are_known() -> None:
+    early = coord.counter("visits")
+
+    async def program() -> int:
+        also_early = coord.aio.counter("visits")  # uvicorn imports the application in its event loop
+        coord.configure("memory://")
+        async with coord.aio.default_client():
+            return await also_early.add()
+
+    assert (asyncio.run(program()), early.add()) == (1, 2)
+    coord.default_client().close()
+    with pytest.raises(ClosedError):
+        early.add()
+
+
+def test_the_environment_gives_threads_and_loops_one_server_and_namespace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COORD_ENDPOINTS", "memory://")
+    monkeypatch.setenv("COORD_NAMESPACE", "shop/")
+    coord.default_client().put("a", "1")
+    assert (coord.default_client().namespace, asyncio.run(stored("a"))) == (b"shop/", "1")
+
+
+def test_a_loop_that_outlives_a_choice_follows_the_next_one() -> None:
+    async def program() -> None:
+        for value in "12":
+            with coord.connect("memory://") as client, coord.use_as_default(client):
+                client.put("a", value)
+                assert (await coord.aio.default_client().range("a")).items[0].text == value
+
+    asyncio.run(program())
+    discard_ended_loops()
+
+
+def test_configure_adds_to_earlier_settings_but_keeps_credentials_from_other_servers() -> None:
+    coord.configure("http://127.0.0.1:1", user="ann", password="secret")
+    coord.configure(namespace="shop/")
+    assert (defaults.configured["url"], defaults.configured["password"]) == ("http://127.0.0.1:1", "secret")
+    coord.configure("http://127.0.0.1:2")
+    assert defaults.configured == {"url": "http://127.0.0.1:2", "namespace": b"shop/"}
+
+
+def test_the_environment_is_restored_after_a_choice() -> None:
+    before = dict(os.environ)
+    with coord.connect("http://ann:secret@127.0.0.1:1", namespace="shop/") as client, coord.use_as_default(client):
+        assert dict(os.environ) == before | {"COORD_ENDPOINTS": "http://127.0.0.1:1", "COORD_NAMESPACE": "shop/"}
+    assert dict(os.environ) == before
