@@ -16,9 +16,17 @@ import coord
 from coord.integrations._leader import retry_while_leading
 
 try:
-    from celery import Celery, beat
+    from celery import Celery, beat, signals
 except ImportError as error:
     raise ImportError("coord.integrations.celery needs Celery: pip install 'coord[celery]'") from error
+
+
+def _exit_on_sigterm(**_: object) -> None:
+    # `celery worker --beat` stops its beat with an unhandled SIGTERM, and the next leader would wait for the TTL.
+    coord.exit_on_sigterm()
+
+
+signals.beat_embedded_init.connect(_exit_on_sigterm)
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types

@@ -387,7 +387,11 @@ def _revoke_at_exit_of_multiprocessing_child() -> None:
     """Do the same in a child of multiprocessing, which ends without calling the exit handlers of the interpreter."""
     global _finalized_child
     util = sys.modules.get("multiprocessing.util")  # not imported here, since most programs do not need it
-    if util is None or _finalized_child == os.getpid() or sys.modules["multiprocessing"].parent_process() is None:
+    if util is None or _finalized_child == os.getpid():
+        return
+    # billiard is Celery's fork of multiprocessing. It runs the same finalizers.
+    modules = [sys.modules[name] for name in ("multiprocessing.process", "billiard.process") if name in sys.modules]
+    if all(module.current_process()._parent_pid is None for module in modules):
         return
     _finalized_child = os.getpid()
     util.Finalize(None, _revoke_at_end_of_child, exitpriority=-1000)  # after all other finalizers
