@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -96,8 +96,17 @@ def test_greenlets_lock_and_watch_while_others_run(shared: ServerProcess, begin:
     assert (done.returncode, done.stdout) == (0, "[0, 1, 2] ['x']\n"), done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("use", ["client.get('a')", "client.lock('a').acquire()", "client.watch('a').__enter__()"])
-def test_eventlet_gets_a_clear_error(shared: ServerProcess, use: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda client: client.get("a"),
+        lambda client: client.lock("a").acquire(),
+        lambda client: client.watch("a").__enter__(),
+    ],
+)
+def test_eventlet_gets_a_clear_error(
+    shared: ServerProcess, use: Callable[[coord.Client], object], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delattr("select.poll")  # as eventlet.monkey_patch() does
     with coord.connect(shared.endpoint) as client, pytest.raises(coord.UsageError, match="eventlet"):
-        eval(use, {"client": client})
+        use(client)
