@@ -9,23 +9,33 @@ CHECKS := tools/run_checks.sh
 export JOBS ?= 2
 export SCHEDULES ?= 2000
 export RECIPES ?=
-MORE ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-all prepare format lint types style unit conformance releases process integrations slow cluster matrix sim schedules pythons etcd-tests bench kubernetes deployment demo shop protos clean
+.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations installations slow cluster matrix sim schedules pythons etcd-tests bench kubernetes deployment demo shop protos clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-test: prepare ## what finds most mistakes: lint, types, unit tests, the newest etcd, processes (9 minutes on two cores)
-	@$(CHECKS) lint types unit conformance process $(MORE)
+TEST := lint types unit conformance core
+ALL := $(TEST) etcd process integrations installations oldest slow cluster releases sim
+
+test: prepare ## what finds most mistakes: lint, types, unit tests, conformance, killed processes (needs only Python)
+	@BACKGROUND=types $(CHECKS) $(TEST)
 
 test-all releases: export OLDER ?= etcd36,etcd35,etcd34
-test-all: prepare ## everything (40 minutes on two cores)
-	@$(CHECKS) lint types unit conformance process integrations slow releases cluster matrix sim schedules pythons
+test-all: prepare-all ## everything (an hour on two cores)
+	@$(CHECKS) $(ALL) etcd-tests matrix schedules pythons
 
-prepare: ## .venv with everything, and the newest etcd
+# The checks in the background only compute, while most others wait for servers.
+ci: export OLDER = etcd34
+ci: prepare-all ## what .ci/run runs: every check that guards a promise
+	@BACKGROUND="types etcd-build sim" $(CHECKS) $(ALL) etcd-build etcd-tests
+
+prepare: ## .venv with all Python packages
 	@PYTHON="$(PYTHON)" tools/prepare.sh
+
+prepare-all: ## also etcd, built with Go
+	@PYTHON="$(PYTHON)" tools/prepare.sh all
 
 format: prepare ## format the code
 	@$(BIN)/ruff format . && $(BIN)/ruff check --fix .
@@ -42,25 +52,34 @@ style: prepare ## lengths, layers, exports, parity
 unit: prepare ## all tests without servers and processes
 	@$(CHECKS) unit
 
-conformance: prepare ## the wire protocol: bundled server and newest etcd
+conformance: prepare ## the wire protocol and the recipes, on the bundled server
 	@$(CHECKS) conformance
 
-releases: prepare ## the same with etcd 3.6, 3.5 and 3.4
+core: prepare ## the most important process tests
+	@$(CHECKS) core
+
+etcd: prepare-all ## conformance on the newest etcd, and with etcdctl
+	@$(CHECKS) etcd
+
+releases: prepare-all ## the same with etcd 3.6, 3.5 and 3.4
 	@$(CHECKS) releases
 
-process: prepare ## processes that are killed, forked and restarted
-	@$(CHECKS) process
+process: prepare-all ## processes that are killed, forked and restarted
+	@$(CHECKS) core process
 
-integrations: prepare ## integration x (works, holder killed, server restarted, clean shutdown), as a table
+integrations: prepare-all ## integration x (works, holder killed, server restarted, clean shutdown), as a table
 	@$(CHECKS) integrations
 
-slow: prepare ## those that take longer: load, full disks, clusters
+installations: prepare-all ## each extra on its own, and the oldest allowed versions
+	@$(CHECKS) installations oldest
+
+slow: prepare-all ## those that take longer: load, full disks, clusters
 	@$(CHECKS) slow
 
-cluster: prepare ## some recipes on three members that are killed and restarted meanwhile
+cluster: prepare-all ## some recipes on three members that are killed and restarted meanwhile
 	@$(CHECKS) cluster
 
-matrix: prepare ## every recipe x blocking/asyncio x server x what may happen, as a table (RECIPES="lock registry")
+matrix: prepare-all ## every recipe x blocking/asyncio x server x what may happen, as a table (RECIPES="lock registry")
 	@$(CHECKS) matrix
 
 sim: prepare ## every recipe, and the consensus, on a simulated network
@@ -72,16 +91,16 @@ schedules: prepare ## more simulated schedules of each (SCHEDULES=2000)
 pythons: prepare ## unit tests on the other Pythons found here
 	@$(CHECKS) pythons
 
-etcd-tests: prepare ## a selection of etcd's own tests, with this server in place of etcd (2 minutes)
+etcd-tests: prepare-all ## a selection of etcd's own tests, with this server in place of etcd (2 minutes)
 	@$(CHECKS) etcd-tests
 
-bench: prepare ## benchmarks; takes minutes, wants an idle machine
+bench: prepare-all ## benchmarks; takes minutes, wants an idle machine
 	@$(BIN)/python -m benchmarks
 
-kubernetes: prepare ## an unmodified Kubernetes API server on coord and on etcd: works, speed, leader killed
+kubernetes: prepare-all ## an unmodified Kubernetes API server on coord and on etcd: works, speed, leader killed
 	@$(BIN)/python -m tests.kubernetes
 
-deployment: prepare ## lint the files in deploy/, and run their commands
+deployment: prepare-all ## lint the files in deploy/, and run their commands
 	@$(BIN)/python -m pytest -q tests/process/test_deployment.py
 
 demo: ## a tour: what coord does, on a server of its own

@@ -10,7 +10,11 @@ from coord.exports import ORIGINS
 
 
 def load_attribute(module: str, name: str) -> Any:
-    """Implement a module's ``__getattr__``: import one of its exported names, or one of its submodules."""
+    """Implement a module's ``__getattr__``: import one of its exported names, or one of its submodules.
+
+    Raises:
+        AttributeError: If the name is neither.
+    """
     origins = ORIGINS.get(module, {})
     if name == "__all__" and origins:
         return list(origins)

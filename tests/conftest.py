@@ -57,6 +57,15 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("server_kind", chosen_kinds(metafunc.config), scope="session", indirect=True)
 
 
+@pytest.hookimpl(tryfirst=True)  # before `-m` deselects
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Mark the tests that need a program of etcd, which `make test` leaves out."""
+    for item in items:
+        kind = item.callspec.params.get("server_kind", "") if hasattr(item, "callspec") else ""
+        if str(kind).startswith(ETCD) or "etcdctl" in item.fixturenames:
+            item.add_marker(pytest.mark.real_etcd)
+
+
 def make_server(kind: str, **options: object) -> ServerProcess:
     """A prepared server; a test whose kind of server is missing is skipped, and fails in CI."""
     if kind == CLUSTER:

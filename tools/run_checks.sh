@@ -1,7 +1,7 @@
 #!/bin/bash
 # Runs the named checks one after the other, even if one fails, and ends with a table. Fails if a check failed.
 #
-#   tools/run_checks.sh lint types unit conformance process
+#   tools/run_checks.sh lint types unit conformance core
 #
 # JOBS: processes at once (2). RECIPES: of the matrix, by commas (all). SCHEDULES: simulated for each recipe (2000).
 # OLDER: releases of etcd besides the newest (etcd36,etcd35,etcd34). PYTHONS: besides that of .venv ("3.12 3.13").
@@ -48,18 +48,37 @@ check_types() {
 
 check_style() { pytest tests/style; }
 
-check_unit() { pytest -n "$jobs" tests --ignore=tests/{conformance,integrations,matrix,process,sim,typing}; }
+not_unit=(--ignore=tests/{conformance,installations,integrations,matrix,process,sim,typing})
 
-# The bundled server and the newest etcd.
-check_conformance() { pytest -n "$waiting" tests/conformance; }
+check_unit() { pytest -n "$jobs" tests "${not_unit[@]}" --servers=bundled -m "not real_etcd"; }
 
-# With the recipes that most programs use, whose processes and server are killed.
-check_process() {
-    pytest -n "$waiting" tests/process tests/matrix -m "not slow" --servers=bundled \
+check_conformance() { pytest -n "$waiting" tests/conformance --servers=bundled -m "not real_etcd"; }
+
+# The process tests of the main promises: one owner after a kill or a fork, durable writes, the local server.
+core=(tests/process/test_{durability,exit,forks,frozen_holder,local_server}.py)
+
+check_core() {
+    pytest -n "$waiting" "${core[@]}" tests/matrix -m "not slow" --servers=bundled \
         --recipes=lock,election,queue,registry,config
 }
 
 # --- make test-all
+
+# What `make test` leaves out because it needs a program of etcd.
+check_etcd() { pytest -n "$waiting" tests/conformance tests/unit -m real_etcd; }
+
+check_process() { pytest -n "$waiting" tests/process "${core[@]/#/--ignore=}" -m "not slow" --servers=bundled; }
+
+check_installations() { pytest -n "$jobs" tests/installations; }
+
+# The integrations with the oldest allowed version of each framework.
+check_oldest() {
+    "$bin/python" -m tools.oldest_frameworks >"$logs/oldest.txt" &&
+        "$bin/uv" venv --quiet --allow-existing --python "$bin/python" .venv-oldest &&
+        "$bin/uv" pip install --quiet --python .venv-oldest --constraint "$logs/oldest.txt" --editable '.[test]' &&
+        bin="$PWD/.venv-oldest/bin" pytest -n "$waiting" tests/unit/integrations tests/integrations \
+            -m "not slow" -k "unit or test_works" -W ignore::DeprecationWarning
+}
 
 # Frameworks with coord's integrations, whose processes and server are killed.
 check_integrations() { pytest -n "$waiting" tests/integrations -m "not slow"; }

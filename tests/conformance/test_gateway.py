@@ -386,6 +386,7 @@ def test_bad_clients_disturb_nobody(server):
         assert other.status("/v3/kv/put", PAIR) == 200
 
 
+@pytest.mark.real_etcd
 def test_tls(server_kind, tmp_path):
     """curl and etcdctl use the same address. curl would take HTTP/2, and gRPC needs it."""
     authority = Authority(tmp_path / "ca")

@@ -1,0 +1,57 @@
+"""The Python programs in the documentation, and how tests run them."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Sequence
+from pathlib import Path
+
+ROOT = Path(__file__).parents[1]
+DOCUMENTS = {
+    path: programs
+    for path in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    if (programs := re.findall(r"^```python\n(.*?)^```", path.read_text(encoding="utf-8"), re.S | re.M))
+}
+
+# Each program runs in a process of its own, forked from one that has imported coord: that takes most of the time.
+RUNNER = """
+import os, sys
+import coord.aio, coord.server.embedded
+for name in sys.argv[1:]:
+    if not os.fork():
+        break
+    if os.wait()[1]:
+        sys.exit(f"failed: {name}")
+else:
+    sys.exit()
+with open(name) as file:
+    program = compile(file.read(), name, "exec")
+exec(program, {"__name__": "__main__"})
+"""
+
+
+def check_programs(path: Path, python: Sequence[str], folder: Path) -> None:
+    """Run the programs of a document in `folder`, and compare their output with their ``# ->`` comments."""
+    names = []
+    for number, program in enumerate(DOCUMENTS[path]):
+        names.append(f"program{number}.py")
+        (folder / names[-1]).write_text(program, encoding="utf-8")
+    # Where a program names no server it gets one of its own.
+    environment = {**os.environ, "COORD_ENDPOINTS": "memory://"}
+    done = subprocess.run(
+        [*python, "-c", RUNNER, *names],
+        input="\n",  # the first one waits for Enter
+        capture_output=True,
+        text=True,
+        timeout=200,
+        check=False,
+        cwd=folder,
+        env=environment,
+    )
+    assert done.returncode == 0, done.stderr
+    assert not done.stderr
+    for program in DOCUMENTS[path]:
+        for said in re.findall(r"# -> (.+)$", program, re.M):
+            assert said in done.stdout

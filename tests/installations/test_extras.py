@@ -1,0 +1,66 @@
+"""Each integration works in an installation that a user would have: coord's wheel, one extra, and nothing else.
+
+The development environment has every package in its newest version, which hides missing dependencies and minimum
+versions that are too low.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.documents import ROOT, check_programs
+
+PAGES = {
+    "README.md": [],
+    "docs/integrations/alembic.md": ["alembic"],
+    "docs/integrations/apscheduler.md": ["apscheduler"],
+    "docs/integrations/celery.md": ["celery"],
+    "docs/integrations/django.md": ["django"],
+    "docs/integrations/fastapi.md": ["fastapi"],
+    "docs/integrations/flask.md": ["flask"],
+    "docs/integrations/grpc.md": [],
+    "docs/integrations/http-clients.md": ["httpx", "requests", "aiohttp"],
+    "docs/integrations/opentelemetry.md": ["opentelemetry"],
+    "docs/integrations/prometheus.md": ["prometheus"],
+    "docs/integrations/pydantic-settings.md": ["settings"],
+    "docs/integrations/sqlalchemy.md": ["sqlalchemy"],
+}
+
+
+def uv(*arguments: str | Path) -> None:
+    done = subprocess.run([sys.executable, "-m", "uv", *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    source = tmp_path_factory.mktemp("source")  # setuptools writes next to the sources
+    for name in ("coord", "recipes", "integrations"):
+        shutil.copytree(ROOT / name, source / name, symlinks=True)
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    uv("build", "--wheel", "--python", sys.executable, source)
+    return next(source.glob("dist/*.whl"))
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_examples_run_with_the_oldest_versions(page: str, wheel: Path, tmp_path: Path) -> None:
+    python, extras = tmp_path / "venv/bin/python", [f"--extra={name}" for name in PAGES[page]]
+    uv("venv", "--python", sys.executable, tmp_path / "venv")
+    uv(
+        "pip",
+        "install",
+        "--python",
+        python,
+        "--resolution=lowest-direct",
+        "-r",
+        ROOT / "pyproject.toml",
+        *extras,
+        wheel,
+    )
+    check_programs(ROOT / page, [str(python)], tmp_path)
