@@ -85,11 +85,7 @@ def _read_config(path: Path) -> Config:
     ini, toml = (
         (path.with_name("alembic.ini"), path) if path.suffix == ".toml" else (path, path.with_name("pyproject.toml"))
     )
-    if hasattr(Config, "toml_alembic_config"):  # Alembic 1.16 and later
-        return Config(ini, toml_file=toml if toml.exists() else "pyproject.toml")
-    if path == toml:
-        raise coord.UsageError(f"reading {path} requires Alembic 1.16 or later")
-    return Config(ini)
+    return Config(ini, toml_file=toml if toml.exists() else "pyproject.toml")
 
 
 @contextmanager

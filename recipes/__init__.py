@@ -72,7 +72,10 @@ class AsyncRecipes:
     monitor = recipe(lambda: coord.recipes.monitor.AsyncMonitor)
 
     # configuration and data
-    config = recipe(lambda: coord.recipes.config.AsyncConfig)
+    if TYPE_CHECKING:  # in a lambda, pyright replaces the type of the model by its default
+        config = recipe.of(coord.recipes.config.AsyncConfig)
+    else:
+        config = recipe(lambda: coord.recipes.config.AsyncConfig)
     cache = recipe(lambda: coord.recipes.cache.AsyncKeyCache)
     stm = recipe(lambda: coord.recipes.stm.async_stm)
     counter = recipe(lambda: coord.recipes.counter.AsyncCounter)

@@ -8,7 +8,9 @@ from types import MethodType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 P = ParamSpec("P")
+Q = ParamSpec("Q")
 R = TypeVar("R")
+T = TypeVar("T")
 
 
 class recipe(Generic[P, R]):  # noqa: N801  # reads like a decorator
@@ -20,6 +22,11 @@ class recipe(Generic[P, R]):  # noqa: N801  # reads like a decorator
 
     def __init__(self, load: Callable[[], Callable[Concatenate[Any, P], R]]) -> None:
         self._load = cache(load)
+
+    @staticmethod
+    def of(make: Callable[Concatenate[Any, Q], T]) -> recipe[Q, T]:
+        """The method for a recipe that is already imported."""
+        return recipe(lambda: make)
 
     def __get__(self, client: object, owner: type | None = None) -> Callable[P, R]:
         """The recipe for this client, with its own signature and documentation."""

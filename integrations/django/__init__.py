@@ -59,7 +59,8 @@ class LeaderCommand(BaseCommand, ABC):
     def handle(self, *args: Any, **options: Any) -> str | None:
         """Wait to lead, then call `handle_leader`. If leadership is lost, do both again."""
         name = self.election or type(self).__module__.replace(".management.commands", "")
-        return coord.election(name, ttl=self.ttl).leader_only(self.handle_leader).run(*args, **options)
+        output: str | None = coord.election(name, ttl=self.ttl).leader_only(self.handle_leader).run(*args, **options)
+        return output
 
     @abstractmethod
     def handle_leader(self, leader: coord.Leadership, *args: Any, **options: Any) -> str | None:

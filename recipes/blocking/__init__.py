@@ -72,7 +72,10 @@ class Recipes:
     monitor = recipe(lambda: coord.recipes.blocking.monitor.Monitor)
 
     # configuration and data
-    config = recipe(lambda: coord.recipes.blocking.config.Config)
+    if TYPE_CHECKING:  # in a lambda, pyright replaces the type of the model by its default
+        config = recipe.of(coord.recipes.blocking.config.Config)
+    else:
+        config = recipe(lambda: coord.recipes.blocking.config.Config)
     cache = recipe(lambda: coord.recipes.blocking.cache.KeyCache)
     stm = recipe(lambda: coord.recipes.blocking.stm.stm)
     counter = recipe(lambda: coord.recipes.blocking.counter.Counter)

@@ -17,18 +17,18 @@ from tests.documents import ROOT, check_programs
 
 PAGES = {
     "README.md": [],
-    "docs/integrations/alembic.md": ["alembic"],
-    "docs/integrations/apscheduler.md": ["apscheduler"],
-    "docs/integrations/celery.md": ["celery"],
-    "docs/integrations/django.md": ["django"],
-    "docs/integrations/fastapi.md": ["fastapi"],
-    "docs/integrations/flask.md": ["flask"],
+    "docs/integrations/alembic.md": ["--extra=alembic"],
+    "docs/integrations/apscheduler.md": ["--extra=apscheduler"],
+    "docs/integrations/celery.md": ["--extra=celery"],
+    "docs/integrations/django.md": ["--extra=django"],
+    "docs/integrations/fastapi.md": ["--extra=fastapi", "--extra=httpx"],  # for its TestClient
+    "docs/integrations/flask.md": ["--extra=flask"],
     "docs/integrations/grpc.md": [],
-    "docs/integrations/http-clients.md": ["httpx", "requests", "aiohttp"],
-    "docs/integrations/opentelemetry.md": ["opentelemetry"],
-    "docs/integrations/prometheus.md": ["prometheus"],
-    "docs/integrations/pydantic-settings.md": ["settings"],
-    "docs/integrations/sqlalchemy.md": ["sqlalchemy"],
+    "docs/integrations/http-clients.md": ["--extra=httpx", "--extra=requests", "--extra=aiohttp"],
+    "docs/integrations/opentelemetry.md": ["--extra=opentelemetry", "opentelemetry-sdk>=1.30"],
+    "docs/integrations/prometheus.md": ["--extra=prometheus"],
+    "docs/integrations/pydantic-settings.md": ["--extra=settings"],
+    "docs/integrations/sqlalchemy.md": ["--extra=sqlalchemy"],
 }
 
 
@@ -50,7 +50,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("page", PAGES)
 def test_examples_run_with_the_oldest_versions(page: str, wheel: Path, tmp_path: Path) -> None:
-    python, extras = tmp_path / "venv/bin/python", [f"--extra={name}" for name in PAGES[page]]
+    python = tmp_path / "venv/bin/python"
     uv("venv", "--python", sys.executable, tmp_path / "venv")
     uv(
         "pip",
@@ -60,7 +60,7 @@ def test_examples_run_with_the_oldest_versions(page: str, wheel: Path, tmp_path:
         "--resolution=lowest-direct",
         "-r",
         ROOT / "pyproject.toml",
-        *extras,
+        *PAGES[page],
         wheel,
     )
     check_programs(ROOT / page, [str(python)], tmp_path)

@@ -31,6 +31,7 @@ BANS = (
         "tools",  # a demo that people watch
         "deploy",  # likewise
         "coord.client.fork",  # runs while no other thread can: there is nothing to wait on
+        "coord.integrations._grpc_channel",  # gRPC reports the state of a blocking channel only when polled
         "coord.local",  # a server that starts in another process can only be asked again and again
     ),
     Ban(

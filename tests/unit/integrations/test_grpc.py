@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import grpc
 import pytest
@@ -106,7 +106,10 @@ def test_waiting_for_ready_follows_the_service(coord_client: coord.Client) -> No
     coord_client.register("orders", NOT_LISTENING)
     with serving() as address, channel("orders") as orders:
         check = orders.unary_unary(CHECK)
-        ready, waiting = grpc.channel_ready_future(orders), in_thread(lambda: check(b"", wait_for_ready=True))
+        ready, waiting = (
+            grpc.channel_ready_future(cast("Any", orders)),
+            in_thread(lambda: check(b"", wait_for_ready=True)),
+        )
         assert status_of(check, wait_for_ready=True, timeout=0.2) is DEADLINE_EXCEEDED
         assert not ready.done()
         coord_client.register("orders", address)
