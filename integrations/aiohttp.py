@@ -11,7 +11,7 @@ try:
     import aiohttp
     from yarl import URL
 except ImportError as error:
-    raise ImportError("coord.integrations.aiohttp needs aiohttp: pip install 'coord[aiohttp]'") from error
+    raise ImportError("coord.integrations.aiohttp needs aiohttp: pip install aiohttp") from error
 
 UNSENT = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 BROKEN = (aiohttp.ClientOSError, aiohttp.ClientConnectionResetError, aiohttp.ServerDisconnectedError)

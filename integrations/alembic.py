@@ -24,7 +24,7 @@ try:
     from alembic.runtime.migration import MigrationContext
     from alembic.script import ScriptDirectory
 except ImportError as error:
-    raise ImportError("coord.integrations.alembic needs Alembic: pip install 'coord[alembic]'") from error
+    raise ImportError("coord.integrations.alembic needs Alembic: pip install alembic") from error
 
 
 def upgrade_once(

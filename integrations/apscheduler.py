@@ -30,7 +30,7 @@ try:
     from apscheduler.jobstores.memory import MemoryJobStore
     from apscheduler.schedulers.base import STATE_RUNNING, BaseScheduler
 except ImportError as error:
-    text = "coord.integrations.apscheduler needs APScheduler 3: pip install 'coord[apscheduler]'"
+    text = "coord.integrations.apscheduler needs APScheduler 3: pip install 'apscheduler<4'"
     raise ImportError(text) from error
 
 S = TypeVar("S", bound=BaseScheduler)

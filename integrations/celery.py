@@ -18,7 +18,7 @@ from coord.integrations._leader import retry_while_leading
 try:
     from celery import Celery, beat, signals
 except ImportError as error:
-    raise ImportError("coord.integrations.celery needs Celery: pip install 'coord[celery]'") from error
+    raise ImportError("coord.integrations.celery needs Celery: pip install celery") from error
 
 
 def _exit_on_sigterm(**_: object) -> None:

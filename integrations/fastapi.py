@@ -27,7 +27,7 @@ try:
 
     from coord.integrations._request_locks import RequestLocks, request_locks
 except ImportError as error:
-    raise ImportError("coord.integrations.fastapi needs FastAPI or Starlette: pip install 'coord[fastapi]'") from error
+    raise ImportError("coord.integrations.fastapi needs FastAPI or Starlette: pip install fastapi") from error
 
 logger = logging.getLogger("coord.fastapi")
 F = TypeVar("F", bound=Callable[..., object])

@@ -11,7 +11,7 @@ try:
     from flask.typing import ResponseReturnValue
     from werkzeug.exceptions import Conflict, HTTPException, ServiceUnavailable
 except ImportError as error:
-    raise ImportError("coord.integrations.flask needs Flask: pip install 'coord[flask]'") from error
+    raise ImportError("coord.integrations.flask needs Flask: pip install flask") from error
 
 _SETTINGS = frozenset(("url", "namespace", "timeout", "user", "password", "tls"))
 

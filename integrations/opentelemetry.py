@@ -17,7 +17,7 @@ try:
     from opentelemetry.trace import SpanKind, Status, StatusCode
 except ImportError as error:
     raise ImportError(
-        "coord.integrations.opentelemetry needs opentelemetry-api: pip install 'coord[opentelemetry]'"
+        "coord.integrations.opentelemetry needs opentelemetry-api: pip install opentelemetry-api"
     ) from error
 
 _BUCKETS = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 10.0)  # those that OpenTelemetry recommends for databases

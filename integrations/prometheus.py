@@ -23,9 +23,7 @@ from coord.events import Acquired, AnyEvent, CallEnded, CallRetried, LeaderChang
 try:
     from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram
 except ImportError as error:
-    raise ImportError(
-        "coord.integrations.prometheus needs prometheus-client: pip install 'coord[prometheus]'"
-    ) from error
+    raise ImportError("coord.integrations.prometheus needs prometheus-client: pip install prometheus-client") from error
 
 
 # --- Metrics

@@ -11,7 +11,7 @@ try:
     from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 except ImportError as error:
     raise ImportError(
-        "coord.integrations.pydantic_settings needs pydantic-settings: pip install 'coord[settings]'"
+        "coord.integrations.pydantic_settings needs pydantic-settings: pip install pydantic-settings"
     ) from error
 
 S = TypeVar("S", bound=BaseSettings)

@@ -15,7 +15,7 @@ try:
     from requests.adapters import HTTPAdapter
     from urllib3.exceptions import NewConnectionError
 except ImportError as error:
-    raise ImportError("coord.integrations.requests needs requests: pip install 'coord[requests]'") from error
+    raise ImportError("coord.integrations.requests needs requests: pip install requests") from error
 
 
 class Adapter(HTTPAdapter):

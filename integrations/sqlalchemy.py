@@ -17,7 +17,7 @@ try:
     from sqlalchemy import BigInteger, Column, Connection, MetaData, String, Table, text
     from sqlalchemy.orm import Session, scoped_session
 except ImportError as error:
-    raise ImportError("coord.integrations.sqlalchemy needs SQLAlchemy: pip install 'coord[sqlalchemy]'") from error
+    raise ImportError("coord.integrations.sqlalchemy needs SQLAlchemy: pip install sqlalchemy") from error
 
 fences: Final = Table(
     "coord_fences",

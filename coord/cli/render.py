@@ -176,7 +176,7 @@ def load(path: str, store: Store) -> Template:
     try:
         from jinja2 import Environment, FileSystemLoader, StrictUndefined, TemplateError
     except ImportError as error:
-        raise UsageError("coord render needs Jinja: pip install 'coord[render]'") from error
+        raise UsageError("coord render needs Jinja: pip install jinja2") from error
     environment = Environment(
         loader=FileSystemLoader(Path(path).parent),
         undefined=StrictUndefined,

@@ -15,7 +15,7 @@ try:
     from django.http import HttpRequest, HttpResponse
     from django.utils.deprecation import MiddlewareMixin
 except ImportError as error:
-    raise ImportError("coord.integrations.django needs Django: pip install 'coord[django]'") from error
+    raise ImportError("coord.integrations.django needs Django: pip install django") from error
 
 
 class LockMiddleware(MiddlewareMixin):

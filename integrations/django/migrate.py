@@ -16,7 +16,7 @@ try:
     from django.db import connections
     from django.db.migrations.executor import MigrationExecutor
 except ImportError as error:
-    raise ImportError("coord.integrations.django needs Django: pip install 'coord[django]'") from error
+    raise ImportError("coord.integrations.django needs Django: pip install django") from error
 
 
 def migrate_once(

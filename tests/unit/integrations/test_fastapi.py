@@ -318,5 +318,5 @@ def test_workers_of_one_address_are_one_instance(coord_server):
 def test_without_a_framework_the_error_names_the_extra(monkeypatch):
     monkeypatch.setitem(sys.modules, "starlette.exceptions", None)
     monkeypatch.delitem(sys.modules, integration.__name__)
-    with pytest.raises(ImportError, match=r"pip install 'coord\[fastapi\]'"):
+    with pytest.raises(ImportError, match=r"pip install fastapi"):
         importlib.import_module(integration.__name__)
