@@ -608,7 +608,8 @@ class LogReader:
     A write is one frame, and the next write starts only after the last one was synced. So a crash can damage only the
     last frame, and only in a specific way: some of its sectors were not written and are still zero. Such a torn write
     was never acknowledged and is removed. Any other damage may affect acknowledged writes, so the log is refused and
-    never repaired.
+    never repaired. The format does not record which sectors were zero from the start, so later damage to a last frame
+    with such a sector is mistaken for a torn write.
     """
 
     def __init__(self, files: Files) -> None:
