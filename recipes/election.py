@@ -913,6 +913,7 @@ class AsyncElection(Contended):
         This process stays a candidate until then, also through failures of the server. The function gets the guard. It
         must return when ``leader.lost`` is set: before another process can lead, after resigning, and when the client
         or the returned handle is closed. An exception of the function ends the campaign and is kept in the handle.
+        Closing the client and exiting wait until the function has returned.
 
         After `HistoryLost` it waits one TTL before it campaigns again, because the old leader may not know yet.
 
@@ -926,7 +927,9 @@ class AsyncElection(Contended):
         async def program(port: Port) -> None:
             await self._work(port, stored, function, None)
 
-        return self._client.background(program, name=f"lead {self.name}")
+        campaign = self._client.background(program, name=f"lead {self.name}")
+        campaign.outlasts_close = True
+        return campaign
 
     async def _work(
         self, port: Port, value: bytes, function: Callable[[AsyncLeadership], Awaitable[R]], timeout: Timeout

@@ -160,14 +160,20 @@ class Programs:
             ended = handle.stop(timeout=max(0.0, deadline - time.monotonic()))
             if not ended and handle._thread is not threading.current_thread() and not _process_is_exiting():
                 _log_overdue(handle)
-        self._finish_work()
+        self._finish_work(deadline)
 
-    def _finish_work(self) -> None:
+    def _finish_work(self, deadline: float | None = None) -> None:
+        """Wait for the programs that outlast the close. At `deadline`, end the waits that they may be blocked in."""
+        deadline = deadline or time.monotonic() + STOP_SECONDS
         handles = [each for each in tuple(self._handles) if each.outlasts_close]
         for handle in handles:
             handle.end()
         for handle in handles:
-            handle.stop(timeout=None)
+            if not handle.stop(timeout=max(0.0, deadline - time.monotonic())):
+                if _process_is_exiting():
+                    _log_overdue(handle)  # otherwise `close` has logged it
+                self._port.end_waits()
+                handle.stop(timeout=None)
 
 
 class AsyncHandle:

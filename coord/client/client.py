@@ -217,8 +217,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Close the client: stop background programs, deregister instances, revoke the leases and end all calls.
 
         Calls that wait raise `ClosedError`. Writes that were sent and not answered raise `OutcomeUnknown`. This takes a
-        few seconds at most, whatever the servers do, and continues if it is interrupted. Only a periodic job's run in
-        progress is awaited without a limit. Closing again is harmless.
+        few seconds at most, whatever the servers do, and continues if it is interrupted. Only a running function of
+        `every` or `run_while_leader` is awaited without a limit. Closing again is harmless.
         """
         try:
             if self._programs is not None:

@@ -433,7 +433,7 @@ class _ClientPort(PortBase):
     the leases alive. If it is collected without `close`, they are given up.
     """
 
-    _stop: OneShotEvent | None = None  # of a scoped port
+    _stop: OneShotEvent | None = None  # of a blocking port; see `scoped` and `end_waits`
 
     def __init__(
         self,
@@ -525,7 +525,7 @@ class _ClientPort(PortBase):
         if self._closing.fired:
             raise ClosedError("the client was closed")
         if self._stop is not None and self._stop.fired:
-            raise ClosedError("the background program was stopped")
+            raise ClosedError("the background program was stopped, or the client is closing")
         if session is not None:
             session.check()
 
@@ -559,6 +559,7 @@ class BlockingPort(_ClientPort):
     ) -> None:
         self._connection = connection
         self._whole: BlockingPort | None = None  # of a scoped port; keeps the leases alive
+        self._stop = OneShotEvent()
         self._watches = BlockingHub(
             connection, namespace=namespace, authenticated=connection.core.settings.user is not None
         )
@@ -573,6 +574,11 @@ class BlockingPort(_ClientPort):
         self._watches.abandon()
         self._keeper_thread.close()
         self._watches.close()
+
+    def end_waits(self) -> None:
+        """End all waits with `ClosedError`, but keep renewing the leases and sending requests."""
+        if self._stop is not None:
+            self._stop.fire()
 
     def scoped(self, stop: OneShotEvent) -> BlockingPort:
         """The same port for one background program: its waits also end when `stop` rings."""

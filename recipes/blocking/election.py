@@ -321,6 +321,7 @@ class Election(Contended):
         This process stays a candidate until then, also through failures of the server. The function gets the guard. It
         must return when ``leader.lost`` is set: before another process can lead, after resigning, and when the client
         or the returned handle is closed. An exception of the function ends the campaign and is kept in the handle.
+        Closing the client and exiting wait until the function has returned.
 
         After `HistoryLost` it waits one TTL before it campaigns again, because the old leader may not know yet.
 
@@ -334,7 +335,9 @@ class Election(Contended):
         async def program(port: Port) -> None:
             self._work(port, stored, function, None)
 
-        return self._client.background(program, name=f"lead {self.name}")
+        campaign = self._client.background(program, name=f"lead {self.name}")
+        campaign.outlasts_close = True
+        return campaign
 
     def _work(self, port: Port, value: bytes, function: Callable[[Leadership], R], timeout: Timeout) -> R:
         """Lead and call the function, until it returns while this process leads.

@@ -1,4 +1,4 @@
-"""A periodic job that runs in a thread keeps its leadership until the run has ended, however the program shuts down."""
+"""A function that runs in a thread keeps its leadership until it has ended, however the program shuts down."""
 
 import subprocess
 import sys
@@ -22,6 +22,13 @@ def job(held):
     time.sleep(0.5)
     print(held.state.name, flush=True)
 
+def consumer(held):
+    started.set()
+    try:
+        client.queue("empty").take(timeout=None)
+    except coord.ClosedError:
+        job(held)
+
 stopping = threading.Event()
 """
 
@@ -34,6 +41,16 @@ with coord.connect(url) as client:
     "exit": """
 client = coord.connect(url)
 client.every("20ms", name="job", guard="held").start(job)
+started.wait()
+""",
+    "close while a job waits": """
+with coord.connect(url) as client:
+    client.every("20ms", name="job", guard="held").start(consumer)
+    started.wait()
+""",
+    "exit while a leader waits": """
+client = coord.connect(url)
+client.election("job").run_while_leader(consumer)
 started.wait()
 """,
     "lifespan": """

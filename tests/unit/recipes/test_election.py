@@ -374,6 +374,7 @@ class Inline(DirectPort):
 
     def background(self, program: Any, *, name: str) -> Any:
         run_blocking(program(self))
+        return self
 
 
 def test_run_while_leader_campaigns_again_after_server_failures() -> None:
