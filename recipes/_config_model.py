@@ -202,6 +202,8 @@ def _is_text(kind: Any) -> bool:
     whole = get_origin(kind) or kind
     if not isinstance(whole, type) or isinstance(kind, TypeVar) or whole in (object, Any):
         return False
+    if hasattr(whole, "get_secret_value") and get_args(kind):
+        return _is_text(strip_annotations(get_args(kind)[0]))
     if issubclass(whole, Enum):
         return all(isinstance(each.value, str) for each in whole)
     if issubclass(whole, (str, bytes)):

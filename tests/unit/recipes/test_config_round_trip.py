@@ -44,6 +44,7 @@ VALUES: dict[Any, st.SearchStrategy[Any]] = {
     Level: st.sampled_from(Level),
     pydantic.SecretStr: SECRETS,
     pydantic.SecretBytes: BYTES.map(pydantic.SecretBytes),
+    pydantic.Secret[list[int]]: st.lists(st.integers()).map(pydantic.Secret[list[int]]),
     list[pydantic.SecretStr]: st.lists(SECRETS),
     tuple[int, bytes]: st.tuples(st.integers(), BYTES),
     set[date]: st.sets(st.dates()),
