@@ -16,6 +16,9 @@
 
 from __future__ import annotations
 
+import atexit as _atexit
+import os as _os
+from collections.abc import Callable as _Callable
 from typing import TYPE_CHECKING
 
 # Names are imported on first use. After a change of these imports, run tools/generate_blocking.py.
@@ -179,3 +182,17 @@ else:
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__getattr__("__all__")})
+
+
+# Registered now, not on first use, because order matters: the program's own exit handlers and fork hooks may use coord.
+_exit_handlers: list[_Callable[[], None]] = []
+_child_hooks: list[_Callable[[], None]] = []
+
+
+def _run_hooks(hooks: list[_Callable[[], None]]) -> None:
+    for hook in hooks:
+        hook()
+
+
+_atexit.register(_run_hooks, _exit_handlers)
+_os.register_at_fork(after_in_child=lambda: _run_hooks(_child_hooks))

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import atexit
-import os
 import threading
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from coord import inheritance
+from coord import _child_hooks, _exit_handlers, inheritance
 from coord.client import retry
 from coord.client.address import Password, Tls
 from coord.client.background import Handle, Program
@@ -270,5 +268,5 @@ def _after_fork() -> None:
     _lock = threading.RLock()
 
 
-atexit.register(_close_default)
-os.register_at_fork(after_in_child=_after_fork)
+_exit_handlers.append(_close_default)
+_child_hooks.append(_after_fork)

@@ -22,6 +22,8 @@ import weakref
 from threading import get_ident
 from typing import Final, Protocol
 
+from coord import _child_hooks
+
 generation = 0
 """Number of forks between the first process and this one."""
 
@@ -101,4 +103,5 @@ def _after_fork_in_child() -> None:
         inherited.after_fork()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
+_child_hooks.append(_after_fork_in_child)

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from coord import clock
+from coord import _exit_handlers, clock
 from coord.client import calls, fork
 from coord.client.blocking.connection import Connection
 from coord.client.calls import Call
@@ -159,10 +159,11 @@ class _Driver:
             raise ClosedError("the client was closed")
         check_poll()
         self._waker.fileno()  # if no descriptor is left, the caller gets the error, not the thread
-        # Exit handlers run in reverse order. Ours is registered again to run before that of an embedded server, which
-        # the keeper still needs.
-        atexit.unregister(_revoke_at_exit)
-        atexit.register(_revoke_at_exit)
+        if "coord.server.embedded" in sys.modules:
+            # Exit handlers run in reverse order. Ours is registered again to run before that of an embedded server,
+            # which the keeper still needs.
+            atexit.unregister(_revoke_at_exit)
+            atexit.register(_revoke_at_exit)
         _revoke_at_exit_of_multiprocessing_child()
         thread = threading.Thread(target=self._run, name="coord-keeper", daemon=True)
         thread.start()
@@ -405,4 +406,4 @@ def _revoke_at_end_of_child() -> None:
     _revoke_at_exit()
 
 
-atexit.register(_revoke_at_exit)
+_exit_handlers.append(_revoke_at_exit)

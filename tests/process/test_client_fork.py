@@ -513,3 +513,21 @@ watch.next()
 held.check()
 """,
     )
+
+
+def test_a_fork_hook_registered_after_the_import_runs_after_ours(forked_server: ServerProcess) -> None:
+    program = """
+import os, sys
+import coord
+
+def descriptors():
+    return set(os.listdir("/proc/self/fd"))
+
+before = descriptors()
+os.register_at_fork(after_in_child=lambda: os._exit(descriptors() != before))
+with coord.connect(sys.argv[1]) as client:
+    client.get("hook")
+    os.fork()
+    sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+    subprocess.run([sys.executable, "-c", program, forked_server.endpoint], check=True, timeout=60)

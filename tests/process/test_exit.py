@@ -1,4 +1,4 @@
-"""A program that comes to its end with periodic jobs and elections in the background leaves nothing but its output."""
+"""A program that exits leaves nothing but its output, and its own exit handlers can still use coord."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from tests.servers import ROOT
+import coord
+from tests.servers import ROOT, ServerProcess
 
 pytestmark = pytest.mark.process
 
@@ -51,3 +52,23 @@ def test_the_end_of_a_program_is_silent(where: str) -> None:
         [sys.executable, "-c", PROGRAM, where], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60
     )
     assert (done.stdout, done.stderr) == ("0\n", "")
+
+
+EXIT_HANDLER = """
+import atexit
+import coord
+
+atexit.register(lambda: print(bool(lock.acquire())))  # never released
+lock = coord.lock("exit")
+with lock:
+    pass
+"""
+
+
+def test_exit_handlers_registered_after_the_import_run_before_ours(server: ServerProcess, prefix: bytes) -> None:
+    environment = {**os.environ, "COORD_ENDPOINTS": server.endpoint, "COORD_NAMESPACE": prefix.decode()}
+    command = [sys.executable, "-c", EXIT_HANDLER]
+    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60)
+    assert (done.stdout, done.stderr) == ("True\n", "")
+    with coord.connect(server.endpoint, namespace=prefix) as client:
+        assert client.range("exit", prefix=True).count == 0

@@ -28,6 +28,7 @@ PROGRAMS = (
     "coord.waiting",
 )
 WIRE = "coord.wire"
+HOOKS = ("coord._child_hooks", "coord._exit_handlers")  # two lists that `import coord` registers
 SERVER_VALUES = ("coord.errors", "coord.statuses", "coord.server.invariant", "coord.server.storage.backend")
 
 
@@ -70,7 +71,7 @@ LAYERS = (
     # the client's shells: threads, loops and grpc; they know recipes only as what they make
     Layer(
         "coord.client*",
-        (*PROGRAMS, "coord.client", "coord.recipes", "coord.connection_url", WIRE),
+        (*PROGRAMS, "coord.client", "coord.recipes", "coord.connection_url", WIRE, *HOOKS),
         (*FRAMEWORKS, "lmdb"),
     ),
     # the server's deterministic core: the same log gives the same state on every member
@@ -130,7 +131,15 @@ LAYERS = (
     Layer("coord.__main__", ("coord.cli.main",)),
     Layer(
         "coord.sync",
-        ("coord.connection_url", "coord.defaults", "coord.inheritance", "coord.client", "coord.recipes", *PROGRAMS),
+        (
+            "coord.connection_url",
+            "coord.defaults",
+            "coord.inheritance",
+            "coord.client",
+            "coord.recipes",
+            *PROGRAMS,
+            *HOOKS,
+        ),
         ("asyncio", *FRAMEWORKS),
     ),
     Layer("coord.recipe_functions", ("coord.sync", "coord.defaults", "coord.recipes")),
