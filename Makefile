@@ -17,19 +17,19 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 TEST := lint types unit conformance core
-ALL := $(TEST) etcd process integrations installations oldest slow cluster releases sim
+MORE := etcd process integrations installations oldest slow cluster releases sim
 
 test: prepare ## what finds most mistakes: lint, types, unit tests, conformance, killed processes (needs only Python)
 	@BACKGROUND=types $(CHECKS) $(TEST)
 
 test-all releases: export OLDER ?= etcd36,etcd35,etcd34
 test-all: prepare-all ## everything (an hour on two cores)
-	@$(CHECKS) $(ALL) etcd-tests matrix schedules pythons
+	@$(CHECKS) $(TEST) $(MORE) etcd-tests matrix schedules pythons
 
 # The checks in the background only compute, while most others wait for servers.
 ci: export OLDER = etcd34
 ci: prepare-all ## what .ci/run runs: every check that guards a promise
-	@BACKGROUND="types etcd-build sim" $(CHECKS) $(ALL) etcd-build etcd-tests
+	@BACKGROUND="types etcd-build sim" $(CHECKS) $(TEST) etcd-build $(MORE) etcd-tests
 
 prepare: ## .venv with all Python packages
 	@PYTHON="$(PYTHON)" tools/prepare.sh

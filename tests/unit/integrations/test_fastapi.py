@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import importlib
-import socket
 import sys
 import threading
 from dataclasses import dataclass
@@ -245,6 +244,11 @@ def test_readiness(monkeypatch):
         assert (answer.status_code, answer.json()) == (503, {"ready": False, "coord": "lost"})
 
 
+async def listen() -> asyncio.Server:
+    """Open a port as an ASGI server does."""
+    return await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", 0)
+
+
 async def registered(client: coord.aio.Client) -> str:
     """The address of the only instance, once there is one."""
     async with client.discover("orders") as view:
@@ -272,10 +276,9 @@ def test_the_address_is_given_or_found(monkeypatch, given, environment, expected
 
     async def main() -> None:
         bound = Coord("orders", url="memory://", address=given)
-        async with bound.lifespan():
-            with socket.create_server(("127.0.0.1", 0)) as listener:
-                address = await registered(await bound.client())
-                assert address == expected.format(port=listener.getsockname()[1])
+        async with bound.lifespan(), await listen() as listener:
+            address = await registered(await bound.client())
+            assert address == expected.format(port=listener.sockets[0].getsockname()[1])
 
     asyncio.run(main())
 
@@ -293,9 +296,8 @@ def test_a_server_on_all_interfaces_is_registered_at_one_of_them():
 
 def test_a_process_with_several_ports_must_name_one(caplog):
     async def main() -> None:
-        with socket.create_server(("127.0.0.1", 0)), socket.create_server(("127.0.0.1", 0)):
-            async with Coord("orders", url="memory://").lifespan():
-                await asyncio.to_thread(until, lambda: "several ports" in caplog.text, "the error is logged")
+        async with await listen(), await listen(), Coord("orders", url="memory://").lifespan():
+            await asyncio.to_thread(until, lambda: "several ports" in caplog.text, "the error is logged")
 
     asyncio.run(main())
 
