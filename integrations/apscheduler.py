@@ -1,14 +1,18 @@
 """APScheduler 3: jobs that run in one process, although several have the same scheduler.
 
 The scheduler of every process runs, but only the leader of an election processes jobs. For job stores in memory, the
-leader records the time of its last run, so that its successor neither repeats a run nor skips one.
+leader records the time of its last run, so that its successor neither repeats a run nor skips one. It also records its
+one-off jobs, because a standby may have others that no leader has seen.
 """
 
 from __future__ import annotations
 
+import json
+import logging
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
@@ -29,9 +33,12 @@ try:
     from apscheduler.jobstores.base import JobLookupError
     from apscheduler.jobstores.memory import MemoryJobStore
     from apscheduler.schedulers.base import STATE_RUNNING, BaseScheduler
+    from apscheduler.triggers.date import DateTrigger
 except ImportError as error:
     text = "coord.integrations.apscheduler needs APScheduler 3: pip install 'apscheduler<4'"
     raise ImportError(text) from error
+
+logger = logging.getLogger("coord.apscheduler")
 
 S = TypeVar("S", bound=BaseScheduler)
 
@@ -40,6 +47,9 @@ POLL_SECONDS = 0.5
 
 MAX_CATCH_UP = timedelta(hours=1)
 """How far back a leader looks for missed runs if no run is recorded, for example after the store has lost its data."""
+
+MAX_ONE_OFF_RUNS = 200
+"""How many runs of one-off jobs are recorded."""
 
 
 def lead(scheduler: S, name: str, *, ttl: float = 10) -> S:
@@ -69,6 +79,29 @@ def lead(scheduler: S, name: str, *, ttl: float = 10) -> S:
     return scheduler
 
 
+@dataclass(frozen=True)
+class _OneOffRuns:
+    """The one-off jobs that leaders have started, as (due time, name, id). Complete for due times after `since`."""
+
+    since: float
+    runs: list[tuple[float, str, str]]
+
+    def adding(self, jobs: list[Job]) -> _OneOffRuns:
+        new = [(job.next_run_time.timestamp(), job.name, job.id) for job in jobs if _is_one_off(job)]
+        runs = sorted([*self.runs, *new], key=lambda run: run[0])
+        since = max([self.since, *(run[0] for run in runs[:-MAX_ONE_OFF_RUNS])])
+        return _OneOffRuns(since, runs[-MAX_ONE_OFF_RUNS:])
+
+    def may_include(self, job: Job) -> bool:
+        """Default ids are random, so jobs with the same name and due time also count as the same job."""
+        due = job.next_run_time.timestamp()
+        return due <= self.since or any((at, name) == (due, job.name) or id_ == job.id for at, name, id_ in self.runs)
+
+
+def _is_one_off(job: Job) -> bool:
+    return isinstance(job.trigger, DateTrigger)
+
+
 class _Gate:
     """Lets a scheduler process its jobs only while this process leads."""
 
@@ -76,6 +109,9 @@ class _Gate:
         self._scheduler = scheduler
         self._election = election
         self._key = f"apscheduler/{election.name}/last-run"
+        self._one_off_key = f"apscheduler/{election.name}/one-off-runs"
+        self._one_off = _OneOffRuns(inf, [])
+        self._stored_one_off: _OneOffRuns | None = None
         self._process_jobs: Callable[[], float | None] = scheduler._process_jobs
         self._leader: coord.Leadership | None = None
         self._campaign: Any = None
@@ -101,12 +137,14 @@ class _Gate:
         return self._process_jobs()
 
     def _lead(self, leader: coord.Leadership) -> None:
-        stored = retry_while_leading(leader, lambda: leader.txn().get(self._key).commit().range(0))
+        stored = retry_while_leading(leader, lambda: leader.txn().get(self._key).get(self._one_off_key).commit())
         if stored is None:
             return
-        self._skip_runs_until(
-            datetime.fromisoformat(stored.first.value.decode()) if stored.first else datetime.now(UTC) - MAX_CATCH_UP
-        )
+        last, one_off = stored.range(0).first, stored.range(1).first
+        last_run = datetime.fromisoformat(last.value.decode()) if last else datetime.now(UTC) - MAX_CATCH_UP
+        self._one_off = _OneOffRuns(**json.loads(one_off.value)) if one_off else _OneOffRuns(last_run.timestamp(), [])
+        self._stored_one_off = None
+        self._skip_runs_until(last_run)
         self._leader = leader
         while not leader.lost:
             if self._scheduler.running:
@@ -125,12 +163,18 @@ class _Gate:
         """
         jobs, leader = get_due_jobs(now), self._leader
         if jobs and leader is not None:
+            one_off = self._one_off.adding(jobs)
             try:
-                leader.put(self._key, now.isoformat(), timeout=POLL_SECONDS)
+                txn = leader.txn().put(self._key, now.isoformat())
+                if one_off != self._stored_one_off:
+                    txn = txn.put(self._one_off_key, json.dumps(asdict(one_off)))
+                txn.commit(timeout=POLL_SECONDS)
+                self._stored_one_off = one_off
             except (*TRANSIENT, SpaceExceeded):
                 # A run needs no record if its grace time ends before another process can take over.
                 if any((job.misfire_grace_time or inf) >= leader.remaining() for job in jobs):
                     raise
+            self._one_off = one_off
         return jobs
 
     def _skip_runs_until(self, last_run: datetime) -> None:
@@ -140,9 +184,12 @@ class _Gate:
             for job in scheduler.get_jobs(alias):
                 if job.next_run_time is None or job.next_run_time > last_run:
                     continue
+                if _is_one_off(job) and not self._one_off.may_include(job):
+                    continue
                 following = job.trigger.get_next_fire_time(None, last_run + timedelta(microseconds=1))
                 with suppress(JobLookupError):  # removed by another thread
                     if following is not None and following > last_run:
                         job.modify(next_run_time=following)
                     else:
                         job.remove()
+                        logger.warning("Discarded job %s (id %s): an earlier leader may have run it", job, job.id)

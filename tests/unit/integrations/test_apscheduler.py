@@ -25,6 +25,11 @@ def record(name: str) -> None:
     ran.append(name)
 
 
+def shut_down(scheduler: Any) -> None:
+    scheduler.get_jobs()  # waits for its thread, which fails if it removes a finished job after the shutdown
+    scheduler.shutdown()
+
+
 @pytest.fixture(autouse=True)
 def election() -> Iterator[coord.Election]:
     ran.clear()
@@ -43,7 +48,7 @@ def new_scheduler(election: coord.Election) -> Iterator[NewScheduler]:
     yield make
     for scheduler in made:
         if scheduler.running:
-            scheduler.shutdown()
+            shut_down(scheduler)
 
 
 @pytest.mark.parametrize(
@@ -101,9 +106,32 @@ def test_a_successor_makes_up_missed_runs_and_repeats_none(trigger: str, new_sch
         add(scheduler, "before", due)
     first.start()
     until(lambda: ran, "the first leader has run the job")
-    first.shutdown()
+    shut_down(first)
     add(second, "during the failover", datetime.now(UTC))
     second.start()
     until(lambda: "during the failover" in ran, "the run is made up")
-    second.shutdown()
+    shut_down(second)
     assert ran == ["before", "during the failover"]
+
+
+@pytest.mark.parametrize("recorded", [1, 200])
+def test_a_successor_runs_its_own_one_off_job_or_warns(
+    recorded: int, new_scheduler: NewScheduler, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("coord.integrations.apscheduler.MAX_ONE_OFF_RUNS", recorded)
+    first, second = lead(new_scheduler(), "jobs"), lead(new_scheduler(), "jobs")
+    due = datetime.now(UTC) - timedelta(minutes=1)
+    for scheduler in first, second:
+        scheduler.add_job(record, "date", run_date=due, args=["same time"])
+        scheduler.add_job(record, id="startup", args=["same id"])
+    second.add_job(record, "date", run_date=due - timedelta(seconds=1), args=["old"])
+    second.add_job(record, args=["standby"], misfire_grace_time=None)
+    first.start()
+    until(lambda: len(ran) == 2, "the first leader has run its jobs")
+    shut_down(first)
+    second.start()
+    until(lambda: "standby" in ran, "the successor has run its job")
+    shut_down(second)
+    old = ["old"] if recorded > 1 else []
+    assert sorted(ran) == [*old, "same id", "same time", "standby"]
+    assert caplog.text.count("Discarded job") == 3 - len(old)
