@@ -191,13 +191,19 @@ class JobBase(GuardBase):
             if error is None and self.state is not LeaseState.LOST:
                 await self._ack(DEFAULT)
             elif error is not None and self.state is not LeaseState.LOST:
-                counts = not isinstance(error, (*SHUTDOWN, GeneratorExit))
+                counts = not _is_shutdown(error)
                 try:
                     await self._nack(0, f"{type(error).__name__}: {error}"[:200], DEFAULT, counts=counts)
                 except CoordError:
                     pass  # The error of the block matters more, and `_release` returns the job as well.
         finally:
             await self._release()
+
+
+def _is_shutdown(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):  # as raised by the task groups of anyio and trio
+        return all(map(_is_shutdown, error.exceptions))
+    return isinstance(error, (*SHUTDOWN, GeneratorExit))
 
 
 class AsyncJob(JobBase, AsyncHeld):

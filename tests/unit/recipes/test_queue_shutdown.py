@@ -12,17 +12,25 @@ from coord.recipes.blocking.queue import Queue
 from tests.unit.recipes.direct import Place
 
 
-@pytest.mark.parametrize("shutdown", [SystemExit, KeyboardInterrupt, asyncio.CancelledError])
-def test_a_shutdown_does_not_count_as_a_try(shutdown: type[BaseException]) -> None:
+@pytest.mark.parametrize(
+    "shutdown",
+    [
+        SystemExit(),
+        KeyboardInterrupt(),
+        asyncio.CancelledError(),
+        BaseExceptionGroup("", [BaseExceptionGroup("", [KeyboardInterrupt()])]),
+    ],
+)
+def test_a_shutdown_does_not_count_as_a_try(shutdown: BaseException) -> None:
     mail = Queue(Place().client(), "mail", tries=1)
     mail.put("first")
     mail.put("second")
-    with pytest.raises(shutdown), mail.take():
+    with pytest.raises(type(shutdown)), mail.take():
         raise shutdown
     job = mail.take()
     assert (job.text, job.tries) == ("first", 1)
-    with pytest.raises(KeyError), job:
-        raise KeyError
+    with pytest.raises(BaseExceptionGroup), job:
+        raise BaseExceptionGroup("", [KeyError(), shutdown])
     assert [each.value for each in mail.dead()] == [b"first"]
 
 
