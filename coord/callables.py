@@ -9,7 +9,8 @@ The ``async_`` functions are for asyncio. The generated blocking classes use the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, AsyncContextDecorator, ContextDecorator
 from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, ParamSpec, TypeVar, overload
@@ -85,7 +86,7 @@ def call(function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
     """Call a user's function.
 
     Raises:
-        UsageError: If it returned a coroutine or a generator instead of doing its work.
+        UsageError: If it returned an awaitable, a generator or a `contextmanager` instead of doing its work.
     """
     return _completed(function, function(*args, **kwargs))
 
@@ -110,4 +111,10 @@ def _completed(function: object, result: R) -> R:
         raise UsageError(f"{function!r} returned a coroutine that never ran; await it, and use coord.aio")
     if isinstance(result, (GeneratorType, AsyncGeneratorType)):
         raise UsageError(f"{function!r} returned a generator, whose body would run too late; consume it first")
+    if isinstance(result, (ContextDecorator, AsyncContextDecorator)) and hasattr(result, "gen"):
+        raise UsageError(f"{function!r} returned a context manager whose generator never ran; use it in a with block")
+    # Connections and pools are often awaitable too, but they are results, not pending work.
+    is_resource = isinstance(result, AbstractAsyncContextManager) and not isinstance(result, Coroutine)
+    if isinstance(result, Awaitable) and not is_resource:
+        raise UsageError(f"{function!r} returned an awaitable; await it in a coroutine function, and use coord.aio")
     return result

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import re
 import string
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from coord.errors import UsageError
@@ -42,11 +43,35 @@ def encode_name(name: str | bytes, what: str) -> bytes:
     return key
 
 
+def _nested_sets(value: Any, seen: set[int]) -> Iterator[object]:
+    """Yield the sets in containers and dataclasses, at any depth."""
+    if id(value) in seen:
+        return
+    seen.add(id(value))
+    parts: list[Any] = []
+    if isinstance(value, (set, frozenset)):
+        yield value
+    elif isinstance(value, Mapping):
+        parts = [*value, *value.values()]
+    elif isinstance(value, (list, tuple, deque)):
+        parts = list(value)
+    elif hasattr(type(value), "__dataclass_fields__"):  # dataclasses is slow to import
+        parts = [getattr(value, field, None) for field in value.__dataclass_fields__]
+    for part in parts:
+        yield from _nested_sets(part, seen)
+
+
 class _Formatter(string.Formatter):
     def convert_field(self, value: Any, conversion: str | None) -> Any:
-        if isinstance(value, (set, frozenset)):
+        converted = super().convert_field(value, conversion)
+        # A set that an object leaves out of its text is harmless.
+        if any(each is value or ascii(each) in _escaped(converted) for each in _nested_sets(value, set())):
             raise TypeError("the order of a set differs between processes; pass a sorted list")
-        return super().convert_field(value, conversion)
+        return converted
+
+
+def _escaped(value: object) -> str:
+    return str(value).encode("ascii", "backslashreplace").decode()
 
 
 class CallName:
@@ -78,7 +103,7 @@ class CallName:
         """The name for a call with these arguments.
 
         Raises:
-            UsageError: If the arguments lack what the name refers to, or it is a set.
+            UsageError: If the arguments lack what the name refers to, or it contains a set.
         """
         if isinstance(self._name, bytes):
             return self._name

@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from functools import partial, wraps
+from types import MethodType
 from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from coord import events
@@ -662,6 +663,17 @@ def _with_run(call: Callable[P, R]) -> LeaderOnly[P, R]:
     return cast(LeaderOnly[P, R], call)
 
 
+class _LeaderOnlyMethod(partial[Any]):
+    """A method whose `run` is bound too. It is a partial so that `inspect` still recognizes a coroutine function."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        if instance is None:
+            return self.func
+        function = wraps(self.func)(partial(self.func))
+        vars(function)["run"] = partial(vars(self.func)["run"], instance)
+        return MethodType(function, instance)
+
+
 class AsyncElection(Contended):
     """An election of one leader at a time: ``async with client.election("cron").lead() as leader: ...``.
 
@@ -903,7 +915,7 @@ class AsyncElection(Contended):
             result: R = await election._work(self._client.port, self._stored_value(None), work, self._timeout)
             return result
 
-        return _with_run(leading)
+        return wraps(leading)(_LeaderOnlyMethod(_with_run(leading))) if position else _with_run(leading)
 
     def run_while_leader(
         self, function: Callable[[AsyncLeadership], Awaitable[object]], *, value: CandidateValue = None

@@ -41,6 +41,7 @@ from coord.recipes.election import (
     R,
     S,
     Transition,
+    _LeaderOnlyMethod,
     _with_run,
     as_leader,
     parse_candidates,
@@ -313,7 +314,7 @@ class Election(Contended):
             result: R = election._work(self._client.port, self._stored_value(None), work, self._timeout)
             return result
 
-        return _with_run(leading)
+        return wraps(leading)(_LeaderOnlyMethod(_with_run(leading))) if position else _with_run(leading)
 
     def run_while_leader(self, function: Callable[[Leadership], object], *, value: CandidateValue = None) -> Background:
         """Run the function in the background whenever this process leads, until it returns as the leader.

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import dataclasses
 import functools
+import inspect
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from typing import Any
 
 import pytest
@@ -154,6 +157,15 @@ async def forgets_to_await(*_: object) -> object:
     return work()
 
 
+class Pending:
+    def __await__(self) -> Generator[None]:
+        raise AssertionError("nobody awaits it")
+
+
+async def returns_pending(*_: object) -> object:
+    return Pending()
+
+
 RUNNERS: dict[str, Callable[[Any, Any], Any]] = {
     "once": lambda client, function: client.once("x").run(function),
     "unique": lambda client, function: client.unique("x", expiry="1h").run(function),
@@ -170,6 +182,8 @@ RUNNERS: dict[str, Callable[[Any, Any], Any]] = {
 def test_work_whose_body_never_ran_is_an_error_and_can_be_repeated(run: Any, kind: str) -> None:
     lazy: list[Any] = [generator, async_generator, GeneratorObject(), functools.partial(GeneratorObject())]
     lazy += [lambda *_: generator(), forgets_to_await if kind == "asyncio" else lambda *_: work()]
+    lazy += [contextlib.contextmanager(generator), contextlib.asynccontextmanager(async_generator)]
+    lazy += [returns_pending if kind == "asyncio" else lambda *_: Pending()]
     ran: list[bool] = []
 
     class Job:
@@ -191,7 +205,16 @@ def test_work_whose_body_never_ran_is_an_error_and_can_be_repeated(run: Any, kin
     assert ran == [True]
 
 
-def test_leader_only_passes_the_guard_after_self() -> None:
+def test_an_awaitable_connection_is_a_result() -> None:
+    class Connection(Pending, contextlib.AsyncExitStack):
+        pass
+
+    with coord.connect("memory://") as client:
+        assert isinstance(client.synchronized("x")(lambda: Connection())(), Connection)
+
+
+def test_leader_only_passes_the_guard_after_self(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord.recipes.election.exit_on_sigterm", lambda: None)
     with coord.connect("memory://") as client:
 
         class Worker:
@@ -201,11 +224,44 @@ def test_leader_only_passes_the_guard_after_self() -> None:
             def work(self, leader: coord.Leadership, shard: int) -> tuple[str, str, int]:
                 return self.region, leader.name, shard
 
-        worker = Worker()
-        assert worker.work(7) == ("eu", "eu/7", 7)
+        worker: Any = Worker()
+        assert worker.work(7) == worker.work.run(7) == Worker.work(worker, 7) == ("eu", "eu/7", 7)
 
 
-@pytest.mark.parametrize("user", [object(), [generator], {"ann", "bob"}], ids=["object", "nested", "set"])
+def test_a_leader_only_method_remains_a_coroutine_function() -> None:
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+
+            class Worker:
+                @client.election("x").leader_only
+                async def work(self, leader: coord.aio.Leadership) -> object:
+                    return self
+
+            worker = Worker()
+            assert all(map(inspect.iscoroutinefunction, (worker.work, Worker.work, vars(Worker)["work"])))
+            assert await worker.work() is worker
+
+    asyncio.run(main())
+
+
+@dataclasses.dataclass
+class Team:
+    members: object
+    hidden: object = dataclasses.field(default=None, repr=False)
+
+
+def test_a_set_that_is_not_part_of_the_name_is_accepted() -> None:
+    team = Team("ann")
+    team.hidden = [{"ann", "bob"}, team]
+    with coord.connect("memory://") as client:
+        assert client.synchronized("sync-{team}")(lambda team: team)(team) is team
+
+
+@pytest.mark.parametrize(
+    "user",
+    [object(), [generator], {"ann", "bob"}, [{"key": ({"zoë", "bob"},)}], Team(frozenset("ab"))],
+    ids=["object", "nested", "set", "set in containers", "set in a dataclass"],
+)
 def test_arguments_whose_text_differs_between_processes_are_refused(user: object) -> None:
     def sync(*_: object, user: object) -> None:
         raise AssertionError("it excludes no other process")
