@@ -61,10 +61,11 @@ class AsyncServing:
         UsageError: If an argument is invalid.
 
     Example:
-        >>> import asyncio, coord
+        >>> import coord, socket
         >>> async with coord.aio.connect("memory://") as client:
-        ...     server = await asyncio.start_server(print, "127.0.0.1", 0)
-        ...     port = server.sockets[0].getsockname()[1]
+        ...     server = socket.create_server(("127.0.0.1", 0))
+        ...     server.setblocking(False)
+        ...     port = server.getsockname()[1]
         ...     async with client.serving("orders", drain=0), client.discover("orders") as view:
         ...         async for change in view.changes():
         ...             break

@@ -44,10 +44,11 @@ class Serving:
         UsageError: If an argument is invalid.
 
     Example:
-        >>> import asyncio, coord
+        >>> import coord, socket
         >>> with coord.connect("memory://") as client:
-        ...     server = asyncio.start_server(print, "127.0.0.1", 0)
-        ...     port = server.sockets[0].getsockname()[1]
+        ...     server = socket.create_server(("127.0.0.1", 0))
+        ...     server.setblocking(False)
+        ...     port = server.getsockname()[1]
         ...     with client.serving("orders", drain=0), client.discover("orders") as view:
         ...         for change in view.changes():
         ...             break

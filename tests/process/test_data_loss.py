@@ -83,6 +83,7 @@ def test_all_loops_continue_one_ttl_after_the_server_lost_its_data() -> None:
             setup.queue("jobs").put(b"before")
         for loop in LOOPS * 2:  # an owner and a standby each
             client = coord.connect(server.endpoint)
+            client.get("key", timeout=None)  # a client that has never seen the old data cannot notice its loss
             stack.callback(in_thread(partial(run, loop, client)))
             stack.enter_context(client)
         stack.callback(stopping.set)

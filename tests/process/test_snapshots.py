@@ -128,6 +128,8 @@ def test_cluster_begins_with_a_snapshot(tmp_path: Path) -> None:
             common = (f"--initial-cluster={cluster}", "--bump-revision=1000", "--mark-compacted")
             run(*COORD, "snapshot", "restore", file, *own, *common)
             member.start(flags=[f"--name=m{number}"], wait=False)
+        for member in members:
+            member.wait_ready()
         with coord.connect([member.endpoint for member in members], timeout=20) as client:
             assert client.put("other", "v").revision == revision + 1001
             assert len(client.members()) == 3
