@@ -35,6 +35,7 @@ from coord.errors import (
     Compacted,
     CoordError,
     ForkedError,
+    HistoryLost,
     LeaseLost,
     LockTimeout,
     UsageError,
@@ -315,11 +316,16 @@ async def with_session(port: Port, options: AcquireOptions, attempt: Callable[[S
 
     Raises:
         LeaseLost: If the session was ended on purpose, or with the history of its cluster.
+        HistoryLost: If the cluster has lost its data since the call began.
         ForkedError: If the client belongs to the parent process.
         CallTimeout, RequestRefused, ClosedError: If there is no session in time.
     """
+    history_lost_at = port.history_lost_at
     while True:
         session = await port.session(options.ttl, deadline=options.deadline)
+        # A new store reports the old lease as expired, and only the response to the next grant reveals the loss.
+        if port.history_lost_at != history_lost_at:
+            raise HistoryLost("the cluster was replaced or restored from a backup while this call was waiting")
         try:
             return await attempt(session)
         except PlaceLost:
