@@ -5,6 +5,7 @@ Source: etcd server/etcdserver/api/v3rpc/member.go.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -19,11 +20,12 @@ from coord.server.peers.links import HASH, PROMOTE
 from coord.server.settings.config import parse_url
 from coord.server.transport.grpc_server import after, pending_for
 from coord.server.transport.handler_table import Context, Row, Rule
-from coord.statuses import BAD_MEMBER_URLS, Refused
+from coord.statuses import BAD_MEMBER_URLS, FUTURE_REVISION, Refused
 from coord.wire import methods, rpc_pb2
 
 _FUTURE: Final = 2**63 - 1
 _CATCH_UP_SECONDS: Final = 2.0
+_RETRY_SECONDS: Final = 0.05
 
 
 class ClusterApi:
@@ -112,11 +114,22 @@ class ClusterApi:
         if response is None:  # this member leads
             response = await self._change(rpc_pb2.MemberPromoteResponse, lambda changes: changes.promote(request.ID))
         response.header.CopyFrom(self._state.header(revision=0))
-        # The member refuses clients until it has applied its promotion. A hash request makes a member of any version
-        # catch up, and for a future revision it is then refused without hashing anything.
-        with suppress(Refused):
-            await self._network.ask(request.ID, HASH, HashRequest(index=_FUTURE, revision=_FUTURE), _CATCH_UP_SECONDS)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._wait_until_caught_up(request.ID), _CATCH_UP_SECONDS)
         return response
+
+    async def _wait_until_caught_up(self, member: int) -> None:
+        """Wait for a promoted learner, which refuses clients until it has applied its promotion.
+
+        A hash request makes a member of any version catch up. For a future revision it is then refused without hashing.
+        """
+        while True:
+            try:
+                await self._network.ask(member, HASH, HashRequest(index=_FUTURE, revision=_FUTURE), _CATCH_UP_SECONDS)
+            except Refused as refused:
+                if refused.status == FUTURE_REVISION:
+                    return
+            await asyncio.sleep(_RETRY_SECONDS)  # a member that has just started may not be connected yet
 
     def _change(self, response: Any, change: Callable[[Reconfiguration], Pending[Any]], **more: Any) -> Any:
         """Propose a change at once, or as soon as there is a leader: elections are short."""

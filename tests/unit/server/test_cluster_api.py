@@ -68,23 +68,21 @@ def test_a_change_is_refused_if_no_leader_is_elected() -> None:
     assert member.proposed == 0
 
 
-@pytest.mark.parametrize("outcome", [FUTURE_REVISION, TIMED_OUT], ids=["caught up", "unreachable"])
-def test_a_promotion_is_answered_after_the_learner_has_caught_up(outcome: Any) -> None:
+@pytest.mark.parametrize("reachable", [True, False])
+def test_a_promotion_is_answered_after_the_learner_has_caught_up(reachable: bool) -> None:
     async def main() -> None:
         member: Any = Member(elects=True)
-        asked: asyncio.Future[tuple[int, int]] = asyncio.Future()
-        caught_up: Pending[None] = Pending()
+        asked: list[tuple[int, int]] = []
 
         async def ask(learner: int, method: Any, request: Any, seconds: float) -> None:
-            asked.set_result((learner, request.index))
-            await caught_up
+            asked.append((learner, request.index))
+            raise Refused(FUTURE_REVISION if reachable and len(asked) == 3 else TIMED_OUT)
 
         member.network.ask = ask
         member.network.ask_leader = AsyncMock(return_value=rpc_pb2.MemberPromoteResponse())
         promotion = ClusterApi(member).member_promote(Mock(), rpc_pb2.MemberPromoteRequest(ID=2))
-        assert await asyncio.wait_for(asked, 20) == (2, 2**63 - 1)
-        assert not promotion.done
-        caught_up.fail(Refused(outcome))
         assert isinstance(await promotion, rpc_pb2.MemberPromoteResponse)
+        assert set(asked) == {(2, 2**63 - 1)}
+        assert len(asked) == 3 if reachable else len(asked) > 3
 
     asyncio.run(main())
