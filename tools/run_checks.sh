@@ -167,7 +167,7 @@ run() {
 in_background() { [[ " ${BACKGROUND:-} " = *" $1 "* ]]; }
 
 run_background() {
-    local failed=0 name limit=900 # a test may get no processor for minutes
+    local failed=0 name limit=3000 # a test gets almost no processor time during the load tests
     renice -n 19 -p "$BASHPID" >/dev/null
     for name in "$@"; do
         if in_background "$name"; then run "$name" "(in the background) " || failed=1; fi
