@@ -17,7 +17,7 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 TEST := lint types unit conformance core
-MORE := etcd process integrations installations oldest slow cluster releases sim
+MORE := etcd process integrations installations oldest slow load cluster releases sim
 
 test: prepare ## what finds most mistakes: lint, types, unit tests, conformance, killed processes (needs only Python)
 	@BACKGROUND=types $(CHECKS) $(TEST)
@@ -74,7 +74,7 @@ installations: prepare-all ## each extra on its own, and the oldest allowed vers
 	@$(CHECKS) installations oldest
 
 slow: prepare-all ## those that take longer: load, full disks, clusters
-	@$(CHECKS) slow
+	@$(CHECKS) slow load
 
 cluster: prepare-all ## some recipes on three members that are killed and restarted meanwhile
 	@$(CHECKS) cluster

@@ -83,7 +83,14 @@ check_oldest() {
 # Frameworks with coord's integrations, whose processes and server are killed.
 check_integrations() { pytest -n "$waiting" tests/integrations -m "not slow"; }
 
-check_slow() { pytest -n "$waiting" tests/process tests/integrations -m slow --servers=bundled; }
+# These saturate the processors, and would starve the other slow tests.
+load=(tests/process/load tests/process/test_registry_scale.py)
+
+check_load() { pytest -n "$jobs" "${load[@]}" -m slow --servers=bundled; }
+
+check_slow() {
+    pytest -n "$waiting" tests/process tests/integrations "${load[@]/#/--ignore=}" -m slow --servers=bundled
+}
 
 check_releases() { pytest -n "$waiting" tests/conformance --servers="${OLDER:-etcd36,etcd35,etcd34}"; }
 
