@@ -65,7 +65,7 @@ check_core() {
 # --- make test-all
 
 # What `make test` leaves out because it needs a program of etcd.
-check_etcd() { pytest -n "$waiting" tests/conformance tests/unit -m real_etcd; }
+check_etcd() { pytest -n "$waiting" tests/conformance tests/process/test_certificate_chains.py -m real_etcd; }
 
 check_process() { pytest -n "$waiting" tests/process "${core[@]/#/--ignore=}" -m "not slow" --servers=bundled; }
 

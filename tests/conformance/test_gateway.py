@@ -265,7 +265,7 @@ def test_users(fresh_server):
 
 
 @pytest.mark.parametrize("quote", ["", '"'])
-def test_integers_with_a_fraction_or_an_exponent_are_exact(gateway, quote):
+def test_integers_with_a_fraction_or_an_exponent_are_exact(newest_rules, gateway, quote):
     def grant(number: str) -> Any:
         return json.loads(
             gateway.send("/v3/lease/grant", f'{{"TTL":60.0,"ID":{quote}{number}{quote}}}'.encode()).read()
