@@ -6,6 +6,7 @@ may be secret or numerous.
 
 from __future__ import annotations
 
+import atexit
 import time
 from collections.abc import Callable, Mapping
 
@@ -34,6 +35,8 @@ def instrument(
         tracer_provider: Where the spans go; None for the global provider.
         meter_provider: Where the metrics go; None for the global provider.
     """
+    # Exit handlers run in reverse order: revoke the leases before the provider shuts down, so that this is traced.
+    atexit.register(coord._run_hooks, coord._exit_handlers)
     global _remove
     if _remove is None:
         tracer = trace.get_tracer("coord", tracer_provider=tracer_provider)
