@@ -34,9 +34,9 @@ def tracer(spans, reader):
 
 def test_calls_are_children_of_the_callers_span(tracer, spans):
     with coord.connect("memory://") as client, tracer.start_as_current_span("request") as request:
-        client.put("secret", "4711")
+        client.put("secret", "xyzzy")
         with pytest.raises(coord.RequestRefused):
-            client.put("secret", "4711", lease=7)
+            client.put("secret", "xyzzy", lease=7)
     put, refused = [each for each in spans.get_finished_spans() if each.name == "Put"]
     assert put.parent.span_id == request.get_span_context().span_id
     assert request.start_time <= put.start_time < put.end_time <= request.end_time
@@ -48,13 +48,13 @@ def test_calls_are_children_of_the_callers_span(tracer, spans):
 
 def test_neither_keys_nor_values_nor_names_are_recorded(tracer, spans, reader):
     with coord.connect("memory://") as client, client.lock("secret"):
-        client.put("secret", "4711")
+        client.put("secret", "xyzzy")
         with pytest.raises(coord.RequestRefused):
-            client.put("secret", "4711", lease=7)
+            client.put("secret", "xyzzy", lease=7)
     recorded = "".join(span.to_json() for span in spans.get_finished_spans()) + reader.get_metrics_data().to_json()
     assert "acquire lock" in recorded
     assert "secret" not in recorded
-    assert "4711" not in recorded
+    assert "xyzzy" not in recorded
 
 
 def test_lease_renewals_are_no_traces(tracer, spans, reader):
