@@ -31,6 +31,7 @@ from coord.server.peers.discovery import discover_cluster
 from coord.server.peers.joining import contact_cluster
 from coord.server.peers.prober import probe_peers
 from coord.server.peers.service import PeerService, StateSender
+from coord.server.runtime.environment import Environment
 from coord.server.settings.config import DEFAULT_PEER_URL, ServerConfig, Url, parse_url
 from coord.server.transport import listeners
 from coord.server.transport.gateway import Gateway
@@ -84,6 +85,7 @@ class Server:
         self,
         config: ServerConfig,
         *,
+        environment: Environment | None = None,
         memory: bool = False,
         on_idle: Callable[[Server], bool] | None = None,
         customize_table: Callable[[Table], None] | None = None,
@@ -92,6 +94,7 @@ class Server:
 
         Args:
             config: Its configuration.
+            environment: Replaces the real clocks, disk and connections.
             memory: Keep all data in memory.
             on_idle: Called when the server has been idle for ``config.idle_stop_s``. It stops if this returns True;
                 otherwise it asks again at the next check. Without this function an idle server always stops.
@@ -104,6 +107,7 @@ class Server:
         self.started = False
         self.idle_since: float | None = None
         self._calls_before = 0  # `calls` at the last idle check
+        self._environment = environment or Environment()
         self._memory = memory
         self._tokens: JsonWebTokens | None = None
         self._passwords = Passwords(config.bcrypt_cost)
@@ -186,8 +190,10 @@ class Server:
                 if url.secure:
                     certificates.server_context()
             await discover_cluster(config)
-            joining = None if self._memory else await contact_cluster(config)
-            self._member = open_member(config, loop, memory=self._memory, joining=joining, on_fatal=self.fail)
+            joining = None if self._memory else await contact_cluster(config, self._environment)
+            self._member = open_member(
+                config, loop, environment=self._environment, memory=self._memory, joining=joining, on_fatal=self.fail
+            )
             self._backups = Backups(self._member)
             self._table = self._make_table(self._member)
             self._grpc = self._make_grpc(self._table)
@@ -332,9 +338,10 @@ class Server:
 
     def _start_timers(self, loop: asyncio.AbstractEventLoop) -> None:
         config, member = self.config, self.member
-        policy = make_compaction_policy(*config.history, time.monotonic(), member.state.revision)
+        now = self._environment.monotonic
+        policy = make_compaction_policy(*config.history, now(), member.state.revision)
         if policy is not None:
-            compactor = AutoCompactor(policy, lambda: member.state.revision, member.replica.propose)
+            compactor = AutoCompactor(policy, lambda: member.state.revision, member.replica.propose, now)
 
             def compact() -> None:
                 if member.replica.is_leader:

@@ -18,16 +18,20 @@ import sys
 import time
 from functools import partial
 from typing import Any
+from unittest import mock
 
 from coord.server.machine.apply import StateMachine
 from coord.server.member.boot import BootRefused, LogSizes, end_process, open_member
+from coord.server.member.flusher import Flusher
 from coord.server.member.member import Member
 from coord.server.member.pending import Pending
+from coord.server.runtime.environment import Environment
 from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import Backend, Bucket
-from coord.server.storage.faults import LossyFile
+from coord.server.storage.files import Files, RealFiles
 from coord.statuses import Refused
 from coord.wire.rpc_pb2 import CompactionRequest, LeaseGrantRequest, RangeRequest, RangeResponse
+from tests.faulty_files import Fault, FaultyFiles, LossyFile, LossyFiles
 from tests.process.durability_model import LEASE, request, step_of
 
 SHORT_LEASE = 5
@@ -138,11 +142,35 @@ def die(error: BaseException) -> None:
     end_process(error)
 
 
+def chosen_files() -> Files:
+    """The disk that the parent asks for.
+
+    COORD_FILES=lossy loses unsynced data in a kill. With it, COORD_FILES_TORN is a seed for torn writes, and
+    COORD_FILES_SKIP names a sync to skip. COORD_FILES_FAULT is a `Fault`.
+    """
+    lossy, torn, skip, fault = (os.environ.get(f"COORD_FILES{name}", "") for name in ("", "_TORN", "_SKIP", "_FAULT"))
+    files: Files = LossyFiles(int(torn) if torn else None, [skip]) if lossy else RealFiles()
+    return FaultyFiles(files, Fault.parse(fault)) if fault else files
+
+
+def purge_before_sync() -> None:
+    """A defect that the checker must detect: remove log segments whose changes exist only in memory."""
+
+    def purge(flusher: Flusher) -> None:
+        flusher._record_snapshot(flusher._backend.applied)
+
+    mock.patch.object(Flusher, "flush_if_large", purge).start()
+
+
 async def live(options: argparse.Namespace) -> None:
     config = ServerConfig(data_dir=options.data_dir, snapshot_count=options.snapshot_count)
     try:
         member = open_member(
-            config, asyncio.get_running_loop(), log=LogSizes(options.segment_size, options.mark_bytes), on_fatal=die
+            config,
+            asyncio.get_running_loop(),
+            environment=Environment(files=chosen_files()),
+            log=LogSizes(options.segment_size, options.mark_bytes),
+            on_fatal=die,
         )
     except BootRefused as refused:
         tell(f"E {refused}")
@@ -178,6 +206,8 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, stream=sys.stderr)
     if os.environ.get("COORD_FILES") == "lossy":
         sync_slowly()
+    if os.environ.get("COORD_REPLICA_SKIP") == "purge-before-sync":
+        purge_before_sync()
     sys.setswitchinterval(0.0002)
     asyncio.run(live(parser.parse_args()))
 

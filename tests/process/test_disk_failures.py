@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,10 +12,19 @@ import pytest
 from coord.statuses import NO_SPACE
 from coord.wire.rpc_pb2 import NOSPACE
 from tests.process.killing import Campaign, Life
+from tests.servers import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(120)]
 
 SMALL_SEGMENTS = ["--segment-size", str(128 << 10)]
+
+FAILING_SERVER = """
+import sys
+from coord.server import __main__, server
+from tests.faulty_files import failing
+server.Environment = lambda: failing(sys.argv[1])
+sys.exit(__main__.run(sys.argv[2:]))
+"""
 
 
 def refused_for_space(life: Life) -> bool:
@@ -45,8 +53,8 @@ def test_a_failed_write_of_the_log_ends_the_server_and_acknowledges_nothing(tmp_
 def test_a_log_that_fails_while_the_server_starts_is_said_in_one_line(tmp_path: Path, fault: str) -> None:
     words = ["--data-dir", str(tmp_path / "data"), "--listen-client-urls", f"unix://{tmp_path}/s"]
     ended = subprocess.run(
-        [sys.executable, "-m", "coord.server", *words, "--advertise-client-urls", "http://127.0.0.1:2379"],
-        env={**os.environ, "COORD_FILES_FAULT": fault},
+        [sys.executable, "-c", FAILING_SERVER, fault, *words, "--advertise-client-urls", "http://127.0.0.1:2379"],
+        cwd=ROOT,
         capture_output=True,
         text=True,
         timeout=60,

@@ -18,6 +18,7 @@ from coord.server.embedded import EmbeddedServer
 from coord.server.member.housekeeping import RevisionPolicy
 from coord.server.settings import config
 from coord.wire import methods, rpc_pb2
+from tests.faulty_files import failing
 from tests.servers import ROOT
 from tests.waiting import until
 
@@ -131,7 +132,7 @@ def test_starting_and_stopping_twice_is_the_same_as_once() -> None:
 
 
 def test_one_that_failed_can_be_started_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COORD_FILES_FAULT", "fdatasync:8:EIO")
+    monkeypatch.setattr("coord.server.server.Environment", lambda: failing("fdatasync:8:EIO"))
     with EmbeddedServer(tmp_path / "data") as server:
         url = server.url
         with pytest.raises(grpc.RpcError):
@@ -139,7 +140,7 @@ def test_one_that_failed_can_be_started_again(tmp_path: Path, monkeypatch: pytes
         until(lambda: not server.running, "the server has ended")
         with pytest.raises(LocalServerError, match="is not running"):
             _ = server.url
-        monkeypatch.delenv("COORD_FILES_FAULT")
+        monkeypatch.undo()
         server.start()
         assert get(server.url, b"k").kvs[0].value == b"v"
 
@@ -155,10 +156,10 @@ def test_it_writes_again_when_the_disk_has_room_again(tmp_path: Path, monkeypatc
         return False
 
     server = EmbeddedServer(tmp_path / "data")
-    monkeypatch.setenv("COORD_FILES_FAULT", "database:4+:ENOSPC")
+    monkeypatch.setattr("coord.server.server.Environment", lambda: failing("database:4+:ENOSPC"))
     with server:
         until(lambda: refused(server.url), "the disk is full")
-    monkeypatch.delenv("COORD_FILES_FAULT")
+    monkeypatch.undo()
     with server:
         until(lambda: not refused(server.url), "writes are taken")
 

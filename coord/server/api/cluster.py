@@ -6,7 +6,6 @@ Source: etcd server/etcdserver/api/v3rpc/member.go.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -65,7 +64,7 @@ class ClusterApi:
             Refused: If its URLs are invalid or in use, or the cluster cannot safely add a member now.
         """
         _check_urls(request.peerURLs)
-        new_id = member_id(request.peerURLs, self._token, int(time.time()))
+        new_id = member_id(request.peerURLs, self._token, int(self._replica.environment.wall_time()))
         added = rpc_pb2.Member(ID=new_id, peerURLs=sorted(request.peerURLs), isLearner=request.isLearner)
 
         return self._change(rpc_pb2.MemberAddResponse, lambda changes: changes.add(added), member=added)

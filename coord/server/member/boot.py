@@ -10,9 +10,8 @@ import asyncio
 import contextlib
 import os
 import sys
-import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from coord.errors import CoordError
@@ -26,7 +25,7 @@ from coord.server.member import network
 from coord.server.member.commands import Identity, cluster_id, member_id
 from coord.server.member.flusher import Flusher
 from coord.server.member.housekeeping import PauseDetector
-from coord.server.member.journal import Journal, MemoryJournal, UnsyncedFiles, WalJournal, WorkerThread
+from coord.server.member.journal import Journal, MemoryJournal, UnsyncedFiles, WalJournal
 from coord.server.member.member import Disk, Member
 from coord.server.member.metrics import Metrics
 from coord.server.member.network import IDENTITY, IncomingSnapshot, Network
@@ -34,10 +33,10 @@ from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import RaftDriver, make_raft_driver
 from coord.server.member.replica import Replica
 from coord.server.member.version_guard import VersionGuard
-from coord.server.peers.links import Dialer
+from coord.server.runtime.environment import Environment
 from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import Backend, Bucket, LmdbBackend, MemoryBackend, default_map_size
-from coord.server.storage.files import DataDir, Files, StorageError, files_from_environment, make_directories
+from coord.server.storage.files import DataDir, Files, RealFiles, StorageError, make_directories
 from coord.server.storage.wal import Metadata, Recovered, Wal
 from coord.server.transport.listeners import Certificates
 from coord.wire.rpc_pb2 import Member as MemberMessage
@@ -87,6 +86,7 @@ def open_member(
     config: ServerConfig,
     loop: asyncio.AbstractEventLoop,
     *,
+    environment: Environment | None = None,
     memory: bool = False,
     log: LogSizes | None = None,
     joining: RunningCluster | None = None,
@@ -97,6 +97,7 @@ def open_member(
     Args:
         config: The configuration.
         loop: The event loop.
+        environment: Replaces the real clocks, disk and connections.
         memory: Store nothing on the disk.
         log: Sizes for the log.
         joining: The running cluster to join. Only used to create the data directory.
@@ -108,11 +109,13 @@ def open_member(
         OSError: If the directory cannot be created or read.
     """
     end = end_process if on_fatal is None else on_fatal
+    environment = environment or Environment()
     if memory:
-        return _open_in_memory(config, loop, end)
+        return _open_in_memory(config, loop, environment, end)
+    if config.unsafe_no_fsync:
+        environment = replace(environment, files=UnsyncedFiles())
     try:
-        files = UnsyncedFiles() if config.unsafe_no_fsync else files_from_environment()
-        return _open_on_disk(config, loop, files, log or LogSizes(), joining, end)
+        return _open_on_disk(config, loop, environment, log or LogSizes(), joining, end)
     except StorageError as error:
         raise BootRefused(str(error)) from error
 
@@ -140,17 +143,22 @@ def initial_members(config: ServerConfig) -> list[MemberMessage]:
 
 
 def _open_in_memory(
-    config: ServerConfig, loop: asyncio.AbstractEventLoop, end: Callable[[BaseException], None]
+    config: ServerConfig,
+    loop: asyncio.AbstractEventLoop,
+    environment: Environment,
+    end: Callable[[BaseException], None],
 ) -> Member:
     identity, metrics, backend = initial_identity(config), Metrics(), MemoryBackend()
     if config.listen_peer_urls or len(config.members()) > 1:
         raise BootRefused("a member of a cluster needs a data directory: it must not forget its votes and entries")
-    clock = PauseDetector(time.monotonic, metrics)
+    clock = PauseDetector(environment.monotonic, metrics)
     state = _make_state(config, identity, backend, lambda: raft.term, clock)
-    raft = _make_raft(config, identity, Recovered(Metadata(identity.cluster_id, identity.member_id)), 0, state)
+    raft = _make_raft(
+        config, identity, Recovered(Metadata(identity.cluster_id, identity.member_id)), 0, state, environment
+    )
     journal = MemoryJournal(metrics)
-    replica = _make_replica(config, identity, raft, state, backend, journal, loop, metrics, end)
-    dialer = Dialer(Certificates(config.peer_security))
+    replica = _make_replica(config, identity, raft, state, backend, journal, loop, environment, metrics, end)
+    dialer = environment.dialer(Certificates(config.peer_security))
     network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, _no_incoming, dialer)
     return Member(config, loop, replica, state, backend, journal, clock, None, network)
 
@@ -162,7 +170,7 @@ def _no_incoming() -> IncomingSnapshot:
 def _open_on_disk(
     config: ServerConfig,
     loop: asyncio.AbstractEventLoop,
-    files: Files,
+    environment: Environment,
     log: LogSizes,
     joining: RunningCluster | None,
     end: Callable[[BaseException], None],
@@ -172,6 +180,7 @@ def _open_on_disk(
             f"{config.directory} is a data directory of etcd, which coord cannot use. "
             "Save the data with `etcdctl snapshot save`, and make a new directory with `coord snapshot restore`."
         )
+    files = environment.files
     directory = DataDir(files, Path(config.directory))
     backend: LmdbBackend | None = None
     wal: Wal | None = None
@@ -185,7 +194,7 @@ def _open_on_disk(
             wal, recovered = _recover(files, wal_path, backend, log.segment)
         else:
             wal, recovered = _create(files, wal_path, backend, config, joining, log.segment)
-        return _assemble(config, loop, files, directory, backend, wal, recovered, log, end)
+        return _assemble(config, loop, environment, directory, backend, wal, recovered, log, end)
     except BaseException:
         if wal is not None:
             wal.close()
@@ -224,7 +233,7 @@ def create_with_data(config: ServerConfig, fill: Callable[[LmdbBackend], None]) 
         BootRefused: If the directory cannot be written or is in use.
         OSError: If the directory cannot be created.
     """
-    files = files_from_environment()
+    files = RealFiles()
     try:
         with contextlib.ExitStack() as stack:
             directory = DataDir(files, Path(config.directory))
@@ -346,7 +355,7 @@ def _term_at(recovered: Recovered, index: int) -> int:
 def _assemble(
     config: ServerConfig,
     loop: asyncio.AbstractEventLoop,
-    files: Files,
+    environment: Environment,
     directory: DataDir,
     backend: LmdbBackend,
     wal: Wal,
@@ -356,26 +365,26 @@ def _assemble(
 ) -> Member:
     identity = Identity(recovered.metadata.cluster_id, recovered.metadata.member_id)
     metrics = Metrics()
-    clock = PauseDetector(time.monotonic, metrics)
+    clock = PauseDetector(environment.monotonic, metrics)
     if config.force_new_cluster:
         discard_membership_changes(recovered, backend.applied[0])
     state = _make_state(config, identity, backend, lambda: raft.term, clock)
     if config.force_new_cluster:
         remove_other_members(state, identity.member_id)
         backend.seal(*backend.applied)
-    raft = _make_raft(config, identity, recovered, backend.applied[0], state)
+    raft = _make_raft(config, identity, recovered, backend.applied[0], state, environment)
 
     def fatal(error: BaseException) -> None:
         replica.fatal(error)
 
     recovered_bytes = sum(len(entry.data) for entry in recovered.entries)
-    journal = WalJournal(wal, WorkerThread(loop, "coord-wal"), metrics, fatal, recovered_bytes)
-    replica = _make_replica(config, identity, raft, state, backend, journal, loop, metrics, end)
+    journal = WalJournal(wal, environment.worker(loop, "coord-wal"), metrics, fatal, recovered_bytes)
+    replica = _make_replica(config, identity, raft, state, backend, journal, loop, environment, metrics, end)
     replica.admission.lagging = lambda: backend.lagging
     flusher = Flusher(
         loop,
         backend,
-        WorkerThread(loop, "coord-flush"),
+        environment.worker(loop, "coord-flush"),
         journal,
         metrics,
         snapshot_count=config.snapshot_count,
@@ -390,9 +399,9 @@ def _assemble(
     map_size = default_map_size(config.quota_bytes)
 
     def open_incoming() -> IncomingSnapshot:
-        return IncomingSnapshot(files, directory, _encode_identity(identity), map_size)
+        return IncomingSnapshot(environment.files, directory, _encode_identity(identity), map_size)
 
-    dialer = Dialer(Certificates(config.peer_security))
+    dialer = environment.dialer(Certificates(config.peer_security))
     network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, open_incoming, dialer)
     guard = VersionGuard(identity.member_id, state.members, network.senders.version, lambda: backend.format)
     replica.check_versions = guard.check
@@ -425,7 +434,12 @@ def _make_state(
 
 
 def _make_raft(
-    config: ServerConfig, identity: Identity, recovered: Recovered, applied: int, state: StateMachine
+    config: ServerConfig,
+    identity: Identity,
+    recovered: Recovered,
+    applied: int,
+    state: StateMachine,
+    environment: Environment,
 ) -> RaftDriver:
     return make_raft_driver(
         identity.member_id,
@@ -435,6 +449,7 @@ def _make_raft(
         first_term=_FIRST_TERM,
         election_ticks=config.election_timeout_ms // config.heartbeat_interval_ms,
         catch_up=config.snapshot_catchup_entries,
+        randrange=environment.random.randrange,
     )
 
 
@@ -446,6 +461,7 @@ def _make_replica(
     backend: Backend,
     journal: Journal,
     loop: asyncio.AbstractEventLoop,
+    environment: Environment,
     metrics: Metrics,
     end: Callable[[BaseException], None],
 ) -> Replica:
@@ -455,6 +471,7 @@ def _make_replica(
         state,
         journal,
         loop=loop,
+        environment=environment,
         applied=backend.applied,
         seal=backend.seal,
         limits=Limits(

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from collections.abc import AsyncIterator, Callable
 from typing import Protocol
@@ -105,8 +104,6 @@ class Flusher:
         self._idle = asyncio.Event()
         self._idle.set()
         self._timer = Periodic(loop, FLUSH_SECONDS, self.flush, fatal)
-        # A defect that the durability test must detect: remove log segments whose changes exist only in memory.
-        self._purge_early = _defect_enabled("purge-before-sync")
 
     @property
     def disk_full(self) -> bool:
@@ -132,8 +129,6 @@ class Flusher:
 
     def flush_if_large(self) -> None:
         """Start a flush early if there are many unflushed changes. Called after each slice of applied entries."""
-        if self._purge_early:
-            self._record_snapshot(self._backend.applied)
         if not self._running and self._backend.pending_bytes > MAX_PENDING_BYTES and not self._disk_full:
             self.flush()
 
@@ -230,8 +225,3 @@ class Flusher:
             self.flush()
             await self._idle.wait()
         self._worker.stop()
-
-
-def _defect_enabled(name: str) -> bool:
-    """True if a test enables this defect on purpose. Only possible with the test files that lose unsynced data."""
-    return os.environ.get("COORD_FILES") == "lossy" and name in os.environ.get("COORD_REPLICA_SKIP", "").split(",")

@@ -8,6 +8,7 @@ cluster truncates applied entries at once: a member that joins later starts with
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 from typing import Final
 
 from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
@@ -178,6 +179,7 @@ def make_raft_driver(
     first_term: int,
     election_ticks: int,
     catch_up: int,
+    randrange: Callable[[int], int] = secrets.randbelow,
 ) -> RaftDriver:
     """Restore a member's Raft node from its log and backend.
 
@@ -189,6 +191,7 @@ def make_raft_driver(
         first_term: The term before that of the first leader.
         election_ticks: Heartbeat intervals in an election timeout.
         catch_up: See `RaftDriver`.
+        randrange: Randomizes election timeouts.
     """
     log = MemoryStorage(conf)
     mark, entries = recovered.mark, recovered.entries
@@ -205,7 +208,7 @@ def make_raft_driver(
     log.set_hard_state(HardState(max(found.term, first_term), found.vote, max(found.commit, applied)))
     settings = Settings(
         id=member_id,
-        randrange=secrets.randbelow,
+        randrange=randrange,
         election_tick=election_ticks,
         max_message_size=MESSAGE_BYTES,
         max_inflight_messages=MAX_INFLIGHT_MESSAGES,

@@ -11,7 +11,6 @@ because its state can no longer be trusted.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from functools import partial
@@ -38,6 +37,7 @@ from coord.server.member.proposals import (
     Proposal,
     ProposalTracker,
 )
+from coord.server.runtime.environment import Environment
 from coord.server.transport.grpc_server import after, pending_for
 from coord.statuses import NO_LEADER, NOT_LEADER, Refused
 from coord.wire.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse
@@ -57,6 +57,7 @@ class Replica:
 
     Attributes:
         identity: Cluster and member id.
+        environment: Clocks and randomness.
         state: The state machine. Linearizable reads wait for `read_barrier` first.
         metrics: Counters and histograms.
         limits: The limits of this replica.
@@ -82,6 +83,7 @@ class Replica:
         journal: Journal,
         *,
         loop: asyncio.AbstractEventLoop,
+        environment: Environment | None = None,
         applied: tuple[int, int] = (0, 0),
         seal: Callable[[int, int], None] | None = None,
         limits: Limits | None = None,
@@ -89,6 +91,7 @@ class Replica:
         on_fatal: Callable[[BaseException], None] | None = None,
     ) -> None:
         self.identity = identity
+        self.environment = environment or Environment()
         self.state = state
         self.metrics = metrics or Metrics()
         self.limits = limits or Limits()
@@ -107,7 +110,7 @@ class Replica:
         self._journal = journal
         self._seal = seal or (lambda index, term: None)
         self._on_fatal = on_fatal
-        self._ids = RequestIds(identity.member_id, int(time.time() * 1000))
+        self._ids = RequestIds(identity.member_id, int(self.environment.wall_time() * 1000))
         self._pending = PendingRequests(self.limits.request_timeout)
         self.applier = EntryApplier(state, consensus, self._pending)
         self._queue: list[Proposal] = []  # not in the log yet
@@ -370,7 +373,7 @@ class Replica:
     def _apply_slice(self) -> None:
         committed = self._committed
         if committed:
-            clock = time.monotonic  # not the loop's clock, which uvloop stops during a callback
+            clock = self.environment.monotonic
             started = before = clock()
             while committed:
                 self._apply(committed.popleft())

@@ -7,7 +7,6 @@ founding member asks them whether it was started before.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
@@ -18,6 +17,7 @@ from coord.server.member.boot import BootRefused, RunningCluster, initial_identi
 from coord.server.member.commands import Identity
 from coord.server.peer_pb2 import MembersRequest, MembersResponse
 from coord.server.peers.links import MEMBERS, Dialer
+from coord.server.runtime.environment import Environment
 from coord.server.settings.config import ServerConfig
 from coord.server.transport.listeners import Certificates
 from coord.wire.rpc_pb2 import Member
@@ -39,7 +39,7 @@ _RETRY_SECONDS: Final = 0.5
 _NO_ANSWER: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
 
 
-async def contact_cluster(config: ServerConfig) -> RunningCluster | None:
+async def contact_cluster(config: ServerConfig, environment: Environment) -> RunningCluster | None:
     """Return the cluster that this member joins; None if it founds a cluster or was started before.
 
     Raises:
@@ -49,26 +49,26 @@ async def contact_cluster(config: ServerConfig) -> RunningCluster | None:
     if config.started_before:
         return None
     if config.initial_cluster_state == "existing":
-        return await _join(config)
+        return await _join(config, environment)
     if len(config.members()) > 1:
-        await _check_not_started_before(config)
+        await _check_not_started_before(config, environment)
     return None
 
 
-async def _join(config: ServerConfig) -> RunningCluster:
+async def _join(config: ServerConfig, environment: Environment) -> RunningCluster:
     """Ask the other members in turn until one of them knows this one.
 
     Raises:
         BootRefused: None answers in time, this member was not added, or --initial-cluster does not match the cluster.
         CertificateError: A certificate or key file cannot be used.
     """
-    urls, dialer = _other_urls(config), Dialer(Certificates(config.peer_security))
+    urls, dialer = _other_urls(config), environment.dialer(Certificates(config.peer_security))
     failure = BootRefused(f"there is no log here, and no member of the cluster answers: asked {', '.join(urls)}")
     logged = set[str]()
-    deadline = time.monotonic() + JOIN_SECONDS
+    deadline = environment.monotonic() + JOIN_SECONDS
     while urls:
         for url in urls:
-            left = deadline - time.monotonic()
+            left = deadline - environment.monotonic()
             if left <= 0:
                 raise failure
             try:
@@ -78,7 +78,7 @@ async def _join(config: ServerConfig) -> RunningCluster:
             except BootRefused as refused:
                 reason, answered, failure = str(refused), True, refused
             if answered:
-                deadline = min(deadline, time.monotonic() + SETTLE_SECONDS)
+                deadline = min(deadline, environment.monotonic() + SETTLE_SECONDS)
             if reason not in logged:
                 _log.warning("cannot join yet; retrying", url=url, reason=reason)
                 logged.add(reason)
@@ -118,7 +118,7 @@ def _listed(members: Iterable[frozenset[str]]) -> str:
     return ", ".join(sorted("+".join(sorted(urls)) for urls in members))
 
 
-async def _check_not_started_before(config: ServerConfig) -> None:
+async def _check_not_started_before(config: ServerConfig, environment: Environment) -> None:
     """Ask the other founding members whether this one was started before.
 
     A member that lost its disk and started again could vote a second time in one term, and elect a leader that lacks
@@ -130,7 +130,7 @@ async def _check_not_started_before(config: ServerConfig) -> None:
         BootRefused: It was.
         CertificateError: A certificate or key file cannot be used.
     """
-    dialer, own = Dialer(Certificates(config.peer_security)), initial_identity(config)
+    dialer, own = environment.dialer(Certificates(config.peer_security)), initial_identity(config)
 
     async def check(url: str) -> None:
         try:

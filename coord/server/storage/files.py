@@ -1,7 +1,7 @@
 """File access of the storage layer.
 
 The write-ahead log and the data directory access files only through the `Files` protocol, so that tests can lose
-unsynced data and let single calls fail (`coord.server.storage.faults`). `RealFiles` only forwards to system calls. LMDB
+unsynced data and let single calls fail. `RealFiles` only forwards to system calls. LMDB
 accesses its files itself; `Files.database` is the equivalent for it.
 
 An `OpenFile` may be used by one thread at a time, `Files` by any thread.
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Protocol
@@ -35,8 +35,7 @@ class StorageError(Exception):
         ├── UnsupportedFormat   the files were written by a version that this one cannot read
         ├── BackendFailed       a flush failed and must not be repeated; the process must end
         ├── BackendFull         a flush found no space; it may be repeated
-        ├── DataDirLocked       another process uses the data directory
-        └── FilesMisconfigured  the COORD_FILES* variables are wrong
+        └── DataDirLocked       another process uses the data directory
 
     These are not part of the public errors. The server turns them into an exit message or an alarm.
     """
@@ -81,10 +80,6 @@ class BackendFull(StorageError):
 
 class DataDirLocked(StorageError):
     """Another process uses the data directory."""
-
-
-class FilesMisconfigured(StorageError, ValueError):
-    """The COORD_FILES* variables are invalid or contradict each other."""
 
 
 # --- Interface
@@ -313,28 +308,6 @@ def _write_group(descriptor: int, group: list[bytes], position: int) -> int:
         while done < total:
             done += os.pwrite(descriptor, rest[done:], position + done)
     return total
-
-
-def files_from_environment(environment: Mapping[str, str] | None = None) -> Files:
-    """Return `RealFiles`, or the test files that the environment variables ask for.
-
-    ::
-
-        COORD_FILES        real (default) or lossy: unsynced data is lost when the process is killed
-        COORD_FILES_TORN   lossy only: a seed; parts of unsynced writes reach the disk, also parts of sectors
-        COORD_FILES_SKIP   lossy only: syncs to skip, comma-separated: wal-fdatasync, dir-fsync, backend-sync
-        COORD_FILES_FAULT  <call>:<n>[+]:<errno name>: the n-th such call fails, with + all later ones too;
-                           calls: fdatasync, preallocate, write, database
-
-    Raises:
-        FilesMisconfigured: If a variable is invalid, or a lossy one is set for real files.
-    """
-    environment = os.environ if environment is None else environment
-    if not any(name.startswith("COORD_FILES") for name in environment):
-        return RealFiles()
-    from coord.server.storage.faults import configured_files  # only tests need this module
-
-    return configured_files(environment)
 
 
 # --- Data directory

@@ -36,6 +36,7 @@ from coord.wire.rpc_pb2 import (
     RangeRequest,
     RangeResponse,
 )
+from tests.faulty_files import failing
 from tests.unit.storage.test_formats import unpack
 
 
@@ -314,7 +315,7 @@ def test_a_lease_is_revoked_in_the_term_of_the_leader_that_found_it_expired(monk
 
 
 @pytest.mark.parametrize("fault", ["write:1", "fdatasync:1", "preallocate:1", "database:1", "database:2"])
-def test_an_interrupted_first_start_is_repeated(fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_first_start_is_repeated(fault: str, tmp_path: Path) -> None:
     """The list of members may differ, because it may have been the reason for the failure."""
 
     def settings(*names: str) -> ServerConfig:
@@ -323,11 +324,9 @@ def test_an_interrupted_first_start_is_repeated(fault: str, tmp_path: Path, monk
 
     async def check() -> None:
         loop = asyncio.get_running_loop()
-        monkeypatch.setenv("COORD_FILES_FAULT", f"{fault}:ENOSPC")
         with pytest.raises(BootRefused, match=r"[Nn]o space"):
-            open_member(settings("a", "b", "c"), loop)
+            open_member(settings("a", "b", "c"), loop, environment=failing(f"{fault}:ENOSPC"))
         assert not settings("a").started_before
-        monkeypatch.delenv("COORD_FILES_FAULT")
         for _ in range(2):
             member = open_member(settings("a", "d"), loop)
             assert sorted(known.peerURLs[0] for known in member.state.members.list()) == [

@@ -8,19 +8,17 @@ from pathlib import Path
 import pytest
 
 from coord.server.invariant import InvariantBroken
-from coord.server.storage.faults import FDATASYNC, PREALLOCATE, PREFIX, WRITE, Fault, FaultyFiles, LossyFiles
 from coord.server.storage.files import (
     IOV_MAX,
     DataDir,
     DataDirLock,
     DataDirLocked,
     Files,
-    FilesMisconfigured,
     RealFiles,
     RealLock,
-    files_from_environment,
     write_at,
 )
+from tests.faulty_files import FDATASYNC, PREALLOCATE, PREFIX, WRITE, Fault, FaultyFiles, LossyFiles
 
 
 @pytest.fixture(params=["real", "lossy", "faulty"])
@@ -172,31 +170,6 @@ def test_the_n_th_call_fails_once_or_from_then_on(tmp_path: Path) -> None:
     assert outcomes(f"{FDATASYNC}:2:EIO") == [True, False, True, True]
     assert outcomes(f"{FDATASYNC}:3+:EIO") == [True, True, False, False]
     assert outcomes(f"{PREALLOCATE}:1:EIO") == [True] * 4
-
-
-def test_the_environment_chooses_the_files() -> None:
-    assert isinstance(files_from_environment({}), RealFiles)
-    assert isinstance(files_from_environment({"COORD_FILES": "real"}), RealFiles)
-    assert isinstance(files_from_environment({"COORD_FILES": "lossy", "COORD_FILES_TORN": "7"}), LossyFiles)
-    assert isinstance(files_from_environment({"COORD_FILES_FAULT": "write:1:EIO"}), FaultyFiles)
-
-
-@pytest.mark.parametrize(
-    "environment",
-    [
-        {"COORD_FILES": "fast"},
-        {"COORD_FILES_SKIP": "wal-fdatasync"},
-        {"COORD_FILES": "real", "COORD_FILES_TORN": "1"},
-        {"COORD_FILES": "lossy", "COORD_FILES_SKIP": "everything"},
-        {"COORD_FILES": "lossy", "COORD_FILES_TORN": "x"},
-        {"COORD_FILES_FAULT": "write:EIO"},
-        {"COORD_FILES_FAULT": "read:1:EIO"},
-        {"COORD_FILES_FAULT": "write:1:EWHAT"},
-    ],
-)
-def test_invalid_environment_variables_are_refused(environment: dict[str, str]) -> None:
-    with pytest.raises(FilesMisconfigured):
-        files_from_environment(environment)
 
 
 def test_a_data_directory_has_one_owner(tmp_path: Path) -> None:

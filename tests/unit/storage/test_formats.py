@@ -16,9 +16,9 @@ import pytest
 from coord.server.consensus import ConfState, HardState, SnapshotMetadata
 from coord.server.storage import backend, wal
 from coord.server.storage.backend import Bucket, LmdbBackend
-from coord.server.storage.faults import LossyFiles
 from coord.server.storage.files import RealFiles
 from coord.server.storage.wal import Wal
+from tests.faulty_files import LossyFiles
 from tests.unit.storage.wal_tools import METADATA, entry, new_log, open_log
 
 FIXTURES = Path(__file__).parent / "fixtures"

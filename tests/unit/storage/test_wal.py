@@ -7,9 +7,9 @@ import pytest
 
 from coord.server.consensus import ConfState, HardState, SnapshotMetadata
 from coord.server.invariant import InvariantBroken
-from coord.server.storage.faults import FDATASYNC, PREALLOCATE, WRITE, Fault, FaultyFiles, LossyFiles
 from coord.server.storage.files import RealFiles, UnsupportedFormat, WalCorrupted, WalFailed
 from coord.server.storage.wal import Wal
+from tests.faulty_files import FDATASYNC, PREALLOCATE, WRITE, Fault, FaultyFiles, LossyFiles
 from tests.unit.storage.wal_tools import METADATA, entry, new_log, open_log
 
 

@@ -1,7 +1,4 @@
-"""Implementations of `Files` for tests: `FaultyFiles` lets calls fail, `LossyFiles` loses unsynced data.
-
-The COORD_FILES* environment variables select them, see `coord.server.storage.files.files_from_environment`.
-"""
+"""Implementations of `Files` for tests: `FaultyFiles` lets calls fail, `LossyFiles` loses unsynced data."""
 
 from __future__ import annotations
 
@@ -12,50 +9,15 @@ import random
 import shutil
 import threading
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from coord.server.invariant import InvariantBroken, invariant
-from coord.server.storage.files import SECTOR, DatabaseFiles, FileLock, Files, FilesMisconfigured, OpenFile, RealFiles
+from coord.server.runtime.environment import Environment
+from coord.server.storage.files import SECTOR, DatabaseFiles, FileLock, Files, OpenFile, RealFiles
 
 FDATASYNC, PREALLOCATE, WRITE, DATABASE = "fdatasync", "preallocate", "write", "database"
-CALLS = frozenset({FDATASYNC, PREALLOCATE, WRITE, DATABASE})
-
-
-def configured_files(environment: Mapping[str, str]) -> Files:
-    """Return the files that the variables describe.
-
-    Raises:
-        FilesMisconfigured: If a variable is invalid, or a lossy one is set for real files.
-    """
-    mode = environment.get("COORD_FILES", "real")
-    torn, skip = environment.get("COORD_FILES_TORN", ""), environment.get("COORD_FILES_SKIP", "")
-    files: Files
-    if mode == "lossy":
-        files = LossyFiles(_parse_seed(torn), _parse_skips(skip))
-    elif mode != "real":
-        raise FilesMisconfigured(f"COORD_FILES={mode!r} must be real or lossy")
-    elif torn or skip:
-        # A stray variable must never disable the syncs of a server with real data.
-        raise FilesMisconfigured("COORD_FILES_TORN and COORD_FILES_SKIP require COORD_FILES=lossy")
-    else:
-        files = RealFiles()
-    fault = environment.get("COORD_FILES_FAULT", "")
-    return FaultyFiles(files, Fault.parse(fault)) if fault else files
-
-
-def _parse_seed(text: str) -> int | None:
-    if text and not text.isdigit():
-        raise FilesMisconfigured(f"COORD_FILES_TORN={text!r} is not a number")
-    return int(text) if text else None
-
-
-def _parse_skips(text: str) -> frozenset[str]:
-    names = frozenset(filter(None, text.split(",")))
-    if names - SKIPS:
-        raise FilesMisconfigured(f"COORD_FILES_SKIP={text!r} must be a list of {', '.join(sorted(SKIPS))}")
-    return names
 
 
 # --- Failing calls
@@ -74,17 +36,9 @@ class Fault:
 
     @classmethod
     def parse(cls, text: str) -> Fault:
-        """Parse `<call>:<n>[+]:<errno name>`, such as `fdatasync:3:EIO` or `preallocate:4+:ENOSPC`.
-
-        Raises:
-            FilesMisconfigured: If the text has another form.
-        """
-        call, _, rest = text.partition(":")
-        number, _, name = rest.partition(":")
-        error = getattr(errno, name, None)
-        if call not in CALLS or not number.rstrip("+").isdigit() or not isinstance(error, int):
-            raise FilesMisconfigured(f"COORD_FILES_FAULT={text!r} is not <call>:<n>[+]:<errno name>")
-        return cls(call, int(number.rstrip("+")), error, number.endswith("+"))
+        """Parse `<call>:<n>[+]:<errno name>`, such as `fdatasync:3:EIO` or `preallocate:4+:ENOSPC`."""
+        call, number, name = text.split(":")
+        return cls(call, int(number.rstrip("+")), getattr(errno, name), number.endswith("+"))
 
     def disable(self) -> None:
         """Let no further call fail."""
@@ -188,12 +142,16 @@ class FaultyFiles:
         return FaultyDatabaseFiles(self._files.database(directory), self._fault)
 
 
+def failing(fault: str) -> Environment:
+    """The real environment, except for one `Fault`."""
+    return Environment(files=FaultyFiles(RealFiles(), Fault.parse(fault)))
+
+
 # --- Loss of unsynced data
 
 PREFIX = ".lossy-"
 WAL_FDATASYNC, DIR_FSYNC, BACKEND_SYNC = "wal-fdatasync", "dir-fsync", "backend-sync"
 _name_counter = itertools.count()
-SKIPS = frozenset({WAL_FDATASYNC, DIR_FSYNC, BACKEND_SYNC})
 
 
 class _FileData:

@@ -1,0 +1,1 @@
+"""What the server runs on: its environment and its scheduler."""

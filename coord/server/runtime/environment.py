@@ -1,0 +1,35 @@
+"""What a member needs from the outside world besides its event loop. The simulator replaces all of it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+
+from coord.server.member.journal import WorkerThread
+from coord.server.peers.links import Dialer
+from coord.server.storage.files import Files, RealFiles
+from coord.server.transport.listeners import Certificates
+
+
+@dataclass(frozen=True, slots=True)
+class Environment:
+    """Clocks, randomness, threads, disk and connections. Secrets and pure measurements do not come from here.
+
+    Attributes:
+        monotonic: Seconds on a clock that, unlike uvloop's, also advances during a callback.
+        wall_time: Seconds since the epoch.
+        random: For timeouts and jitter.
+        worker: Starts a named thread that waits for the disk.
+        files: The disk.
+        dialer: Makes the object that connects to other members.
+    """
+
+    monotonic: Callable[[], float] = time.monotonic
+    wall_time: Callable[[], float] = time.time
+    random: Random = field(default_factory=Random)
+    worker: Callable[[asyncio.AbstractEventLoop, str], WorkerThread] = WorkerThread
+    files: Files = field(default_factory=RealFiles)
+    dialer: Callable[[Certificates], Dialer] = Dialer
