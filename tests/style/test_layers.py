@@ -29,7 +29,13 @@ PROGRAMS = (
 )
 WIRE = "coord.wire"
 HOOKS = ("coord._child_hooks", "coord._exit_handlers")  # two lists that `import coord` registers
-SERVER_VALUES = ("coord.errors", "coord.statuses", "coord.server.invariant", "coord.server.storage.backend")
+SERVER_VALUES = (
+    "coord.errors",
+    "coord.statuses",
+    "coord.server.invariant",
+    "coord.server.runtime.steps",
+    "coord.server.storage.backend",
+)
 
 
 class Layer(NamedTuple):

@@ -6,7 +6,7 @@ Source: etcd server/etcdserver/api/v3rpc/key.go, server/etcdserver/v3_server.go.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from coord.server.api.auth import when_permitted
@@ -16,7 +16,8 @@ from coord.server.machine.ranges import check_streamable, stream_parts
 from coord.server.member.pending import Chained, Pending
 from coord.server.member.replica import Replica
 from coord.server.mvcc.store import varint
-from coord.server.transport.grpc_server import CooperativeScheduler, Sliced, after, is_congested, per_connection
+from coord.server.runtime.steps import STEP, WAIT, Steps
+from coord.server.transport.grpc_server import after, is_congested, per_connection
 from coord.server.transport.handler_table import Context, Row, Rule, Stream
 from coord.statuses import NO_SPACE, Refused
 from coord.wire import methods, rpc_pb2
@@ -37,8 +38,7 @@ class KvApi:
         self._state = replica.state
         self._auth = replica.state.auth
         self._max_txn_ops = max_txn_ops
-        self._scheduler = CooperativeScheduler()
-        replica.on_failure.append(self._scheduler.stop)
+        self._scheduler = replica.scheduler
 
     def rows(self) -> list[Row]:
         """The handlers of this service."""
@@ -68,7 +68,9 @@ class KvApi:
             self._auth.check_keys(ctx.identity, request.key, request.range_end)
         # Thousands of reads may pass one barrier together, so even small ones must wait for a congested client.
         if self._state.range_is_large(request) or is_congested(ctx.call):
-            return Sliced(self._scheduler, self._state.range_steps(request), ctx.call)
+            return self._scheduler.start(
+                _paced(ctx, self._state.range_steps(request)), per_connection(ctx.call, object)
+            )
         return self._state.range(request)
 
     async def range_stream(self, ctx: Context, stream: Stream) -> None:
@@ -87,7 +89,8 @@ class KvApi:
             if self._auth.enabled:
                 self._auth.check_keys(ctx.identity, request.key, request.range_end)
             parts = stream_parts(self._state.store, request, self._state.header_field)
-            while part := await Sliced(self._scheduler, _next_part(parts), ctx.call).wait():
+            lane = per_connection(ctx.call, object)
+            while part := await self._scheduler.start(_paced(ctx, _next_part(parts)), lane).wait():
                 await stream.send(b"\n%b%b" % (varint(len(part)), part))
 
     def put(self, ctx: Context, request: rpc_pb2.PutRequest) -> Pending[Any]:
@@ -137,7 +140,9 @@ class KvApi:
         if self._auth.enabled:
             self._auth.check_txn(ctx.identity, request)
         if self._state.read_txn_is_large(request) or is_congested(ctx.call):
-            return Sliced(self._scheduler, self._state.read_txn_steps(request), ctx.call)
+            return self._scheduler.start(
+                _paced(ctx, self._state.read_txn_steps(request)), per_connection(ctx.call, object)
+            )
         return self._state.read_txn(request)
 
     def compact(self, ctx: Context, request: rpc_pb2.CompactionRequest) -> Pending[Any]:
@@ -167,10 +172,17 @@ class KvApi:
             raise
 
 
-def _next_part(parts: Iterator[bytes]) -> Generator[None, None, bytes]:
+def _paced(ctx: Context, read: Steps[T]) -> Steps[T]:
+    """Begin a read when the client has taken earlier responses. Otherwise small requests could fill the memory."""
+    while is_congested(ctx.call):
+        yield WAIT
+    return (yield from read)
+
+
+def _next_part(parts: Iterator[bytes]) -> Steps[bytes]:
     """Steps that return the next part that is not empty, or b"" at the end."""
     for part in parts:
         if part:
             return part
-        yield
+        yield STEP
     return b""

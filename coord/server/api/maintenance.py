@@ -16,7 +16,7 @@ from coord.server.member.journal import run_in_thread
 from coord.server.member.member import Member
 from coord.server.member.snapshots import tree_parts
 from coord.server.storage.bbolt import first_pages
-from coord.server.transport.grpc_server import CooperativeScheduler, Sliced, pending_for, per_connection
+from coord.server.transport.grpc_server import pending_for, per_connection
 from coord.server.transport.handler_table import Context, Row, Rule, Stream
 from coord.server.version import ETCD_VERSION, STORAGE_VERSION
 from coord.statuses import INVALID_DOWNGRADE_VERSION, NO_LEADER, WRONG_DOWNGRADE_VERSION, Refused
@@ -38,8 +38,6 @@ class MaintenanceApi:
         self._state = replica.state
         self._backend = member.backend
         self._quota_bytes = quota_bytes
-        self._scheduler = CooperativeScheduler()
-        replica.on_failure.append(self._scheduler.stop)
 
     def rows(self) -> list[Row]:
         """The handlers of this service."""
@@ -81,7 +79,7 @@ class MaintenanceApi:
 
     def hash(self, ctx: Context, request: rpc_pb2.HashRequest) -> Any:
         """Hash this member's keys. As in etcd, the value is only good for comparing members of the same version."""
-        hashed = Sliced(self._scheduler, self._state.hash_kv_steps(0))
+        hashed = self._replica.scheduler.start(self._state.hash_kv_steps(0))
         return hashed.map(lambda found: rpc_pb2.HashResponse(header=found.header, hash=found.hash))
 
     def hash_kv(self, ctx: Context, request: rpc_pb2.HashKVRequest) -> Any:
@@ -90,7 +88,7 @@ class MaintenanceApi:
         Raises:
             Refused: If the revision is compacted or does not exist yet.
         """
-        return Sliced(self._scheduler, self._state.hash_kv_steps(request.revision))
+        return self._replica.scheduler.start(self._state.hash_kv_steps(request.revision))
 
     async def snapshot(self, ctx: Context, stream: Stream) -> None:
         """Send the state of this member as a database file of etcd, and its SHA-256 at the end.

@@ -23,6 +23,7 @@ from coord.server.machine.members import Members
 from coord.server.machine.txn import RESPONSE_TOO_LARGE, Transactions, Writer, txn_cost
 from coord.server.mvcc.store import Store, compact_steps, hash_steps, is_compaction_pending, varint
 from coord.server.mvcc.watchers import WatchHub
+from coord.server.runtime.steps import STEP
 from coord.server.storage.backend import Backend, Bucket
 from coord.server.v2.store import V2Store, v2_cost
 from coord.statuses import COMPACTED, CORRUPT, FUTURE_REVISION, LEASE_NOT_FOUND, NO_SPACE, Refused, Status
@@ -239,7 +240,7 @@ class StateMachine:
         with_range = [read for read in reads if read.range_end]
         return len(with_range) > _MAX_RANGES_AT_ONCE or any(self.range_is_large(read) for read in with_range)
 
-    def read_txn_steps(self, request: pb.TxnRequest) -> Generator[None, None, pb.TxnResponse]:
+    def read_txn_steps(self, request: pb.TxnRequest) -> Generator[int, None, pb.TxnResponse]:
         """Like `read_txn`, but as a generator.
 
         Raises:
@@ -277,14 +278,14 @@ class StateMachine:
         response.TTL = self.lessor.renew(request.ID, self._now())
         return response
 
-    def hash_kv_steps(self, revision: int) -> Generator[None, None, pb.HashKVResponse]:
+    def hash_kv_steps(self, revision: int) -> Generator[int, None, pb.HashKVResponse]:
         """Compute the hash of all keys at `revision`, 0 for the current one.
 
         Raises:
             Refused: If the revision is compacted or in the future.
         """
         while self.store.deleting:  # tombstones are hashed, too
-            yield
+            yield STEP
         if revision > 0:
             self.store.check_readable(revision)
         at = revision or self.store.revision
@@ -339,7 +340,7 @@ class StateMachine:
 
     # --- restoring
 
-    def restore_steps(self) -> Iterator[None]:
+    def restore_steps(self) -> Generator[int, None, None]:
         """Load the state from the backend. Leases do not expire before the lessor is promoted."""
         self.alarms.load()
         self.members.load()

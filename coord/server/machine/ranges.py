@@ -25,6 +25,7 @@ from coord.server.mvcc.store import (
     varint,
     without_value,
 )
+from coord.server.runtime.steps import STEP
 from coord.statuses import UNIMPLEMENTED, Refused, Status
 from coord.wire import rpc_pb2 as pb
 
@@ -41,7 +42,7 @@ OPEN_END: Final = b"\x00"
 """Value of `range_end` for a range without upper bound."""
 
 Range = pb.RangeRequest
-Steps: TypeAlias = Generator[None, None, list[bytes]]
+Steps: TypeAlias = Generator[int, None, list[bytes]]
 """Work that yields between slices and returns parts of an encoded message.
 
 The parts of a large response are never joined: copying 300 MB would block the server for half a second.
@@ -121,7 +122,7 @@ def response_steps(store: Store, request: pb.RangeRequest, header: bytes, *, no_
         for part in _read_slices(store, request, b"", no_writes=no_writes):
             if part:
                 parts.append(part)
-            yield
+            yield STEP
     return parts
 
 

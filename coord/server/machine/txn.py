@@ -17,6 +17,7 @@ from coord.server.machine import ranges
 from coord.server.machine.lessor import Lessor
 from coord.server.machine.ranges import bounds
 from coord.server.mvcc.store import REVISION_KEY_LEN, Store, record_lease, record_value
+from coord.server.runtime.steps import STEP
 from coord.statuses import (
     COMPACTED,
     DUPLICATE_KEY,
@@ -66,7 +67,7 @@ class Transactions:
         self._execute(path, response)
         return response if self._bytes_left >= 0 else None
 
-    def read_steps(self, request: pb.TxnRequest) -> Generator[None, None, pb.TxnResponse]:
+    def read_steps(self, request: pb.TxnRequest) -> Generator[int, None, pb.TxnResponse]:
         """Like `run`, for a read-only transaction. Yields between slices; all reads see the state of the first step.
 
         Raises:
@@ -86,7 +87,7 @@ class Transactions:
                 found = yield from ranges.response_steps(self._store, pinned, b"")
                 answer.MergeFromString(b"".join(found))
                 answer.header.revision = now
-                yield
+                yield STEP
         return response
 
     # --- step 1: comparisons

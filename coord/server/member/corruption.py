@@ -18,7 +18,6 @@ from coord.server.member.network import Network
 from coord.server.member.replica import Replica
 from coord.server.peer_pb2 import HashRequest
 from coord.server.peers.links import HASH
-from coord.server.transport.grpc_server import CooperativeScheduler, Sliced
 from coord.statuses import STOPPED, Refused, Status
 from coord.wire.rpc_pb2 import CORRUPT, AlarmRequest, HashKVResponse
 
@@ -38,10 +37,8 @@ class CorruptionCheck:
     def __init__(self, replica: Replica, network: Network) -> None:
         self._replica = replica
         self._network = network
-        self._scheduler = CooperativeScheduler()
         self._task: asyncio.Task[None] | None = None
         self._checked_compaction = -1
-        replica.on_failure.append(self._scheduler.stop)
 
     async def check_at_start(self) -> None:
         """Compare this member with the others before it serves. Members that do not answer are ignored.
@@ -80,7 +77,6 @@ class CorruptionCheck:
 
     async def stop(self) -> None:
         """Cancel a running comparison."""
-        self._scheduler.stop()
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
@@ -105,7 +101,7 @@ class CorruptionCheck:
         replica, state = self._replica, self._replica.state
         if len(state.members.list()) == 1:
             return []
-        own_hash: HashKVResponse = await Sliced(self._scheduler, state.hash_kv_steps(0))
+        own_hash = await replica.scheduler.start(state.hash_kv_steps(0)).wait()
         request = HashRequest(revision=own_hash.hash_revision, index=replica.applied)
         members = [member.ID for member in state.members.list()]
         others = [member for member in members if member != replica.identity.member_id]

@@ -286,6 +286,7 @@ class Member:
         await self.network.stop()
         if self._reading:
             await asyncio.wait(self._reading)  # their calls have ended, but not yet the reads in their threads
+        self.replica.scheduler.stop()
         self._compaction.stop()
         async with contextlib.AsyncExitStack() as closing:
             if self._disk is not None:

@@ -38,6 +38,7 @@ from coord.server.member.proposals import (
     ProposalTracker,
 )
 from coord.server.runtime.environment import Environment
+from coord.server.runtime.scheduler import Scheduler
 from coord.server.transport.grpc_server import after, pending_for
 from coord.statuses import NO_LEADER, NOT_LEADER, Refused
 from coord.wire.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse
@@ -61,6 +62,7 @@ class Replica:
         state: The state machine. Linearizable reads wait for `read_barrier` first.
         metrics: Counters and histograms.
         limits: The limits of this replica.
+        scheduler: Runs all work of this member that may take long.
         started: True once this member can answer reads.
         applied: Index of the last applied entry.
         applier: Applies entries to the state machine.
@@ -95,13 +97,14 @@ class Replica:
         self.state = state
         self.metrics = metrics or Metrics()
         self.limits = limits or Limits()
+        self.scheduler = Scheduler(loop)
         self.after_apply: list[Callable[[], None]] = []
         self.on_leader_ready: Callable[[], None] = lambda: None
         self.on_role_change: list[Callable[[], None]] = []
         self.send: Callable[[Sequence[Any]], None] = lambda messages: None
         self.admission = Admission(journal, self.limits)
         self.check_versions: Callable[[dict[str, Any]], Pending[None] | None] = lambda body: None
-        self.on_failure: list[Callable[[], None]] = []
+        self.on_failure: list[Callable[[], None]] = [self.scheduler.stop]
         self.compaction_finished: Callable[[int], Pending[None]] = _already_finished
         self.started = False
         self.applied, self._applied_term = applied

@@ -27,6 +27,7 @@ from typing import Final, NamedTuple, TypeAlias
 from sortedcontainers import SortedList
 
 from coord.server.invariant import DEEP, invariant
+from coord.server.runtime.steps import STEP
 from coord.server.storage.backend import Backend, Bucket
 from coord.statuses import COMPACTED, FUTURE_REVISION, Refused
 
@@ -232,7 +233,7 @@ class Store:
         """Prevent compaction from removing what a read at `revision` needs. For reads that take many steps."""
         self._pins[revision] = self._pins.get(revision, 0) + 1
         try:
-            yield
+            yield STEP
         finally:
             self._pins[revision] -= 1
             if not self._pins[revision]:
@@ -292,7 +293,7 @@ class Store:
 
     # --- restore
 
-    def load(self) -> Generator[None, None, dict[bytes, int]]:
+    def load(self) -> Generator[int, None, dict[bytes, int]]:
         """Rebuild the index from the backend, one batch for each step. Return the leases of live keys."""
         index = KeyIndex()
         newest = INITIAL_REVISION
@@ -312,7 +313,7 @@ class Store:
             elif leases:
                 leases.pop(key, None)
             if not loaded % LOAD_BATCH:
-                yield
+                yield STEP
         index.finish_load()
         self.index = index
         self.finished_compaction = self._stored_revision(FINISHED_COMPACTION)
@@ -713,7 +714,7 @@ extend_crc32c: Final = _fastest_crc32c()
 """Extends a CRC-32C: `extend_crc32c(crc, data)`."""
 
 
-def hash_steps(store: Store, revision: int) -> Generator[None, None, int]:
+def hash_steps(store: Store, revision: int) -> Generator[int, None, int]:
     """Compute HashKV at a readable `revision`, yielding between slices of a few milliseconds.
 
     HashKV is the same on all members with the same data, no matter how far each has finished its compactions. It is the
@@ -738,7 +739,7 @@ def hash_steps(store: Store, revision: int) -> Generator[None, None, int]:
                 hashed += len(part)
                 if hashed >= SLICE_BYTES:
                     hashed = 0
-                    yield
+                    yield STEP
     return crc
 
 
@@ -753,7 +754,7 @@ def _hashed_records(
             yield rev_key, record
 
 
-def _surviving_keys(store: Store, compacted: int, revision: int) -> Generator[None, None, list[list[bytes]]]:
+def _surviving_keys(store: Store, compacted: int, revision: int) -> Generator[int, None, list[list[bytes]]]:
     """Return the revision keys up to `compacted` that a compaction at `revision` would keep, in sorted runs.
 
     This makes members agree whether or not they have removed the other records yet. Tombstones are never kept. If no
@@ -766,11 +767,11 @@ def _surviving_keys(store: Store, compacted: int, revision: int) -> Generator[No
     for found in _live_keys_at(store, revision):
         any_live = any_live or bool(found)
         runs.append(sorted(rev_key for rev_key in found if main_revision(rev_key) <= compacted))
-        yield
+        yield STEP
     if not any_live:
         for found in _live_keys_at(store, compacted):
             runs.append(sorted(found))
-            yield
+            yield STEP
     return runs
 
 

@@ -21,7 +21,7 @@ from coord.server.peers import links
 from coord.server.peers.links import CLUSTER_KEY, REMOVED, SENDER_KEY, Introduction, handshake
 from coord.server.peers.state_transfer import RESUME_SECONDS, Position, state_parts
 from coord.server.storage.backend import SnapshotReader
-from coord.server.transport.grpc_server import CooperativeScheduler, Sliced, after
+from coord.server.transport.grpc_server import after
 from coord.server.transport.handler_table import Context, Row, Stream
 from coord.statuses import Refused, Status
 from coord.wire.rpc_pb2 import MemberPromoteResponse
@@ -46,8 +46,6 @@ class PeerService:
         self._sender = sender
         self._identity = replica.identity
         self._logged: set[str] = set()  # reasons for which members were refused
-        self._scheduler = CooperativeScheduler()
-        replica.on_failure.append(self._scheduler.stop)
 
     def rows(self) -> list[Row]:
         """Rows of the handler table."""
@@ -127,7 +125,7 @@ class PeerService:
         self._check_sender(ctx)
         replica = self._replica
         barrier = replica.read_barrier() if request.index > replica.applied else None
-        return after(barrier, lambda: Sliced(self._scheduler, replica.state.hash_kv_steps(request.revision)))
+        return after(barrier, lambda: replica.scheduler.start(replica.state.hash_kv_steps(request.revision)))
 
     async def state(self, ctx: Context, stream: Stream) -> None:
         """Send the state to a member that is too far behind: all of it, or the rest of a broken transfer.

@@ -4,7 +4,7 @@
 task and no future: its handler runs in the callback that received the last byte of the request, and the response is
 sent from the callback that produced it.
 
-Handlers may return work that is not finished yet: a generator that runs in small steps (`Sliced`), work that starts
+Handlers may return work that is not finished yet: a job of the scheduler, work that starts
 after other work (`after`), or a coroutine (`pending_for`).
 
 Source: PROTOCOL-HTTP2.md of gRPC; grpc-go internal/transport/http2_server.go for requests that are refused.
@@ -16,8 +16,7 @@ import asyncio
 import base64
 import binascii
 import socket
-from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from time import perf_counter
@@ -32,7 +31,7 @@ from coord.server.transport import listeners
 from coord.server.transport.handler_table import ClientDisconnected, Context, Row, Table, decode
 from coord.server.transport.http1 import Handler, HttpConnection
 from coord.server.transport.listeners import Certificates
-from coord.statuses import STOPPED, Refused, Status
+from coord.statuses import Refused, Status
 from coord.wire import frames
 from coord.wire.frames import PREFACE, PREFIX, PREFIX_BYTES
 from coord.wire.hpack import Header
@@ -739,114 +738,6 @@ def end_call(
     """Send the final status of a call."""
     trailers = frames.end(stream.stream_id, status.code, status.text, started=headers_sent, http_status=http_status)
     connection.writer.end(stream, trailers)
-
-
-_BLOCKED_RETRY_S = 0.01
-_SLICE_S = 0.003
-"""How long all sliced work together may run before the loop does something else."""
-
-
-class CooperativeScheduler:
-    """Runs long reads in small steps between other work of the loop.
-
-    Connections take turns, one step each, for a few milliseconds at a time. When each read had its own time slice,
-    fifty long reads delayed every write by 150 ms.
-
-    The reads of one connection run one after the other, and none begins while the client has much left to read.
-    Otherwise a few kilobytes of requests would put hundreds of copies of the store into memory.
-    """
-
-    def __init__(self) -> None:
-        self._queues: dict[object, deque[Sliced]] = {}  # by connection, in the order of their turns
-        self._retry: asyncio.TimerHandle | None = None
-        self._scheduled = False
-        self._stopped = False
-
-    def add(self, work: Sliced) -> None:
-        """Run `work` in turn with the rest."""
-        self._queues.setdefault(work.connection or work, deque()).append(work)
-        if self._stopped:
-            self.stop()
-        else:
-            self._schedule()
-
-    def stop(self) -> None:
-        """End all work, now and later, with STOPPED: the state may contain half of an entry."""
-        self._stopped = True
-        while self._queues:
-            for work in self._queues.popitem()[1]:
-                work.abort(Refused(STOPPED))
-
-    def _schedule(self) -> None:
-        if not self._scheduled:
-            self._scheduled = True
-            asyncio.get_running_loop().call_soon(self._run_slice)
-
-    def _run_slice(self) -> None:
-        self._scheduled = False
-        deadline = perf_counter() + _SLICE_S
-        while (key := next((key for key, queue in self._queues.items() if not queue[0].blocked), None)) is not None:
-            queue = self._queues[key] = self._queues.pop(key)
-            if not queue[0].step():
-                queue.popleft()
-            if not queue:
-                self._queues.pop(key, None)
-            if perf_counter() >= deadline:
-                self._schedule()
-                return
-        if self._retry is not None:
-            self._retry.cancel()
-        if self._queues:
-            self._retry = asyncio.get_running_loop().call_later(_BLOCKED_RETRY_S, self._schedule)
-
-
-class Sliced(Pending[Any]):
-    """The result of a generator that a `CooperativeScheduler` runs step by step."""
-
-    __slots__ = ("_begun", "_steps", "connection")
-
-    def __init__(self, scheduler: CooperativeScheduler, steps: Generator[None, None, Any], call: object = None) -> None:
-        """`call` is the call that gets the result, if that may be large."""
-        super().__init__()
-        self.connection = call._connection if isinstance(call, _Call) else None
-        self._begun = False
-        self._steps = steps
-        scheduler.add(self)
-
-    @property
-    def blocked(self) -> bool:
-        """True if the client must read earlier responses first."""
-        return self.connection is not None and not (self._begun or self.done) and self.connection.writer.congested
-
-    async def wait(self) -> Any:
-        """Return the result. The work stops if the caller is cancelled."""
-        try:
-            return await self
-        finally:
-            self.cancel()
-
-    def cancel(self) -> None:
-        """Stop the work; nobody waits for the result."""
-        self.abort(asyncio.CancelledError())
-
-    def abort(self, error: BaseException) -> None:
-        """Stop the work and fail with `error`, unless it is done."""
-        if not self.done:
-            self._steps.close()
-            self.fail(error)
-
-    def step(self) -> bool:
-        """Run one step; returns whether any are left."""
-        if self.done:
-            return False
-        self._begun = True
-        try:
-            next(self._steps)
-        except StopIteration as end:
-            self.resolve(end.value)
-        except Exception as error:  # noqa: BLE001 - passed on to whoever waits for the result
-            self.fail(error)
-        return not self.done
 
 
 class _TaskResult(Pending[Any]):

@@ -15,8 +15,9 @@ from coord import statuses
 from coord.server import http2
 from coord.server.http2 import KeepalivePolicy
 from coord.server.member.pending import Pending
+from coord.server.runtime.scheduler import Scheduler
 from coord.server.transport import grpc_server
-from coord.server.transport.grpc_server import CooperativeScheduler, GrpcServer, Sliced, StreamCall
+from coord.server.transport.grpc_server import GrpcServer, StreamCall
 from coord.server.transport.handler_table import ClientDisconnected, Context, Row, Stream, Table
 from coord.statuses import Refused, Status
 from coord.wire import methods, rpc_pb2
@@ -212,10 +213,10 @@ def test_a_call_is_answered_if_its_work_is_cancelled(method: Any) -> None:
 def test_sliced_work_stops_when_its_client_disconnects(how: str) -> None:
     given_up: list[str] = []
 
-    def work() -> Generator[None, None, None]:
+    def work() -> Generator[int, None, None]:
         try:
             while True:
-                yield
+                yield 1
         finally:
             given_up.append("yes")
 
@@ -230,7 +231,7 @@ def test_sliced_work_stops_when_its_client_disconnects(how: str) -> None:
         assert given_up == ["yes"]
         assert bench.codes == {statuses.CANCELLED: 1}
 
-    play(methods.KV_PUT, lambda ctx, request: Sliced(CooperativeScheduler(), work()), what)
+    play(methods.KV_PUT, lambda ctx, request: Scheduler(asyncio.get_running_loop()).start(work()), what)
 
 
 def test_a_request_that_is_too_large_is_refused_before_it_is_complete() -> None:

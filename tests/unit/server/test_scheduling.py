@@ -3,104 +3,72 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine, Iterable
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
 from coord import statuses
 from coord.server.member.pending import Chained, Pending
-from coord.server.transport import grpc_server
-from coord.server.transport.grpc_server import CooperativeScheduler, Sliced, after
+from coord.server.runtime.scheduler import APPLY, Scheduler
+from coord.server.runtime.steps import STEP, WAIT, Steps
+from coord.server.transport.grpc_server import after
 from coord.statuses import Refused
 
 
-def test_sliced_work_returns_its_result_or_error() -> None:
-    async def main() -> None:
-        scheduler = CooperativeScheduler()
-
-        def steps(error: Exception | None) -> Any:
-            for _ in range(10):
-                yield
-            if error is not None:
-                raise error
-            return "done"
-
-        assert await Sliced(scheduler, steps(None)) == "done"
-        with pytest.raises(Refused):
-            await Sliced(scheduler, steps(Refused(statuses.COMPACTED)))
-
-    asyncio.run(main())
+def on_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:
+    return lambda: asyncio.run(test())
 
 
-def test_many_long_reads_share_one_time_slice(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        now = 0.0
-        monkeypatch.setattr(grpc_server, "perf_counter", lambda: now)
-
-        def steps() -> Any:
-            nonlocal now
-            for _ in range(4):
-                now += 0.002
-                yield
-
-        scheduler = CooperativeScheduler()
-        work = [Sliced(scheduler, steps()) for _ in range(50)]
-        longest = 0.0
-        while not all(one.done for one in work):
-            before = now
-            await asyncio.sleep(0)
-            longest = max(longest, now - before)
-        assert now == pytest.approx(50 * 4 * 0.002)
-        assert longest < 0.006
-
-    asyncio.run(main())
+def work(name: str, taken: list[str], costs: Iterable[int] = (STEP, STEP)) -> Steps[str]:
+    for cost in costs:
+        taken.append(name)
+        yield cost
+    if name == "refused":
+        raise Refused(statuses.COMPACTED)
+    return name
 
 
-def test_a_stopped_scheduler_runs_no_further_step() -> None:
-    async def main() -> None:
-        taken: list[str] = []
-
-        def steps(name: str) -> Any:
-            for _ in range(10):
-                taken.append(name)
-                yield
-
-        scheduler = CooperativeScheduler()
-        before = Sliced(scheduler, steps("before"))
-        scheduler.stop()
-        after_it = Sliced(scheduler, steps("after"))
-        for work in (before, after_it):
-            with pytest.raises(Refused) as refused:
-                await work
-            assert refused.value.status == statuses.STOPPED
+@on_loop
+async def test_direct_and_queued_work_share_one_budget_per_turn() -> None:
+    scheduler = Scheduler(asyncio.get_running_loop())
+    results: list[Any] = [scheduler.run(work("read", [], [STEP // 2])) for _ in range(50)]
+    assert results[:4] == ["read"] * 4
+    spent = [0, scheduler.spent]
+    while not results[-1].done:
         await asyncio.sleep(0)
-        assert taken == []
+        spent.append(scheduler.spent)
+    assert max(b - a for a, b in pairwise(spent)) <= scheduler.budget + scheduler.largest_step < 3 * STEP
 
-    asyncio.run(main())
+
+@on_loop
+async def test_lanes_take_turns_and_apply_gets_every_second_step() -> None:
+    scheduler, taken = Scheduler(asyncio.get_running_loop()), list[str]()
+    scheduler.start(work("w", taken, [WAIT]))
+    jobs = [scheduler.start(work(name, taken), lane) for name, lane in (("a", 1), ("b", 1), ("c", 2))]
+    scheduler.start(work("!", taken, [STEP] * 4), APPLY)
+    assert [await job for job in jobs] == ["a", "b", "c"]
+    assert "".join(taken) == "!w!a!c!acbb"
+    with pytest.raises(Refused):
+        await scheduler.start(work("refused", taken))
 
 
-def test_cancelled_work_closes_its_generator() -> None:
-    async def main() -> None:
-        closed: list[bool] = []
-
-        def steps() -> Any:
-            try:
-                while True:
-                    yield
-            finally:
-                closed.append(True)
-
-        work = Sliced(CooperativeScheduler(), steps())
-        await asyncio.sleep(0)
-        first: Pending[None] = Pending()
-        both = after(first, lambda: work)
-        first.resolve(None)
-        both.cancel()
-        assert closed == [True]
-        with pytest.raises(asyncio.CancelledError):
-            await both
-
-    asyncio.run(main())
+@on_loop
+async def test_cancelled_and_stopped_jobs_take_no_further_step() -> None:
+    scheduler, taken = Scheduler(asyncio.get_running_loop()), list[str]()
+    first: Pending[None] = Pending()
+    cancelled = after(first, lambda: scheduler.start(work("cancelled", taken)))
+    first.resolve(None)
+    cancelled.cancel()
+    await asyncio.sleep(0)
+    before = scheduler.start(work("before", taken))
+    scheduler.stop()
+    for job in (before, scheduler.start(work("after", taken))):
+        with pytest.raises(Refused, match="stopped"):
+            await job
+    await asyncio.sleep(0)
+    assert taken == []
 
 
 def test_chained_work_does_not_start_after_a_failure() -> None:

@@ -1,0 +1,169 @@
+"""The scheduler: shares one budget of work per turn of the event loop among everything that may take long.
+
+Raft's messages and ticks and lease renewals are not scheduled. They run in their own callbacks, so they wait for at
+most one budget plus one step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from inspect import GEN_RUNNING, getgeneratorstate
+from typing import Any, Final, TypeVar
+
+from coord.server.member.pending import Pending
+from coord.server.runtime.steps import STEP, WAIT, Steps
+from coord.statuses import STOPPED, Refused
+
+T = TypeVar("T")
+
+TURN_BUDGET: Final = 2 * STEP
+_WAIT_SECONDS: Final = 0.01
+
+APPLY: Final = "apply"
+"""The lane that applies committed entries. It gets every second step, however many other lanes there are."""
+
+
+class Job(Pending[T]):
+    """The result of steps that a `Scheduler` runs."""
+
+    __slots__ = ("steps",)
+
+    def __init__(self, steps: Steps[T]) -> None:
+        super().__init__()
+        self.steps = steps
+
+    async def wait(self) -> T:
+        """Return the result. The work stops if the caller is cancelled."""
+        try:
+            return await self
+        finally:
+            self.cancel()
+
+    def cancel(self) -> None:
+        """Stop the work, because its result is no longer needed."""
+        self.abort(asyncio.CancelledError())
+
+    def abort(self, error: BaseException) -> None:
+        """Stop the work and fail with `error`, unless it is done."""
+        if not self.done:
+            if getgeneratorstate(self.steps) != GEN_RUNNING:
+                self.steps.close()
+            self.fail(error)
+
+
+class Scheduler:
+    """Runs jobs step by step. Lanes take turns; the jobs of one lane run one after the other.
+
+    The budget is refilled in the turn after it ran out, so small requests cause no additional callback.
+
+    Attributes:
+        budget: Units of work per turn of the loop; see `coord.server.runtime.steps`.
+        exhausted: True if work must wait for the next turn.
+        spent: Units of all work so far.
+        largest_step: Units of the largest step so far.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.budget = TURN_BUDGET
+        self.exhausted = False
+        self.spent = 0
+        self.largest_step = 0
+        self._loop = loop
+        self._refilled_at = 0
+        self._lanes: dict[object, deque[Job[Any]]] = {}
+        self._runnable: deque[object] = deque()
+        self._previous_lane: object = None
+        self._scheduled = False
+        self._stopped = False
+
+    def charge(self, units: int) -> None:
+        """Account for a step. Work that is not a job calls this itself, and does not begin while `exhausted`."""
+        self.spent += units
+        if units > self.largest_step:
+            self.largest_step = units
+        if self.spent - self._refilled_at >= self.budget and not self.exhausted:
+            self.exhausted = True
+            self._loop.call_soon(self._refill)
+
+    def start(self, steps: Steps[T], lane: object = None) -> Job[T]:
+        """Queue a job, by default in a lane of its own."""
+        job = Job(steps)
+        if self._stopped:
+            job.abort(Refused(STOPPED))
+        elif lane in self._lanes:
+            self._lanes[lane].append(job)
+        else:
+            lane = job if lane is None else lane
+            self._lanes[lane] = deque((job,))
+            self._resume(lane)
+        return job
+
+    def run(self, steps: Steps[T], lane: object = None) -> T | Job[T]:
+        """Like `start`, but begin immediately if possible, and return the result itself if one step is enough."""
+        if not (self.exhausted or self._stopped or lane in self._lanes):
+            try:
+                self._step(steps)
+            except StopIteration as done:
+                result: T = done.value
+                return result
+        return self.start(steps, lane)
+
+    def stop(self) -> None:
+        """Fail all jobs, now and later, with STOPPED."""
+        self._stopped = True
+        for jobs in list(self._lanes.values()):
+            for job in jobs:
+                job.abort(Refused(STOPPED))
+
+    def _step(self, steps: Steps[Any]) -> bool:
+        """Advance `steps` by about `STEP` units. Return False if they have to wait."""
+        units, limit = 1, min(STEP, self.budget)
+        try:
+            while (cost := next(steps)) != WAIT:
+                units += cost
+                if units >= limit:
+                    return True
+            return False
+        finally:
+            self.charge(units)
+
+    def _resume(self, lane: object) -> None:
+        self._enqueue(lane)
+        if not (self._scheduled or self.exhausted):
+            self._scheduled = True
+            self._loop.call_soon(self._run_lanes)
+
+    def _enqueue(self, lane: object) -> None:
+        if lane is APPLY:
+            self._runnable.insert(int(self._previous_lane is APPLY), lane)
+        else:
+            self._runnable.append(lane)
+
+    def _refill(self) -> None:
+        self.exhausted, self._refilled_at = False, self.spent
+        self._run_lanes()
+
+    def _run_lanes(self) -> None:
+        self._scheduled = False
+        while self._runnable and not self.exhausted:
+            lane = self._previous_lane = self._runnable.popleft()
+            jobs = self._lanes[lane]
+            if not self._advance(jobs[0]):
+                self._loop.call_later(_WAIT_SECONDS, self._resume, lane)
+                continue
+            if jobs[0].done:
+                jobs.popleft()
+            if jobs:
+                self._enqueue(lane)
+            else:
+                del self._lanes[lane]
+
+    def _advance(self, job: Job[Any]) -> bool:
+        try:
+            return job.done or self._step(job.steps)
+        except StopIteration as done:
+            job.resolve(done.value)
+        except Exception as error:  # noqa: BLE001 - passed on to the job's listeners
+            job.fail(error)
+        return True

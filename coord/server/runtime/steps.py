@@ -1,0 +1,32 @@
+"""Work that may take long is a generator, which yields the units of work that it did since the last yield.
+
+A unit is about 2 µs: reading one key, or copying `UNIT_BYTES`. Work is counted instead of timed, so that the state
+machine needs no clock and a simulation on virtual time can detect a step that is too long.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Final, TypeAlias, TypeVar
+
+T = TypeVar("T")
+
+Steps: TypeAlias = Generator[int, None, T]
+
+STEP: Final = 1000
+"""The units after which a generator should yield."""
+
+UNIT_BYTES: Final = 2048
+
+WAIT: Final = -1
+"""Yielded by work that cannot continue yet. It is resumed a little later."""
+
+
+def finish(steps: Steps[T]) -> T:
+    """Run all steps without a break and return the result. For startup and tools."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as done:
+            result: T = done.value
+            return result
