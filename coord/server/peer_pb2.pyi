@@ -70,16 +70,6 @@ class Message(_message.Message):
     context: bytes
     def __init__(self, kind: _Optional[int] = ..., to: _Optional[int] = ..., sender: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., commit: _Optional[int] = ..., reject: bool = ..., hint: _Optional[int] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., snapshot: _Optional[_Union[Mark, _Mapping]] = ..., context: _Optional[bytes] = ...) -> None: ...
 
-class MessagesRequest(_message.Message):
-    __slots__ = ("messages",)
-    MESSAGES_FIELD_NUMBER: _ClassVar[int]
-    messages: _containers.RepeatedCompositeFieldContainer[Message]
-    def __init__(self, messages: _Optional[_Iterable[_Union[Message, _Mapping]]] = ...) -> None: ...
-
-class MessagesResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
-
 class StateRequest(_message.Message):
     __slots__ = ("snapshot", "parts", "checksum")
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
@@ -111,6 +101,18 @@ class StateResponse(_message.Message):
     checksum: int
     total: int
     def __init__(self, bucket: _Optional[str] = ..., keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., index: _Optional[int] = ..., term: _Optional[int] = ..., snapshot: _Optional[bytes] = ..., number: _Optional[int] = ..., checksum: _Optional[int] = ..., total: _Optional[int] = ...) -> None: ...
+
+class RenewRequest(_message.Message):
+    __slots__ = ("leases",)
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    leases: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, leases: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class RenewResponse(_message.Message):
+    __slots__ = ("ttls",)
+    TTLS_FIELD_NUMBER: _ClassVar[int]
+    ttls: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, ttls: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MembersRequest(_message.Message):
     __slots__ = ()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from coord import statuses
 from coord.errors import CoordError
@@ -52,7 +53,7 @@ _CLOSE_CONNECTIONS_S = 2.0
 """How long the last responses may take to reach the clients. Half a second was too short on a busy machine."""
 
 _PEER_MESSAGE_MARGIN = 32 << 20
-"""For batches, and for entries from a member with a higher ``--max-request-bytes``."""
+"""For entries from a member with a higher ``--max-request-bytes``."""
 
 _OPEN_PEER_PORT = (
     "the peer port requires no client certificate: anyone who can reach it can read and change all data; "
@@ -294,15 +295,17 @@ class Server:
         security, strict = self.config.peer_security, self.config.strict_reconfig_check
         backend = member.backend
         self._sender = StateSender(network, member.snapshot_reader, lambda: backend.size_in_use)
-        table = Table(PeerService(member.replica, network, self._sender, strict=strict).rows())
+        service = PeerService(member.replica, network, self._sender, strict=strict)
+        max_bytes = self.config.receive_bytes_max + _PEER_MESSAGE_MARGIN
         self._peers = GrpcServer(
-            table,
-            receive_bytes_max=self.config.receive_bytes_max + _PEER_MESSAGE_MARGIN,
+            Table(service.rows()),
+            receive_bytes_max=max_bytes,
             keepalive=KeepalivePolicy(min_ping_interval_s=_PEER_PING_INTERVAL_S, permit_without_stream=True),
             on_error=self._handler_failed,
             callers="peer",
             verify_addresses=security.verifies_clients and not security.skip_san_verification,
         )
+        self._peers.http = partial(service.accept, max_bytes, self._handler_failed)
         certificates = Certificates(security, self.config.tls)
         for url in urls:
             self._peers.listen(url, certificates)

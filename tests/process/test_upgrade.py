@@ -13,33 +13,35 @@ import coord
 from coord.errors import RequestRefused
 from tests import v2
 from tests.servers import ROOT, ServerFailed, ServerProcess
-from tests.waiting import sooner_or_later
+from tests.waiting import sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
 FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
-WITHOUT_USERS = "bc5fb97"
-WITHOUT_DATA_VERSIONS = "b7ecd94"
-"""Has users, but stores them as format 1 and publishes no version."""
+FIRST = "HEAD"
+"""The first commit with today's protocol between members."""
+
+WITH_OLD_PROTOCOL = "f37e3ac"
 
 
-@contextmanager
-def cluster_of(commit: str, directory: Path) -> Iterator[list[ServerProcess]]:
-    """Three members that run an earlier commit."""
+def extract(commit: str, directory: Path) -> None:
     archive = subprocess.run(
         ["git", "-C", ROOT, "archive", commit, "coord", "recipes"], capture_output=True, check=False
     )
     if archive.returncode:
         pytest.skip(f"needs a clone with history; commit {commit} is missing: {archive.stderr.decode().strip()}")
     subprocess.run(["tar", "x", "-C", directory], input=archive.stdout, check=True)
+
+
+@contextmanager
+def cluster_of(*sources: Path) -> Iterator[list[ServerProcess]]:
+    """Started members that run the code in these directories."""
     with ExitStack() as stack:
-        members = [stack.enter_context(ServerProcess("bundled", env={"PYTHONPATH": str(directory)})) for _ in range(3)]
+        members = [stack.enter_context(ServerProcess("bundled", env={"PYTHONPATH": str(each)})) for each in sources]
         initial = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(members))
         for number, member in enumerate(members):
             member.start(flags=[f"--name=m{number}", f"--initial-cluster={initial}", *FAST], wait=False)
-        for member in members:
-            member.wait_ready()
         yield members
 
 
@@ -52,7 +54,14 @@ def restart(member: ServerProcess, source: Path) -> None:
 
 @pytest.mark.slow
 def test_new_kinds_of_entries_wait_for_the_last_member(tmp_path: Path) -> None:
-    with cluster_of(WITHOUT_USERS, tmp_path) as members, coord.connect(members[0].endpoint, timeout=30) as client:
+    extract(FIRST, tmp_path)
+    # No commit with today's protocol has an older data version, so this one pretends to.
+    for file, name in (("version.py", "DATA_VERSION"), ("storage/backend.py", "FORMAT")):
+        path = tmp_path / "coord/server" / file
+        path.write_text(path.read_text().replace(f"\n{name} = 2\n", f"\n{name} = 1\n"))
+    with cluster_of(*[tmp_path] * 3) as members, coord.connect(members[0].endpoint, timeout=30) as client:
+        for member in members:
+            member.wait_ready()
         client.put("key", "old")
         for member in members[:2]:
             restart(member, ROOT)
@@ -75,11 +84,9 @@ def test_new_kinds_of_entries_wait_for_the_last_member(tmp_path: Path) -> None:
         assert client.range("key").items[0].value == b"mixed"
 
 
-def test_a_cluster_with_users_keeps_changing_them_during_the_upgrade(tmp_path: Path) -> None:
-    with cluster_of(WITHOUT_DATA_VERSIONS, tmp_path) as members:
-        with coord.connect(members[0].endpoint, timeout=30) as client:
-            client.auth.add_role("before")
-        restart(members[0], ROOT)
-        with coord.connect(members[0].endpoint, timeout=30) as client:
-            client.auth.add_role("during")
-            assert client.auth.roles() == ("before", "during")
+def test_a_member_with_the_old_protocol_is_refused_with_a_reason(tmp_path: Path) -> None:
+    extract(WITH_OLD_PROTOCOL, tmp_path)
+    with cluster_of(tmp_path, ROOT) as members:
+        until(lambda: "cannot form a cluster" in members[1].log_tail(), "the refusal", 60)
+        until(lambda: "or run an older coord" in members[1].log_tail(), "the failure to connect", 60)
+        assert all(member.running for member in members)

@@ -1,9 +1,9 @@
 """Connections from this member to the other members of its cluster.
 
-`Peers` keeps a `Peer` for every other member. Each of them has two gRPC connections with a stream of Raft messages:
+`Peers` keeps a `Peer` for every other member. Each has two connections for Raft messages, and gRPC for rare calls:
 
-- Urgent messages (heartbeats, votes, responses) have their own connection. Streams of one connection share its buffers,
-  so on a slow link a megabyte of entries, or a whole state, could delay heartbeats until the leader's term ends.
+- Urgent messages (heartbeats, votes, responses) have their own connection. On a slow link a megabyte of entries could
+  otherwise delay heartbeats until the leader's term ends.
 - Everything that the leader appends uses the other connection, with or without entries: a commit index that arrived
   before its entries would be rejected.
 
@@ -17,7 +17,6 @@ a wrong address does not make a member take part in another cluster.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -26,14 +25,16 @@ from typing import Any, Final
 from urllib.parse import quote, unquote
 
 import grpc
+from google.protobuf.message import DecodeError
 
 from coord import statuses
 from coord.server import peer_pb2
 from coord.server.consensus import ConfState, Entry, SnapshotMetadata
 from coord.server.logs import logger
 from coord.server.member.commands import Identity
-from coord.server.peer_pb2 import Conf, Mark, MessagesRequest, StateRequest, StateResponse
+from coord.server.peer_pb2 import Conf, Mark, StateRequest, StateResponse
 from coord.server.peer_pb2 import Message as Wire
+from coord.server.peers.connections import OutgoingConnection, Rejected, frame
 from coord.server.raft.core import Kind, Message
 from coord.server.settings.config import parse_url
 from coord.server.transport.listeners import Certificates
@@ -48,7 +49,10 @@ _log = logger(__name__)
 
 _SERVICE: Final = "/coord.peer.Peer"
 
-MESSAGES: Final = Method(f"{_SERVICE}/Messages", peer_pb2.MessagesRequest, peer_pb2.MessagesResponse, CallKind.BIDI)
+URGENT_PATH, BULK_PATH = "/raft/urgent", "/raft/bulk"
+
+OLD_MESSAGES: Final = Method(f"{_SERVICE}/Messages", peer_pb2.MembersRequest, None, CallKind.BIDI)
+"""How protocol version 1 sent Raft messages. It is served only to tell such members why they are refused."""
 LEASE_RENEW: Final = Method(
     f"{_SERVICE}/LeaseRenew", rpc_pb2.LeaseKeepAliveRequest, rpc_pb2.LeaseKeepAliveResponse, CallKind.UNARY
 )
@@ -62,13 +66,13 @@ PROMOTE: Final = Method(
     f"{_SERVICE}/Promote", rpc_pb2.MemberPromoteRequest, rpc_pb2.MemberPromoteResponse, CallKind.UNARY
 )
 
-PROTOCOL_VERSION: Final = "1"
+PROTOCOL_VERSION: Final = "2"
 """Members with different versions refuse each other."""
 
 REMOVED: Final = Status(statuses.FAILED_PRECONDITION, "the member was removed from the cluster")
 """Returned to a removed member, which may not know it yet and then stops."""
 
-CLUSTER_KEY, SENDER_KEY, _RECIPIENT_KEY, _VERSION_KEY = (
+CLUSTER_KEY, SENDER_KEY, _RECIPIENT_KEY, VERSION_KEY = (
     "coord-cluster-id",
     "coord-member-from",
     "coord-member-to",
@@ -86,7 +90,7 @@ def handshake(sender: Identity, recipient: int) -> tuple[tuple[str, str], ...]:
         (CLUSTER_KEY, f"{sender.cluster_id:x}"),
         (SENDER_KEY, f"{sender.member_id:x}"),
         (_RECIPIENT_KEY, f"{recipient:x}"),
-        (_VERSION_KEY, PROTOCOL_VERSION),
+        (VERSION_KEY, PROTOCOL_VERSION),
     )
 
 
@@ -106,7 +110,7 @@ class Introduction:
 
     @classmethod
     def parse(cls, metadata: Mapping[str, str | bytes]) -> Introduction:
-        """Read the metadata. The first versions of coord sent only the id.
+        """Read the metadata.
 
         Raises:
             Refused: The id or the version is not a number.
@@ -128,15 +132,17 @@ class PeerEvents:
 
     Attributes:
         dropped: called with each message that cannot be sent.
-        disconnected: called with the id of a member when a stream to it breaks.
-        connected: called with the id of a member when a stream to it begins.
+        disconnected: called with the id of a member when a connection to it breaks.
+        connected: called with the id of a member when a connection to it opens.
         removed: called when another member says that this one was removed from the cluster.
+        refused: called with the id of a member each time that nothing listens at its address.
     """
 
     dropped: Callable[[Message], None]
     disconnected: Callable[[int], None]
     connected: Callable[[int], None]
     removed: Callable[[], None]
+    refused: Callable[[int], None] = lambda member: None
 
 
 class Peers:
@@ -179,10 +185,15 @@ class Peers:
 
     def send(self, messages: Iterable[Message]) -> None:
         """Send the messages, each to its recipient. Those that cannot be sent are dropped."""
+        batches: dict[OutgoingConnection, list[Message]] = {}
         for message in messages:
             peer = self._peers.get(message.to)
             if peer is not None:
-                peer.send(message)
+                batches.setdefault(peer.bulk if message.kind in _BULK_KINDS else peer.urgent, []).append(message)
+        for connection, batch in batches.items():
+            if connection.connected_at is None or not connection.write(b"".join(map(encode_message, batch))):
+                for message in batch:
+                    self._events.dropped(message)
 
     async def call(self, member: int, method: Method, request: Any, timeout: float) -> Any:
         """Call a method of another member.
@@ -234,10 +245,9 @@ def _refused(error: grpc.aio.AioRpcError) -> Refused:
 
 
 REACHABLE_SECONDS: Final = 1.0
-"""A stream must last this long before the member counts as reachable again. A member that refuses this one accepts the
-connection first, which used to produce twenty log lines a second."""
+"""A member counts as reachable again when a connection has lasted so long. A flapping one must not fill the log."""
 
-_URGENT, _BULK = "urgent", "bulk"
+_MAX_REASONS: Final = 8
 
 _BULK_KINDS: Final = frozenset((Kind.APP, Kind.SNAP, Kind.PROP))
 
@@ -248,7 +258,9 @@ class Peer:
     Attributes:
         member: its id.
         urls: its peer URLs, which are tried in turn.
-        metadata: sent with each call.
+        metadata: sent with each call, and at the start of each connection.
+        urgent: the connection for heartbeats, votes and responses.
+        bulk: the connection for entries.
     """
 
     def __init__(
@@ -265,26 +277,19 @@ class Peer:
         self._dialer = dialer
         self.metadata = metadata
         self._events = events
-        self._next_url = 0
-        self._replaces_channels = len(urls) > 1  # after each failure, to try the next URL
-        self._unreachable = False  # and that was logged
+        self._logged: set[str] = set()  # the reasons why it is unreachable; empty if it is not
         self._reachable_timer: asyncio.TimerHandle | None = None
-        self._channels = {_URGENT: self._connect(), _BULK: self._connect()}
+        self._channels: dict[OutgoingConnection, Any] = {}  # of gRPC, to the URLs that these connections found
         self._closing: set[asyncio.Task[None]] = set()
-        self._urgent, self._bulk = (
-            _MessageStream(partial(self._open, kind), self._opened, self._broken, f"to {member:x}, {kind}")
-            for kind in (_URGENT, _BULK)
+        self.urgent, self.bulk = (
+            OutgoingConnection(urls, path, dialer.certificates, lambda: self.metadata, self._opened, self._broken)
+            for path in (URGENT_PATH, BULK_PATH)
         )
 
     def connected(self, seconds: float = 0) -> bool:
-        """Whether the stream for urgent messages has been open for so many seconds."""
-        return self._urgent.connected and asyncio.get_running_loop().time() - self._urgent.connected_at >= seconds
-
-    def send(self, message: Message) -> None:
-        """Send a message, or drop it if the member cannot be reached."""
-        stream = self._bulk if message.kind in _BULK_KINDS else self._urgent
-        if not stream.put(message):
-            self._events.dropped(message)
+        """Whether the connection for urgent messages has been open for so many seconds."""
+        since = self.urgent.connected_at
+        return since is not None and asyncio.get_running_loop().time() - since >= seconds
 
     async def call(self, method: Method, request: Any, timeout: float) -> Any:
         """Call a unary method.
@@ -292,13 +297,13 @@ class Peer:
         Raises:
             grpc.aio.AioRpcError: The member refused the call, or did not answer in time.
         """
-        channel = self._channels[_URGENT]
+        channel = self._channel(self.urgent)
         call = channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
         return await call(request, timeout=timeout, metadata=self.metadata)
 
     def call_stream(self, method: Method, request: Any) -> Any:
         """Call a method with many responses. Iterating over the result may raise grpc.aio.AioRpcError."""
-        call = self._channels[_BULK].unary_stream(
+        call = self._channel(self.bulk).unary_stream(
             method.path, method.request.SerializeToString, method.response.FromString
         )
         return call(request, metadata=self.metadata)
@@ -306,26 +311,28 @@ class Peer:
     async def stop(self) -> None:
         """Close the connections."""
         self._cancel_reachable_timer()
-        await self._urgent.stop()
-        await self._bulk.stop()
+        await asyncio.gather(self.urgent.stop(), self.bulk.stop())
         await asyncio.gather(*(each.close() for each in self._channels.values()), *self._closing)
 
-    def _connect(self) -> Any:
-        url = self.urls[self._next_url % len(self.urls)]
-        self._next_url += 1
-        return self._dialer.open(url)
-
-    def _open(self, kind: str) -> tuple[Any, Any]:
-        channel = self._channels[kind]
-        return channel, channel.stream_stream(MESSAGES.path)(metadata=self.metadata)
+    def _channel(self, connection: OutgoingConnection) -> Any:
+        old = self._channels.get(connection)
+        if old is not None:
+            if connection.connected_at is None or old.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                return old
+            # The member is back, maybe at another of its URLs. The old channel would fail calls until its next attempt.
+            task = asyncio.ensure_future(old.close())
+            self._closing.add(task)
+            task.add_done_callback(self._closing.discard)
+        self._channels[connection] = self._dialer.open(connection.url)
+        return self._channels[connection]
 
     def _opened(self) -> None:
         self._events.connected(self.member)
-        if self._unreachable and self._reachable_timer is None:
+        if self._logged and self._reachable_timer is None:
             self._reachable_timer = asyncio.get_running_loop().call_later(REACHABLE_SECONDS, self._reachable_again)
 
     def _reachable_again(self) -> None:
-        self._unreachable, self._reachable_timer = False, None
+        self._logged, self._reachable_timer = set(), None
         _log.info("a member can be reached again", member=f"{self.member:x}")
 
     def _cancel_reachable_timer(self) -> None:
@@ -333,116 +340,17 @@ class Peer:
             self._reachable_timer.cancel()
             self._reachable_timer = None
 
-    def _broken(self, error: grpc.aio.AioRpcError, channel: Any) -> None:
+    def _broken(self, error: Exception) -> None:
         self._cancel_reachable_timer()
         self._events.disconnected(self.member)
-        if error.details() == REMOVED.text:
+        reason = str(error) or type(error).__name__
+        if isinstance(error, ConnectionRefusedError):
+            self._events.refused(self.member)
+        elif isinstance(error, Rejected) and reason == REMOVED.text:
             self._events.removed()
-        if not self._unreachable:
-            self._unreachable = True
-            _log.warning("a member cannot be reached", member=f"{self.member:x}", urls=self.urls, error=error.details())
-        if self._replaces_channels:
-            [kind] = [kind for kind, one in self._channels.items() if one is channel]
-            self._channels[kind] = self._connect()
-            task = asyncio.ensure_future(channel.close())
-            self._closing.add(task)
-            task.add_done_callback(self._closing.discard)
-
-
-BATCH_BYTES: Final = 1 << 20
-"""Messages are sent together up to this size; a single message may be larger."""
-
-QUEUE_BYTES: Final = 64 << 20
-"""If more than this waits for a slow member, further messages are dropped."""
-
-RECONNECT_SECONDS: Final = 0.1
-
-
-class _MessageStream:
-    """One stream of Raft messages, its queue, and the task that sends them."""
-
-    def __init__(
-        self,
-        open_stream: Callable[[], tuple[Any, Any]],
-        opened: Callable[[], None],
-        broken: Callable[[grpc.aio.AioRpcError, Any], None],
-        name: str,
-    ) -> None:
-        """Start sending.
-
-        Args:
-            open_stream: Returns a channel and a new stream on it.
-            opened: Called when a stream is open.
-            broken: Called with the error and the channel when a stream breaks.
-            name: Name of the task.
-        """
-        self._open_stream = open_stream
-        self._opened = opened
-        self._broken = broken
-        self._queue: deque[Message] = deque()
-        self._queue_bytes = 0
-        self._wakeup = asyncio.Event()
-        self.connected = False
-        self.connected_at = 0.0
-        self._task = asyncio.create_task(self._run(), name=name)
-
-    def put(self, message: Message) -> bool:
-        """Queue a message; returns False if it cannot be sent."""
-        if not self.connected or self._queue_bytes > QUEUE_BYTES:
-            return False
-        self._queue.append(message)
-        self._queue_bytes += _size(message)
-        self._wakeup.set()
-        return True
-
-    async def stop(self) -> None:
-        self._task.cancel()
-        await asyncio.wait((self._task,))
-
-    async def _run(self) -> None:
-        while True:
-            channel, call = self._open_stream()
-            try:
-                await self._send(call)
-            except grpc.aio.AioRpcError as error:
-                self._broken(error, channel)
-            finally:
-                self.connected = False
-                self._queue.clear()
-                self._queue_bytes = 0
-            await asyncio.sleep(RECONNECT_SECONDS)
-
-    async def _send(self, call: Any) -> None:
-        try:
-            await call.wait_for_connection()
-            self.connected, self.connected_at = True, asyncio.get_running_loop().time()
-            self._opened()
-            call.add_done_callback(lambda _: self._wakeup.set())
-            while not call.done():
-                await self._wakeup.wait()
-                self._wakeup.clear()
-                while self._queue and not call.done():
-                    await call.write(encode_messages(self._next_batch()))
-            raise grpc.aio.AioRpcError(
-                await call.code(), await call.initial_metadata(), await call.trailing_metadata(), await call.details()
-            )
-        finally:
-            call.cancel()
-
-    def _next_batch(self) -> list[Message]:
-        batch: list[Message] = []
-        size = 0
-        while self._queue:
-            size += _size(self._queue[0])
-            if batch and size > BATCH_BYTES:
-                break
-            batch.append(self._queue.popleft())
-        self._queue_bytes -= sum(_size(each) for each in batch)
-        return batch
-
-
-def _size(message: Message) -> int:
-    return 64 + sum(32 + len(entry.data) for entry in message.entries)
+        if reason not in self._logged and len(self._logged) < _MAX_REASONS:
+            self._logged.add(reason)
+            _log.warning("a member cannot be reached", member=f"{self.member:x}", urls=self.urls, error=reason)
 
 
 _OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
@@ -466,7 +374,11 @@ _OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
 
 
 class Dialer:
-    """Opens channels to other members."""
+    """Opens gRPC channels to other members.
+
+    Attributes:
+        certificates: for URLs with TLS.
+    """
 
     def __init__(self, certificates: Certificates, options: tuple[tuple[str, Any], ...] = _OPTIONS) -> None:
         """Load the certificates once, to report unusable files early.
@@ -475,7 +387,7 @@ class Dialer:
             CertificateError: A file cannot be used.
         """
         certificates.client_context()
-        self._certificates = certificates
+        self.certificates = certificates
         self._options = options
         self._problems: dict[str, str] = {}  # the last one of each URL
 
@@ -484,7 +396,7 @@ class Dialer:
         parsed = parse_url(url)
         if not parsed.secure:
             return grpc.aio.insecure_channel(parsed.grpc_address, options=self._options)
-        return TlsChannel(parsed, self._certificates, self._options, partial(self._report, url))
+        return TlsChannel(parsed, self.certificates, self._options, partial(self._report, url))
 
     def _report(self, url: str, problem: str) -> None:
         if problem and problem != self._problems.get(url):
@@ -492,19 +404,9 @@ class Dialer:
         self._problems[url] = problem
 
 
-class UnknownMessage(Exception):
-    """Another member sent a message that this version does not know."""
-
-
-def encode_messages(messages: Iterable[Message]) -> bytes:
-    """Encode several messages for one member."""
-    request = MessagesRequest()
-    for each in messages:
-        _fill(request.messages.add(), each)
-    return request.SerializeToString()
-
-
-def _fill(wire: Wire, message: Message) -> None:
+def encode_message(message: Message) -> bytes:
+    """Return the frame for a message."""
+    wire = Wire()
     wire.kind, wire.to, wire.sender, wire.term = message.kind, message.to, message.sender, message.term
     wire.log_term, wire.index, wire.commit = message.log_term, message.index, message.commit
     if message.reject:
@@ -518,6 +420,7 @@ def _fill(wire: Wire, message: Message) -> None:
     if message.snapshot is not None:
         mark = message.snapshot
         wire.snapshot.CopyFrom(Mark(index=mark.index, term=mark.term, conf=_conf(mark.conf)))
+    return frame(wire.SerializeToString())
 
 
 def _conf(conf: ConfState) -> Conf:
@@ -530,22 +433,23 @@ def _conf(conf: ConfState) -> Conf:
     )
 
 
-def decode_messages(request: MessagesRequest) -> list[Message]:
-    """Decode what `encode_messages` returned.
+_KINDS: Final = {kind.value: kind for kind in Kind}
+
+
+def decode_message(payload: bytes) -> Message:
+    """Decode the payload of a frame.
 
     Raises:
-        UnknownMessage: This version does not know the kind of a message.
+        Refused: It is malformed, or this version does not know its kind.
     """
-    return [_message(wire) for wire in request.messages]
-
-
-def _message(wire: Wire) -> Message:
     try:
-        kind = Kind(wire.kind)
-    except ValueError as error:
-        raise UnknownMessage(f"member {wire.sender:x} sent a message of unknown kind {wire.kind}") from error
+        wire = Wire.FromString(payload)
+    except DecodeError:
+        raise Refused(Status(statuses.INVALID_ARGUMENT, "malformed message")) from None
+    if wire.kind not in _KINDS:
+        raise Refused(Status(statuses.INVALID_ARGUMENT, f"message of unknown kind {wire.kind}"))
     return Message(
-        kind,
+        _KINDS[wire.kind],
         wire.to,
         wire.sender,
         wire.term,

@@ -8,7 +8,7 @@ the sender stays connected.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -40,23 +40,41 @@ class Senders:
         self._streams: dict[int, list[Introduction]] = {}
         self._versions: dict[int, int] = {}
         self._routes: dict[int, list[str]] = {}
+        self._bulk_readers: list[Callable[[bool], None]] = []
+        self._bulk_paused = False
 
     @contextmanager
-    def connected(self, sender: Introduction) -> Iterator[None]:
-        """Register a sender while one of its streams is open."""
+    def connected(self, sender: Introduction, pause: Callable[[bool], None] | None = None) -> Iterator[None]:
+        """Register a sender while one of its connections is open. One that carries entries has `pause`."""
         member = sender.member
         streams = self._streams.setdefault(member, [])
         streams.append(sender)
         self._versions[member] = sender.version
+        if pause is not None:
+            self._bulk_readers.append(pause)
+            if self._bulk_paused:
+                pause(True)
         try:
             yield
         finally:
+            if pause is not None:
+                self._bulk_readers.remove(pause)
             streams.remove(sender)
             if not streams:
                 del self._streams[member]
                 self._set_route(member, [])
                 if self._members.get(member) is None:
                     del self._versions[member]
+
+    def __contains__(self, member: int) -> bool:
+        return member in self._streams
+
+    def pause_bulk(self, paused: bool) -> None:
+        """Stop or resume reading entries and proposals of all senders. Urgent messages are always read."""
+        if paused != self._bulk_paused:
+            self._bulk_paused = paused
+            for pause in self._bulk_readers:
+                pause(paused)
 
     def version(self, member: int) -> int | None:
         """The data version of a member; None if it has not connected since this member started."""
@@ -83,7 +101,8 @@ class Senders:
     def _update_route(self, member: int) -> bool:
         """Open or close the return route to a sender. Returns whether it has one."""
         needed = member in self._streams and not self._peers.connected(member, REACHABLE_SECONDS)
-        self._set_route(member, self._supplied_urls(member) if needed else [])
+        if needed or member in self._routes:
+            self._set_route(member, self._supplied_urls(member) if needed else [])
         return member in self._routes
 
     def _supplied_urls(self, member: int) -> list[str]:

@@ -1,14 +1,15 @@
 """The methods that a member offers to the other members of its cluster.
 
-`PeerService` has the rows of the handler table. `StateSender` sends the state of this member to those that are too far
-behind.
+`PeerService` accepts connections for Raft messages and has the rows of the handler table. `StateSender` sends the state
+of this member to those that are too far behind.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from coord import statuses
@@ -18,11 +19,15 @@ from coord.server.member.network import Network, Reconfiguration
 from coord.server.member.replica import Replica, answer_as_leader, renew_lease
 from coord.server.peer_pb2 import HashRequest, MembersResponse, StateRequest
 from coord.server.peers import links
+from coord.server.peers.connections import UPGRADE, IncomingConnection
 from coord.server.peers.links import CLUSTER_KEY, REMOVED, SENDER_KEY, Introduction, handshake
 from coord.server.peers.state_transfer import RESUME_SECONDS, Position, state_parts
 from coord.server.storage.backend import SnapshotReader
 from coord.server.transport.grpc_server import after
 from coord.server.transport.handler_table import Context, Row, Stream
+from coord.server.transport.http1 import Exchange
+from coord.server.transport.listeners import client_address
+from coord.server.transport.web import PLAIN, not_found
 from coord.statuses import Refused, Status
 from coord.wire.rpc_pb2 import MemberPromoteResponse
 
@@ -50,7 +55,7 @@ class PeerService:
     def rows(self) -> list[Row]:
         """Rows of the handler table."""
         return [
-            Row(links.MESSAGES, self.messages, needs_leader=False, always_served=True),
+            Row(links.OLD_MESSAGES, lambda ctx, _: self._check_sender(ctx), needs_leader=False),
             Row(links.STATE, self.state, needs_leader=False),
             Row(links.MEMBERS, self.members, needs_leader=False),
             Row(links.HASH, self.hash, needs_leader=False),
@@ -59,29 +64,39 @@ class PeerService:
             Row(links.LEASE_TIME_TO_LIVE, self.lease_time_to_live, needs_leader=False),
         ]
 
-    async def messages(self, ctx: Context, stream: Stream) -> None:
-        """Receive Raft messages from another member until it closes the stream.
+    async def accept(self, max_message_bytes: int, on_error: Callable[[Exception], None], exchange: Exchange) -> None:
+        """Receive Raft messages from another member until it disconnects. `on_error` is told of defects."""
+        if exchange.path not in (links.URGENT_PATH, links.BULK_PATH) or exchange.header(b"upgrade") != UPGRADE:
+            await not_found(exchange)
+            return
+        address = client_address(exchange.transport)
+        headers = {name.decode(): value.decode("latin-1") for name, value in exchange.headers}
+        try:
+            sender = self._check_handshake(headers, address)
+        except Refused as refused:
+            await exchange.respond(403, f"{refused.status.text}\n", PLAIN)
+            return
+        connection = IncomingConnection(exchange, max_message_bytes, partial(self._receive, sender.member))
+        try:
+            with self._network.senders.connected(
+                sender, connection.pause if exchange.path == links.BULK_PATH else None
+            ):
+                await connection.serve()
+        except Refused as refused:
+            self._log_refusal(address, refused.status.text)
+        except Exception as error:
+            on_error(error)
+            raise
 
-        Raises:
-            Refused: The member belongs to another cluster, expected another member, has another protocol version, or
-                was removed.
-        """
-        sender = self._check_handshake(ctx)
-        members = self._replica.state.members
-        with self._network.senders.connected(sender):
-            while (request := await stream.receive()) is not None:
-                # The member may have been removed since the stream began. Nobody else tells it, since the others no
-                # longer send it entries.
-                if members.is_removed(sender.member):
-                    raise Refused(REMOVED)
-                try:
-                    messages = links.decode_messages(request)
-                except links.UnknownMessage as error:
-                    raise Refused(Status(statuses.FAILED_PRECONDITION, str(error))) from error
-                if members.get(sender.member) is None:
-                    self._network.receive_from_unknown(sender.member, messages)
-                else:
-                    self._network.receive(messages)
+    def _receive(self, sender: int, payloads: list[bytes]) -> None:
+        members, messages = self._replica.state.members, list(map(links.decode_message, payloads))
+        if members.get(sender) is not None:
+            self._network.receive(messages)
+        elif members.is_removed(sender):
+            # It learns of its removal when it reconnects. The others no longer send it entries.
+            raise Refused(REMOVED)
+        else:
+            self._network.receive_from_unknown(sender, messages)
 
     def lease_renew(self, ctx: Context, request: Any) -> Any:
         """Renew a lease for a client of another member.
@@ -139,13 +154,12 @@ class PeerService:
             await self._sender.send(sender.member, await stream.receive(), ctx, stream)
 
     def _check_sender(self, ctx: Context) -> Introduction:
-        sender = self._check_handshake(ctx)
+        sender = self._check_handshake(ctx.metadata, ctx.peer)
         if self._replica.state.members.get(sender.member) is None:
             raise Refused(_NOT_A_MEMBER)
         return sender
 
-    def _check_handshake(self, ctx: Context) -> Introduction:
-        metadata = ctx.metadata
+    def _check_handshake(self, metadata: Mapping[str, str | bytes], address: str) -> Introduction:
         sender = Introduction.parse(metadata)
         # This comes first: a removed member does not know who has joined since, so it may expect another member here.
         same_cluster = metadata.get(CLUSTER_KEY) == f"{self._identity.cluster_id:x}"
@@ -154,13 +168,18 @@ class PeerService:
         for key, value in handshake(self._identity, self._identity.member_id):
             if key != SENDER_KEY and metadata.get(key) != value:
                 text = f"wrong {key}: expected {value}, got {metadata.get(key)!s}"
-                if text not in self._logged and len(self._logged) < _MAX_LOGGED:
-                    self._logged.add(text)
-                    _log.error("refused another member", peer=ctx.peer, reason=text)
+                if key == links.VERSION_KEY:
+                    text += "; these versions of coord cannot form a cluster, so run the same one on all members"
+                self._log_refusal(address, text)
                 raise Refused(Status(statuses.FAILED_PRECONDITION, text))
         if sender.member == self._identity.member_id:
             raise Refused(Status(statuses.FAILED_PRECONDITION, f"wrong {SENDER_KEY}: it is the id of the recipient"))
         return sender
+
+    def _log_refusal(self, address: str, reason: str) -> None:
+        if reason not in self._logged and len(self._logged) < _MAX_LOGGED:
+            self._logged.add(reason)
+            _log.error("refused another member", peer=address, reason=reason)
 
 
 END_CALL_SECONDS: Final = 2.0

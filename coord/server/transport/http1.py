@@ -66,6 +66,7 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         self._http = h11.Connection(h11.SERVER)
         self._draining = False
         self._headers_only = False
+        self._upgraded: Callable[[bytes], None] | None = None
 
     def _begin(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._input, self._output = reader, writer
@@ -78,6 +79,10 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         self.transport = transport
         self._owner.connection_opened(self)
         super().connection_made(transport)
+
+    def data_received(self, data: bytes) -> None:
+        """See `asyncio.Protocol`."""
+        (self._upgraded or super().data_received)(data)
 
     def eof_received(self) -> bool:
         """Close the connection: a client that has closed its side no longer waits for a response, as in etcd."""
@@ -159,6 +164,12 @@ class HttpConnection(asyncio.StreamReaderProtocol):
     async def end(self) -> None:
         """End the response."""
         await self._send(h11.EndOfMessage())
+
+    async def upgrade(self, protocol: str, receive: Callable[[bytes], None]) -> None:
+        """See `Exchange.upgrade`."""
+        self._upgraded = receive
+        headers = [("Connection", "Upgrade"), ("Upgrade", protocol)]
+        await self._send(h11.InformationalResponse(status_code=101, headers=headers, reason=_REASONS[101]))
 
     def _body(self, data: bytes) -> list[h11.Data]:
         return [h11.Data(data=data)] if data and not self._headers_only else []  # an empty chunk would end the body
@@ -247,3 +258,7 @@ class Exchange:
     async def end(self) -> None:
         """End a response that was sent in parts."""
         await self._connection.end()
+
+    async def upgrade(self, protocol: str, receive: Callable[[bytes], None]) -> None:
+        """Accept an Upgrade request. From now on `receive` gets all input, and the handler writes to `transport`."""
+        await self._connection.upgrade(protocol, receive)

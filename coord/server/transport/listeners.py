@@ -254,12 +254,8 @@ class Certificates:
         self._limits = limits or TlsLimits()
         self._server = PemFiles(security.cert_file, security.key_file, security.trusted_ca_file, self._new_server)
         cert, key = security.client_cert_file or security.cert_file, security.client_key_file or security.key_file
-        self._client = PemFiles(cert, key, security.server_ca_file or security.trusted_ca_file, self._new_client)
-
-    @property
-    def server_name(self) -> str:
-        """The host name in the certificates of other members; empty for that of their URL."""
-        return self._security.server_name
+        ca = security.server_ca_file or security.trusted_ca_file
+        self._clients = {protocol: PemFiles(cert, key, ca, self._new_client) for protocol in ("h2", "http/1.1")}
 
     def server_context(self) -> ssl.SSLContext:
         """Return the context for the next connection that is accepted.
@@ -270,13 +266,24 @@ class Certificates:
         # A resumed session has no chain to compare with the revocation list, and a new context resumes none.
         return self._server.latest(reuse=not self._security.crl_file)
 
-    def client_context(self) -> ssl.SSLContext:
+    def client_context(self, protocol: str = "h2") -> ssl.SSLContext:
         """Return the context for the next connection to another server.
 
         Raises:
             CertificateError: A file cannot be used, and no earlier version could.
         """
-        return self._client.latest()
+        return self._clients[protocol].latest()
+
+    def dial_options(self, url: Url, protocol: str) -> dict[str, Any]:
+        """Return the arguments of `asyncio.open_connection` for TLS with an application protocol.
+
+        Raises:
+            CertificateError: A file cannot be used, and no earlier version could.
+        """
+        context = self.client_context(protocol)
+        context.set_alpn_protocols([protocol])
+        # A Unix socket has no host name that a certificate could contain.
+        return {"ssl": context, "server_hostname": self._security.server_name or url.host or "localhost"}
 
     def rejection(self, transport: Any) -> str:
         """Return why a client may not connect, although its certificate is valid. Empty if it may.

@@ -97,12 +97,9 @@ class TlsChannel:
             self._report(str(error) or type(error).__name__)
 
     async def _forward(self, from_grpc: asyncio.StreamReader, to_grpc: asyncio.StreamWriter) -> None:
-        context = self._certificates.client_context()
-        context.set_alpn_protocols(["h2"])
-        # A Unix socket has no host name that a certificate could contain.
-        name = self._certificates.server_name or self._url.host or "localhost"
+        tls = self._certificates.dial_options(self._url, "h2")
         async with asyncio.timeout(_CONNECT_S):
-            from_server, to_server = await addresses.connect(self._url, ssl=context, server_hostname=name)
+            from_server, to_server = await addresses.connect(self._url, **tls)
         sending = asyncio.create_task(_send(from_grpc, to_server))
         try:
             # With TLS 1.3 the handshake ends before the server has checked our certificate.

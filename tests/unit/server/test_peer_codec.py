@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from coord.server.consensus import ConfState, Entry, SnapshotMetadata
-from coord.server.peer_pb2 import Message as Wire
-from coord.server.peer_pb2 import MessagesRequest
 from coord.server.peers import links
 from coord.server.raft.core import Kind, Message
 
@@ -34,11 +31,6 @@ messages = st.builds(
 )
 
 
-@given(st.lists(messages, max_size=4))
-def test_messages_are_decoded_as_they_were_encoded(sent: list[Message]) -> None:
-    assert links.decode_messages(MessagesRequest.FromString(links.encode_messages(sent))) == sent
-
-
-def test_unknown_kinds_of_messages_are_rejected() -> None:
-    with pytest.raises(links.UnknownMessage, match="kind 99"):
-        links.decode_messages(MessagesRequest(messages=[Wire(kind=99, sender=5)]))
+@given(messages)
+def test_a_message_is_decoded_as_it_was_encoded(sent: Message) -> None:
+    assert links.decode_message(links.encode_message(sent)[4:]) == sent

@@ -21,8 +21,9 @@ from coord.server import server as server_module
 from coord.server.entry_pb2 import Envelope, MembershipChange
 from coord.server.member import commands
 from coord.server.member.commands import Identity
-from coord.server.peer_pb2 import MessagesRequest
-from coord.server.peers import links
+from coord.server.peer_pb2 import Message as Wire
+from coord.server.peers import connections, links
+from coord.server.peers.connections import frame
 from coord.server.raft.core import RESPONSES, Kind, Message
 from coord.server.server import Server
 from coord.server.settings import flags
@@ -44,8 +45,9 @@ async def until(condition: Callable[[], object]) -> None:
 class Target:
     """A server in this process, and a channel to its peer port."""
 
-    def __init__(self, server: Server, channel: Any) -> None:
+    def __init__(self, server: Server, channel: Any, port: int) -> None:
         self.server = server
+        self.port = port
         self.channel = channel
         self.member = server.member
         self.id = self.member.identity.member_id
@@ -55,20 +57,37 @@ class Target:
         return {**dict(links.handshake(identity, self.id)), "coord-peer-urls": url}
 
     @asynccontextmanager
-    async def leading(self, sender: int, metadata: dict[str, str]) -> AsyncIterator[Any]:
+    async def dial(
+        self, metadata: dict[str, str], path: str = links.URGENT_PATH
+    ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
+        """Send an Upgrade request; gives the connection and the status of the response."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+        with closing(writer):
+            headers = {"host": "peer", "connection": "upgrade", "upgrade": connections.UPGRADE, **metadata}
+            lines = [f"GET {path} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items()), "", ""]
+            writer.write("\r\n".join(lines).encode())
+            yield reader, writer, int((await reader.readuntil(b"\r\n\r\n")).split()[1])
+
+    @asynccontextmanager
+    async def leading(self, sender: int, metadata: dict[str, str]) -> AsyncIterator[None]:
         """Send heartbeats in the background."""
-        heartbeat = links.encode_messages([Message(Kind.HEARTBEAT, self.id, sender, TERM)])
 
-        async def heartbeats() -> AsyncIterator[bytes]:
-            while True:
-                yield heartbeat
-                await asyncio.sleep(0.01)
+        async def heartbeats() -> None:
+            async with self.dial(metadata) as (_, writer, _):
+                while True:
+                    writer.write(links.encode_message(Message(Kind.HEARTBEAT, self.id, sender, TERM)))
+                    await asyncio.sleep(0.01)
 
-        call = self.channel.stream_stream(links.MESSAGES.path)(heartbeats(), metadata=tuple(metadata.items()))
+        task = asyncio.create_task(heartbeats())
         try:
-            yield call
+            yield
         finally:
-            call.cancel()
+            task.cancel()
+            await asyncio.wait([task])
+
+    @property
+    def other(self) -> int:
+        return int(next(each.ID for each in self.member.state.members.list() if self.id != each.ID))
 
 
 @asynccontextmanager
@@ -87,7 +106,7 @@ async def target(directory: Path, *, alone: bool, more: Sequence[str] = ()) -> A
         try:
             await (starting if alone else until(lambda: server._peers))
             async with grpc.aio.insecure_channel(url.removeprefix("http://")) as channel:
-                yield Target(server, channel)
+                yield Target(server, channel, own.number)
             assert server.failure is None
         finally:
             starting.cancel()
@@ -106,25 +125,25 @@ class Listener:
         self.refusal = ""
         self.url = ""
 
-    async def messages(self, requests: Any, context: Any) -> None:
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.calls += 1
-        if self.refusal:
-            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, self.refusal)
-        async for request in requests:
-            self.kinds.update(each.kind for each in links.decode_messages(MessagesRequest.FromString(request)))
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):  # the server disconnects
+            await reader.readuntil(b"\r\n\r\n")
+            if self.refusal:
+                writer.write(f"HTTP/1.1 403 Forbidden\r\n\r\n{self.refusal}\n".encode())
+                return
+            writer.write(b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
+            while True:
+                size = int.from_bytes(await reader.readexactly(4))
+                self.kinds.add(links.decode_message(await reader.readexactly(size)).kind)
 
 
 @asynccontextmanager
 async def listener() -> AsyncIterator[Listener]:
-    made, server = Listener(), grpc.aio.server()
-    handlers = {"Messages": grpc.stream_stream_rpc_method_handler(made.messages)}
-    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("coord.peer.Peer", handlers)])
-    made.url = f"http://127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
-    await server.start()
-    try:
+    made = Listener()
+    with closing(await asyncio.start_server(made.serve, "127.0.0.1", 0)) as server:
+        made.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         yield made
-    finally:
-        await server.stop(0)
 
 
 @pytest.mark.parametrize("moved", [False, True], ids=["joined", "moved"])
@@ -133,7 +152,7 @@ def test_a_supplied_address_gets_responses_and_nothing_else(tmp_path: Path, move
         async with target(tmp_path, alone=False) as it, listener() as supplied:
             members = it.member.state.members
             before = [each.SerializeToString() for each in members.list()]
-            sender = next(each.ID for each in members.list() if it.id != each.ID) if moved else STRANGER
+            sender = it.other if moved else STRANGER
             async with it.leading(sender, it.metadata(sender, supplied.url)):
                 await until(lambda: Kind.HEARTBEAT_RESP in supplied.kinds)
                 routes = it.member.network.senders._return_routes
@@ -158,19 +177,63 @@ def test_a_supplied_address_cannot_declare_this_member_removed(tmp_path: Path) -
     asyncio.run(check())
 
 
-@pytest.mark.parametrize("fault", ["removed", "other cluster"])
-def test_a_refused_sender_is_not_dialed(tmp_path: Path, fault: str) -> None:
+@pytest.mark.parametrize(
+    ("key", "value", "reason"),
+    [
+        (links.SENDER_KEY, "5", "was removed"),
+        (links.CLUSTER_KEY, "1", "wrong coord-cluster-id"),
+        ("coord-member-to", "1", "wrong coord-member-to"),
+        (links.VERSION_KEY, "1", "cannot form a cluster"),
+    ],
+)
+def test_a_refused_sender_is_told_why(tmp_path: Path, key: str, value: str, reason: str) -> None:
     async def check() -> None:
-        async with target(tmp_path, alone=False) as it, listener() as supplied:
-            metadata = it.metadata(url=supplied.url)
+        async with target(tmp_path, alone=False) as it:
+            for kind in (MembershipChange.ADD, MembershipChange.REMOVE):
+                it.member.state.members.change(MembershipChange(kind=kind, member=Member(ID=5)))
+            metadata = it.metadata() | {key: value}
+            async with it.dial(metadata) as (reader, _, status):
+                assert status == 403
+                assert reason in (await reader.readline()).decode()
+            call = it.channel.unary_stream(links.OLD_MESSAGES.path)(b"", metadata=tuple(metadata.items()))
+            assert reason in await call.details()
+
+    asyncio.run(check())
+
+
+@pytest.mark.parametrize("fault", ["malformed", "unknown kind", "too large", "removed", "silent"])
+def test_a_faulty_connection_is_closed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    monkeypatch.setattr(connections, "PING_SECONDS", 0.01 if fault == "silent" else 60)
+
+    async def check() -> None:
+        async with target(tmp_path, alone=False) as it, it.dial(it.metadata(it.other)) as (reader, writer, status):
+            assert status == 101
+            heartbeat = links.encode_message(Message(Kind.HEARTBEAT, it.id, it.other, TERM))
             if fault == "removed":
-                for kind in (MembershipChange.ADD, MembershipChange.REMOVE):
-                    it.member.state.members.change(MembershipChange(kind=kind, member=Member(ID=STRANGER)))
-            else:
-                metadata[links.CLUSTER_KEY] = "1"
-            async with it.leading(STRANGER, metadata) as call, asyncio.timeout(30):
-                assert await call.code() != grpc.StatusCode.OK
-            assert (supplied.calls, it.member.replica.leader) == (0, 0)
+                it.member.state.members.change(
+                    MembershipChange(kind=MembershipChange.REMOVE, member=Member(ID=it.other))
+                )
+            bad = {"malformed": frame(b"\xff"), "unknown kind": frame(b"\x08\x63"), "too large": b"\x10\0\0\0"}
+            if fault != "silent":
+                writer.write(bad.get(fault, b"") + heartbeat)
+            await asyncio.wait_for(reader.read(), 30)
+            assert it.member.replica.term < TERM
+
+    asyncio.run(check())
+
+
+def test_heartbeats_are_read_while_entries_are_not(tmp_path: Path) -> None:
+    async def check() -> None:
+        async with target(tmp_path, alone=False) as it, it.dial(it.metadata(it.other), links.BULK_PATH) as bulk:
+            replica, senders = it.member.replica, it.member.network.senders
+            senders.pause_bulk(True)
+            append = links.encode_message(Message(Kind.APP, it.id, it.other, TERM + 1))
+            bulk[1].write(append)
+            async with it.leading(it.other, it.metadata(it.other)):
+                await until(lambda: replica.term >= TERM)
+            assert replica.term == TERM
+            senders.pause_bulk(False)
+            await until(lambda: replica.term == TERM + 1)
 
     asyncio.run(check())
 
@@ -288,7 +351,7 @@ class Fuzzer:
 
     def _damaged(self, data: bytes) -> bytes:
         changed = bytearray(data)
-        if changed and self._random.random() < 0.1:
+        if changed and self._random.random() < 0.03:
             changed[self._random.randrange(len(changed))] = self._random.randrange(256)
         return bytes(changed)
 
@@ -298,12 +361,17 @@ class Fuzzer:
         metadata = self._it.metadata(sender, "http://127.0.0.1:1") | {"coord-data-version": "2"}
         if self._random.random() < 0.2:
             metadata[choice(list(metadata))] = choice(TEXTS)
-        if self._random.random() < 0.2:
-            path, requests = choice(METHODS).path, [self._random.randbytes(choice([0, 2, 9]))] * choice([0, 1, 1, 2])
-        else:
-            batches = [MessagesRequest(messages=[self._message(sender) for _ in range(4)]) for _ in range(2)]
-            path, requests = links.MESSAGES.path, [self._damaged(each.SerializeToString()) for each in batches]
-            self.messages += 8
+        if self._random.random() > 0.2:
+            async with self._it.dial(metadata) as (reader, writer, status):
+                for _ in range(8 * (status == 101)):
+                    writer.write(frame(self._damaged(Wire(**self._message(sender)).SerializeToString())))
+                    self.messages += 1
+                    await asyncio.sleep(0)
+                with suppress(OSError):  # the server closes the connection after a malformed message
+                    writer.write_eof()
+                    await reader.read()
+            return
+        path, requests = choice(METHODS).path, [self._random.randbytes(choice([0, 2, 9]))] * choice([0, 1, 1, 2])
         call = self._it.channel.stream_stream(path)(iter(requests), metadata=tuple(metadata.items()), timeout=30)
         with suppress(grpc.aio.AioRpcError):  # refusals are expected; the test looks at the server
             async for _ in call:

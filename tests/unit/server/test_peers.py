@@ -1,4 +1,4 @@
-"""Calls to other members whose connection is closed."""
+"""Connections to other members that are slow, silent or closed."""
 
 from __future__ import annotations
 
@@ -9,12 +9,16 @@ from typing import Any
 import pytest
 
 from coord import statuses
+from coord.server.consensus import Entry
 from coord.server.member.commands import Identity
 from coord.server.peer_pb2 import HashRequest
+from coord.server.peers import connections
 from coord.server.peers.links import HASH, Dialer, PeerEvents, Peers
+from coord.server.raft.core import Kind, Message
 from coord.server.settings.config import Security
 from coord.server.transport.listeners import Certificates
 from coord.statuses import Refused
+from tests.unit.server.test_peer_port import listener, until
 
 
 def _ignore(*_: Any) -> None:
@@ -37,3 +41,37 @@ def test_a_call_to_a_member_that_is_removed_is_refused() -> None:
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
         asyncio.run(check(silent))
+
+
+def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "BUFFER_BYTES", 1 << 20)
+    dropped: list[Message] = []
+    opened: list[int] = []
+
+    async def check() -> None:
+        events = PeerEvents(dropped.append, _ignore, opened.append, _ignore)
+        peers = Peers(Identity(1, 2), Dialer(Certificates(Security())), events)
+        async with listener() as member:
+            peers.set_members({3: [member.url]})
+            await until(lambda: len(opened) >= 2)
+            for _ in range(30):  # the member reads nothing meanwhile, because it runs on this loop
+                peers.send([Message(Kind.APP, 3, 2, entries=[Entry(1, 1, 0, bytes(1 << 20))])])
+            peers.send([Message(Kind.HEARTBEAT, 3, 2)])
+            assert {message.kind for message in dropped} == {Kind.APP}
+            await until(lambda: member.kinds == {Kind.APP, Kind.HEARTBEAT})
+            await peers.stop()
+
+    asyncio.run(check())
+
+
+def test_a_silent_member_is_dialed_again_at_its_next_url(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "PING_SECONDS", 0.01)
+
+    async def check() -> None:
+        peers = Peers(Identity(1, 2), Dialer(Certificates(Security())), PeerEvents(_ignore, _ignore, _ignore, _ignore))
+        async with listener() as first, listener() as second:
+            peers.set_members({3: [first.url, second.url]})
+            await until(lambda: first.calls and second.calls)
+            await peers.stop()
+
+    asyncio.run(check())

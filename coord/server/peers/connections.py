@@ -1,0 +1,198 @@
+"""One-way connections that carry frames from one member to another.
+
+A connection begins with an HTTP/1.1 Upgrade request, as in etcd. So it shares the peer port and its certificate checks
+with gRPC, and a refusal can give its reason. Then the dialer sends frames: four bytes of length and the payload.
+
+The receiver regularly sends one byte, and the dialer responds with an empty frame. Both close a connection on which
+nothing arrives. TCP would need minutes to notice a machine that has disappeared, and never notices a paused process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from coord.server.settings.config import parse_url
+from coord.server.transport import addresses
+from coord.server.transport.http1 import Exchange
+from coord.server.transport.listeners import CertificateError, Certificates
+from coord.statuses import RESOURCE_EXHAUSTED, Refused, Status
+
+UPGRADE: Final = "coord-raft"
+
+PING_SECONDS: Final = 0.5
+MISSED_PINGS: Final = 5
+
+BUFFER_BYTES: Final = 64 << 20
+"""If more than this waits for a slow member, further frames are dropped."""
+
+_CONNECT_SECONDS: Final = 3.0
+"""With half a second, five members on one busy machine never connected."""
+
+_MIN_RETRY_SECONDS: Final = 0.01
+_MAX_RETRY_SECONDS: Final = 0.5
+
+_LENGTH: Final = struct.Struct(">I")
+_NO_RESPONSE: Final = "closed without a response; the member may refuse our certificate, or run an older coord"
+
+
+class Rejected(ConnectionError):
+    """The other member refused the Upgrade request; the text is its reason."""
+
+
+def frame(payload: bytes) -> bytes:
+    """Return the frame for a payload."""
+    return _LENGTH.pack(len(payload)) + payload
+
+
+class OutgoingConnection:
+    """Sends frames to one member, and reconnects until it is stopped.
+
+    Attributes:
+        url: the URL that is in use, or is tried next.
+        connected_at: the loop's time when it connected; None while it is not connected.
+    """
+
+    def __init__(
+        self,
+        urls: Sequence[str],
+        path: str,
+        certificates: Certificates,
+        headers: Callable[[], Iterable[tuple[str, str]]],
+        opened: Callable[[], None],
+        broken: Callable[[Exception], None],
+    ) -> None:
+        """Try `urls` in turn. `broken` is called when a connection ends and when an attempt fails."""
+        self.url = urls[0]
+        self.connected_at: float | None = None
+        self._urls, self._path, self._certificates = urls, path, certificates
+        self._headers, self._opened, self._broken = headers, opened, broken
+        self._transport: asyncio.WriteTransport | None = None
+        self._task = asyncio.create_task(self._run(), name=f"to {self.url}{path}")
+
+    def write(self, frames: bytes) -> bool:
+        """Send frames. Returns False if they were dropped."""
+        transport = self._transport
+        if transport is None or transport.is_closing() or transport.get_write_buffer_size() > BUFFER_BYTES:
+            return False
+        transport.write(frames)
+        return True
+
+    async def stop(self) -> None:
+        """Close the connection."""
+        self._task.cancel()
+        await asyncio.wait((self._task,))
+
+    async def _run(self) -> None:
+        clock, delay, attempts = asyncio.get_running_loop().time, 0.0, 0
+        while True:
+            try:
+                await self._connect_and_serve()
+            except (OSError, ValueError, CertificateError) as error:
+                # After a working connection retry soon: a refusal then shows that the member's process has died.
+                worked = self.connected_at is not None and clock() - self.connected_at > _MAX_RETRY_SECONDS
+                delay = _MIN_RETRY_SECONDS if worked else min(_MAX_RETRY_SECONDS, 2 * delay or _MIN_RETRY_SECONDS)
+                self.connected_at = None
+                self._broken(error)
+            attempts += 1
+            self.url = self._urls[attempts % len(self._urls)]
+            await asyncio.sleep(delay)
+
+    async def _connect_and_serve(self) -> None:
+        loop = asyncio.get_running_loop()
+        async with asyncio.timeout(_CONNECT_SECONDS):
+            reader, writer = await self._connect()
+        try:
+            async with asyncio.timeout(_CONNECT_SECONDS):
+                await _read_response(reader)
+            self._transport, self.connected_at = writer.transport, loop.time()
+            self._opened()
+            while True:
+                async with asyncio.timeout(MISSED_PINGS * PING_SECONDS):
+                    if not await reader.read(MISSED_PINGS):
+                        raise ConnectionError("the member closed the connection")
+                self.write(frame(b""))
+        finally:
+            self._transport = None
+            writer.transport.abort()
+
+    async def _connect(self) -> addresses.Streams:
+        url = parse_url(self.url)
+        tls = self._certificates.dial_options(url, "http/1.1") if url.secure else {}
+        reader, writer = await addresses.connect(url, **tls)
+        host = "localhost" if url.is_unix else url.grpc_address
+        headers = (("Host", host), ("Connection", "Upgrade"), ("Upgrade", UPGRADE), *self._headers())
+        lines = "".join(f"{name}: {value}\r\n" for name, value in headers)
+        writer.write(f"GET {self._path} HTTP/1.1\r\n{lines}\r\n".encode())
+        return reader, writer
+
+
+async def _read_response(reader: asyncio.StreamReader) -> None:
+    try:
+        head = await reader.readuntil(b"\r\n\r\n")
+        if not head.startswith(b"HTTP/1.1 101 "):
+            raise Rejected((await reader.readuntil(b"\n")).decode(errors="replace").strip())
+    except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, ConnectionResetError) as error:
+        raise ConnectionError(_NO_RESPONSE) from error
+
+
+class IncomingConnection:
+    """Receives the frames of one member. They are handled in the callback that read them."""
+
+    def __init__(self, exchange: Exchange, max_frame_bytes: int, receive: Callable[[list[bytes]], None]) -> None:
+        """`exchange` is an Upgrade request. `receive` is called with the payloads of all complete frames."""
+        self._exchange = exchange
+        self._max_frame_bytes = max_frame_bytes
+        self._receive = receive
+        self._buffer = bytearray()
+        self._missed_pings = 0
+        self._paused = False
+        self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def serve(self) -> None:
+        """Accept the request and receive frames until the sender falls silent. A closed connection cancels this.
+
+        Raises:
+            Refused: A frame is too large.
+            Exception: What `receive` raised.
+        """
+        await self._exchange.upgrade(UPGRADE, self._data_received)
+        try:
+            while self._missed_pings < MISSED_PINGS and not self._failure.done():
+                self._missed_pings += not self._paused
+                self._exchange.transport.write(b"\n")
+                await asyncio.wait((self._failure,), timeout=PING_SECONDS)
+        finally:
+            self._exchange.transport.abort()
+            if self._failure.done():
+                self._failure.result()
+
+    def pause(self, paused: bool) -> None:
+        """Stop or resume reading. The sender buffers meanwhile."""
+        self._paused, transport = paused, self._exchange.transport
+        if not transport.is_closing():
+            (transport.pause_reading if paused else transport.resume_reading)()
+
+    def _data_received(self, data: bytes) -> None:
+        if self._failure.done():
+            return
+        self._missed_pings = 0
+        buffer, payloads, start = self._buffer, [], 0
+        buffer += data
+        try:
+            while (body := start + _LENGTH.size) <= len(buffer):
+                (size,) = _LENGTH.unpack_from(buffer, start)
+                if size > self._max_frame_bytes:
+                    raise Refused(Status(RESOURCE_EXHAUSTED, f"a message of {size} bytes is too large"))
+                if body + size > len(buffer):
+                    break
+                start = body + size
+                if size:
+                    payloads.append(bytes(buffer[body:start]))
+            del buffer[:start]
+            if payloads:
+                self._receive(payloads)
+        except Exception as error:  # noqa: BLE001 - raised by `serve`
+            self._failure.set_exception(error)
