@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
 FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
-FIRST = "HEAD"
+FIRST = "df1b683"
 """The first commit with today's protocol between members."""
 
 WITH_OLD_PROTOCOL = "f37e3ac"
