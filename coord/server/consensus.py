@@ -57,21 +57,10 @@ class ReadState:
 
 @dataclass(frozen=True, slots=True)
 class ConfState:
-    """The membership. Ids are in ascending order.
-
-    Attributes:
-        voters: Members that vote. In a joint configuration, the voters of the new (incoming) one.
-        learners: Members that receive the log but do not vote.
-        outgoing: Voters of the old configuration while it is joint, else empty.
-        learners_next: Outgoing voters that become learners when the joint configuration is left.
-        auto_leave: Whether the leader leaves the joint configuration by itself.
-    """
+    """The membership. Learners receive the log but do not vote. Ids are in ascending order."""
 
     voters: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
-    outgoing: tuple[int, ...] = ()
-    learners_next: tuple[int, ...] = ()
-    auto_leave: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,11 +1,11 @@
-"""Random configuration changes: simple and joint, possible and impossible ones."""
+"""Random configuration changes: possible and impossible ones."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from coord.server.raft.tracker import Change, ChangeKind, ConfChange, Transition
+from coord.server.raft.tracker import ChangeKind, ConfChange
 
 if TYPE_CHECKING:
     from tests.raft_simulator.simulation import Simulation
@@ -31,35 +31,27 @@ class Changes:
         member = self._simulation.some_member()
         if member is not None and member.node is not None:
             for _ in range(1 + self._simulation.draw(3) // 2):
-                member.node.propose_conf_change(self._some())
+                member.node.propose_conf_change(self._one())
             member.handle()
 
-    def _some(self) -> ConfChange:
+    def _one(self) -> ConfChange:
         conf, draw = self._simulation.rules.conf, self._simulation.draw
-        if conf.outgoing and draw(4):
-            return ConfChange()
-        if draw(4):
-            return ConfChange((self._one(),), Transition(draw(3) if draw(3) == 0 else 0))
-        return ConfChange(tuple(self._one() for _ in range(2 + draw(2))), Transition(draw(3)))
-
-    def _one(self) -> Change:
-        conf, draw = self._simulation.rules.conf, self._simulation.draw
-        ways: list[Callable[[], Change]] = [lambda: Change(ChangeKind.REMOVE, self._pick(conf.voters))]
-        ways.append(lambda: Change(ChangeKind.ADD_LEARNER, self._pick(conf.voters)))
+        ways: list[Callable[[], ConfChange]] = [lambda: ConfChange(ChangeKind.REMOVE, self._pick(conf.voters))]
+        ways.append(lambda: ConfChange(ChangeKind.ADD_LEARNER, self._pick(conf.voters)))
         if len(conf.voters) + len(conf.learners) < MAX_MEMBERS and self._next <= _MAX_IDS:
             ways += [self._new_voter, self._new_voter, self._new_learner]
         if conf.learners:
-            ways.append(lambda: Change(ChangeKind.REMOVE, self._pick(conf.learners)))
-            ways += [lambda: Change(ChangeKind.ADD_VOTER, self._pick(conf.learners))] * 2
+            ways.append(lambda: ConfChange(ChangeKind.REMOVE, self._pick(conf.learners)))
+            ways += [lambda: ConfChange(ChangeKind.ADD_VOTER, self._pick(conf.learners))] * 2
         return ways[draw(len(ways))]()
 
-    def _new_voter(self) -> Change:
+    def _new_voter(self) -> ConfChange:
         self._next += 1
-        return Change(ChangeKind.ADD_VOTER, self._next - 1)
+        return ConfChange(ChangeKind.ADD_VOTER, self._next - 1)
 
-    def _new_learner(self) -> Change:
+    def _new_learner(self) -> ConfChange:
         self._next += 1
-        return Change(ChangeKind.ADD_LEARNER, self._next - 1)
+        return ConfChange(ChangeKind.ADD_LEARNER, self._next - 1)
 
     def _pick(self, members: Sequence[int]) -> int:
         return members[self._simulation.draw(len(members))]

@@ -53,10 +53,10 @@ class Clients:
     # --- writes
 
     def write(self) -> None:
-        """Write through a random member."""
-        member = self._simulation.some_member()
-        if member is not None:
-            self.write_at(member)
+        """Write through every member that takes itself for the leader."""
+        for member in list(self._simulation.members.values()):
+            if member.node is not None and member.leading:
+                self.write_at(member)
 
     def write_at(self, member: Member) -> None:
         """Write unique data through `member`."""

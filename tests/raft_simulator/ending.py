@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from coord.server.raft.tracker import ConfChange
 from tests.raft_simulator.member import Member
 from tests.raft_simulator.network import LATEST
 from tests.raft_simulator.shape import TICK
@@ -62,10 +61,6 @@ class Ending:
                 if not self._written():
                     simulation.clients.write_at(member)
                 simulation.clients.read_at(member)
-        conf = simulation.rules.conf
-        if leader is not None and leader.node is not None and conf.outgoing and not conf.auto_leave:
-            leader.node.propose_conf_change(ConfChange())
-            leader.handle()
         simulation.events.after(_CHECK_INTERVAL, self._check)
 
     def _written(self) -> bool:
@@ -91,7 +86,7 @@ class Ending:
 
     def _settled(self) -> bool:
         simulation, leader = self._simulation, self._leader()
-        if leader is None or simulation.events.now < self._began + 2 * LATEST or simulation.rules.conf.outgoing:
+        if leader is None or simulation.events.now < self._began + 2 * LATEST:
             return False
         if simulation.clients.reads == self._reads or not self._written():
             return False

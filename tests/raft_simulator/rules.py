@@ -125,11 +125,10 @@ class Rules:
         term, members = self.terms[index], self._simulation.members
         if member.leading != term:
             raise Violation(f"{member}, who leads term {member.leading}, commits {index} of term {term} first")
-        config = member.core.tracker.config
-        for half in (config.incoming, config.outgoing):
-            safe = sum(voter in members and members[voter].disk.has(index, term) for voter in half)
-            if half and safe <= len(half) // 2:
-                raise Violation(f"{member} commits {index}, which {safe} of the voters {sorted(half)} have on disk")
+        voters = member.core.tracker.config.voters
+        safe = sum(voter in members and members[voter].disk.has(index, term) for voter in voters)
+        if safe <= len(voters) // 2:
+            raise Violation(f"{member} commits {index}, which {safe} of the voters {sorted(voters)} have on disk")
         if self._commits and self._commits[-1][0] > term:
             raise Violation(f"term {term} commits {index} after term {self._commits[-1][0]} did less")
         if self._commits and self._commits[-1][0] == term:
@@ -151,10 +150,9 @@ class Rules:
         since = now - 3 * core.settings.election_tick
         if heard.setdefault(0, now) >= since:
             return
-        config = core.tracker.config
-        for half in (config.incoming, config.outgoing):
-            if half and sum(heard.setdefault(voter, now) >= since for voter in half) <= len(half) // 2:
-                raise Violation(f"{member} leads term {core.term} on without a majority of {sorted(half)}")
+        voters = core.tracker.config.voters
+        if sum(heard.setdefault(voter, now) >= since for voter in voters) <= len(voters) // 2:
+            raise Violation(f"{member} leads term {core.term} on without a majority of {sorted(voters)}")
 
     # --- output of a member
 

@@ -120,7 +120,6 @@ def drawn(seed: int) -> Shape:
             "max_committed_size": choice((0, 1, 30)),
             "max_uncommitted_size": choice((0, 0, 100)),
             "max_inflight_messages": choice((1, 2, 8, 256)),
-            "forward_proposals": choice((True, True, True, False)),
             "step_down_on_removal": choice((False, True)),
         },
     )

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from coord.server.consensus import CONF_CHANGE, ConfState, Entry, HardState, Ready, SnapshotMetadata
-from coord.server.raft.tracker import Change, ChangeKind, ConfChange
+from coord.server.raft.tracker import ChangeKind, ConfChange
 from tests.raft_simulator.changes import Changes
 from tests.raft_simulator.clients import Clients
 from tests.raft_simulator.disk import Disk
@@ -66,12 +66,10 @@ class Simulation:
         voters = range(1, self.shape.voters + 1)
         learners = range(self.shape.voters + 1, self.shape.voters + self.shape.learners + 1)
         conf = ConfState(tuple(voters), tuple(learners))
-        changes = [Change(ChangeKind.ADD_VOTER, member) for member in voters]
-        changes += [Change(ChangeKind.ADD_LEARNER, member) for member in learners]
+        changes = [ConfChange(ChangeKind.ADD_VOTER, member) for member in voters]
+        changes += [ConfChange(ChangeKind.ADD_LEARNER, member) for member in learners]
         if self.shape.boot_by_entries:
-            entries = [
-                Entry(1, index, CONF_CHANGE, ConfChange((change,)).encode()) for index, change in enumerate(changes, 1)
-            ]
+            entries = [Entry(1, index, CONF_CHANGE, change.encode()) for index, change in enumerate(changes, 1)]
             batch = Ready(entries=entries, hard_state=HardState(1, 0, len(entries)))
             self.rules.begin([0] + [1] * len(entries), ConfState(), 0)
         else:
@@ -130,7 +128,7 @@ class Simulation:
     def configured(self, member: Member) -> None:
         """Handle a change that `member` applied: start new members, and stop removed ones later."""
         conf = member.conf
-        known = {*conf.voters, *conf.learners, *conf.outgoing, *conf.learners_next}
+        known = {*conf.voters, *conf.learners}
         for other in known:
             # A member that is added again while it is being removed still has its disk.
             if other not in self.members or self.members[other].gone:
@@ -150,7 +148,7 @@ class Simulation:
     def insiders(self) -> Iterator[Member]:
         """Return the members of the newest configuration."""
         conf = self.rules.conf
-        known = {*conf.voters, *conf.learners, *conf.outgoing}
+        known = {*conf.voters, *conf.learners}
         return (member for member in self.members.values() if member.id in known)
 
     def outsiders(self) -> Iterator[Member]:
@@ -161,10 +159,7 @@ class Simulation:
     def removed_are_dispensable(self) -> bool:
         """Return whether removed members are not needed any more: a quorum has stored the newest configuration."""
         conf = self.rules.conf
-        for half in (conf.voters, conf.outgoing):
-            if half and sum(self.members[voter].disk.conf == conf for voter in half) <= len(half) // 2:
-                return False
-        return True
+        return sum(self.members[voter].disk.conf == conf for voter in conf.voters) > len(conf.voters) // 2
 
     def counts(self) -> dict[str, int]:
         """Return statistics of the run."""

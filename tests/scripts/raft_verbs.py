@@ -9,8 +9,8 @@ from typing import Any
 
 from coord.server.consensus import CONF_CHANGE, ConfState, Entry, Ready
 from coord.server.raft.core import Kind, Message
-from coord.server.raft.tracker import ChangeKind, ConfChange, Transition
-from tests.spec.raft.group import Group, Member, change
+from coord.server.raft.tracker import ChangeKind, ConfChange
+from tests.spec.raft.group import Group, Member
 
 CHANGES = {
     "add": ChangeKind.ADD_VOTER,
@@ -78,8 +78,9 @@ class Interpreter:
                 node.report_unreachable(int(peer))
             case "snapshot", [peer, outcome]:  # snapshot 1 2 arrived | snapshot 1 2 failed
                 node.report_snapshot(int(peer), ok=outcome == "arrived")
-            case "change", _:  # change 1 add=4 remove=1 [explicit | implicit]; without changes: leave a joint one
-                return "" if node.propose_conf_change(asked_change(words)) else "dropped"
+            case "change", [word]:  # change 1 add=4
+                kind, peer = word.split("=")
+                return "" if member.change((CHANGES[kind], int(peer))) else "dropped"
             case "compact", [index]:
                 member.storage.create_snapshot(int(index), member.core.tracker.config.to_state())
                 member.storage.compact(int(index))
@@ -157,22 +158,15 @@ class Interpreter:
         return "\n".join(lines)
 
 
-def asked_change(words: list[str]) -> ConfChange:
-    modes = {"explicit": Transition.EXPLICIT, "implicit": Transition.IMPLICIT}
-    transition = next((modes[word] for word in words if word in modes), Transition.AUTO)
-    pairs = [word.split("=") for word in words if "=" in word]
-    return change(*((CHANGES[kind], int(member)) for kind, member in pairs), transition=transition)
-
-
 def name(kind: Kind) -> str:
     return kind.name.lower().replace("_", "-")
 
 
 def entry(one: Entry) -> str:
     if one.kind == CONF_CHANGE:
-        changes = ConfChange.decode(one.data).changes
+        change = ConfChange.decode(one.data)
         names = {kind: word for word, kind in CHANGES.items()}
-        return f"{one.index}/{one.term}({' '.join(f'{names[c.kind]}={c.id}' for c in changes) or 'leave'})"
+        return f"{one.index}/{one.term}({names[change.kind]}={change.id})"
     return f"{one.index}/{one.term}{one.data.decode()}"
 
 
@@ -204,8 +198,6 @@ def shown(message: Message) -> str:
             parts.append(f"{message.snapshot.index}/{message.snapshot.term} {members_of(message.snapshot.conf)}")
         case Kind.READ_INDEX | Kind.READ_INDEX_RESP:
             parts.append(message.context.decode() + (f" at {message.index}" if message.index else ""))
-        case Kind.PROP:
-            parts += [one.data.decode() for one in message.entries]
         case Kind.TRANSFER_LEADER:
             parts.append(f"to {message.hint}")
     return " ".join(parts)
@@ -217,10 +209,7 @@ def round_of(message: Message) -> str:
 
 def members_of(conf: ConfState) -> str:
     text = f"voters {','.join(map(str, conf.voters))}"
-    for word, ids in (("outgoing", conf.outgoing), ("learners", conf.learners), ("later learners", conf.learners_next)):
-        if ids:
-            text += f" {word} {','.join(map(str, ids))}"
-    return text
+    return f"{text} learners {','.join(map(str, conf.learners))}" if conf.learners else text
 
 
 def shown_ready(ready: Ready) -> str:

@@ -46,19 +46,9 @@ def _(stack: contextlib.ExitStack) -> None:
 def _(stack: contextlib.ExitStack) -> None:
     def committed(self: tracker.Tracker) -> int:
         matches = {member: progress.match for member, progress in self.progress.items()}
-        return quorum_index(self.config.incoming | self.config.learners, matches)
+        return quorum_index(self.config.voters | self.config.learners, matches)
 
     swap(stack, tracker.Tracker, "committed", committed)
-
-
-@MUTANTS.enter(
-    "only the new half decides",
-    "in a joint configuration, only the new voters count",
-    "have on disk",
-    seed(28),
-)
-def _(stack: contextlib.ExitStack) -> None:
-    swap(stack, tracker, "joint_quorum_index", lambda incoming, outgoing, values: quorum_index(incoming, values))
 
 
 @MUTANTS.enter(
@@ -97,7 +87,7 @@ def _(stack: contextlib.ExitStack) -> None:
     ),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    swap(stack, membership, "can_propose", lambda core, change: core.tracker.config.joint == change.leaves_joint)
+    swap(stack, membership, "can_propose", lambda core: True)
 
 
 # Snapshots
@@ -186,7 +176,7 @@ def _(stack: contextlib.ExitStack) -> None:
     "the reader's token confirms the leader",
     "etcd #20418: heartbeats contain the token, so responses from before a pause confirm a repeated read",
     "answers a read",
-    seed(83, batching=0.0, **{**STALE_LEADERS, "late": 0.1}),
+    seed(709, batching=0.0, **{**STALE_LEADERS, "late": 0.1}),
 )
 def _(stack: contextlib.ExitStack) -> None:
     def record_response(self: PendingReads, member: int, context: bytes) -> None:

@@ -70,7 +70,7 @@ def _(stack: contextlib.ExitStack) -> None:
     "a vote need not be synced",
     "the hard state is synced for a new term, but not for a vote later in the same term",
     "its disk|votes for",
-    seed(80),
+    seed(298),
 )
 def _(stack: contextlib.ExitStack) -> None:
     plain = RaftNode.ready
@@ -118,7 +118,7 @@ def _(stack: contextlib.ExitStack) -> None:
     "the candidate counts itself before the sync",
     "a sole voter leads before its term is on disk, crashes, and leads the same term again",
     "two leaders",
-    seed(40),
+    seed(71),
 )
 def _(stack: contextlib.ExitStack) -> None:
     plain = election.campaign
@@ -134,7 +134,7 @@ def _(stack: contextlib.ExitStack) -> None:
     "overwritten entries count as stable",
     "a finished sync counts for entries that replaced the written ones meanwhile",
     "behind|have on disk|the log has a gap|Unavailable",
-    seed(51),
+    seed(409),
 )
 def _(stack: contextlib.ExitStack) -> None:
     def stable_to(self: Unstable, index: int, _term: int) -> None:
@@ -175,7 +175,7 @@ def _(stack: contextlib.ExitStack) -> None:
     "a delayed vote, or a delayed acknowledgement of overwritten entries, counts in a later term",
     "two leaders|have on disk",
     seed(
-        44,
+        164,
         voters=3,
         fault_every=30.0,
         faults=("duel", "campaign", "isolate leader"),

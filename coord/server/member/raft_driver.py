@@ -17,7 +17,7 @@ from coord.server.raft import membership, receiving, unknown_senders
 from coord.server.raft.core import Message, Settings
 from coord.server.raft.log import ChangeRefused, MemoryStorage
 from coord.server.raft.node import RaftNode
-from coord.server.raft.tracker import Change, ChangeKind, ConfChange
+from coord.server.raft.tracker import ChangeKind, ConfChange
 from coord.server.storage.wal import Recovered
 
 MESSAGE_BYTES: Final = 512 * 1024
@@ -58,7 +58,7 @@ class RaftDriver(RaftNode):
         """
         if kind == CONF_CHANGE:
             change = ConfChange.decode(data)
-            if not membership.can_propose(self._core, change) or self._yields_leadership(change):
+            if not membership.can_propose(self._core) or self._yields_leadership(change):
                 return False
         return receiving.propose(self._core, kind, data)
 
@@ -81,7 +81,7 @@ class RaftDriver(RaftNode):
 
         Otherwise the remaining members, who ignore a removed member, would have no leader for an election timeout.
         """
-        if self._yielded_in_term == self.term or Change(ChangeKind.REMOVE, self.id) not in change.changes:
+        if self._yielded_in_term == self.term or (change.kind, change.id) != (ChangeKind.REMOVE, self.id):
             return False
         self._yielded_in_term = self.term  # only once: if nobody takes over, the leader is removed anyway
         to = self.successor()
@@ -98,7 +98,7 @@ class RaftDriver(RaftNode):
 
     def encode_change(self, kind: str, member: int, context: bytes) -> bytes:
         """Encode a change of one member; see `Consensus`."""
-        return ConfChange((Change(_KINDS[kind], member),), context=context).encode()
+        return ConfChange(_KINDS[kind], member, context).encode()
 
     def change_context(self, data: bytes) -> bytes:
         """The context of an encoded membership change."""

@@ -427,9 +427,6 @@ def _conf(conf: ConfState) -> Conf:
     return Conf(
         voters=conf.voters,
         learners=conf.learners,
-        outgoing=conf.outgoing,
-        learners_next=conf.learners_next,
-        auto_leave=conf.auto_leave,
     )
 
 
@@ -472,8 +469,5 @@ def _mark(wire: Mark) -> SnapshotMetadata:
         ConfState(
             tuple(conf.voters),
             tuple(conf.learners),
-            tuple(conf.outgoing),
-            tuple(conf.learners_next),
-            conf.auto_leave,
         ),
     )

@@ -14,7 +14,7 @@ from typing import Any
 from coord.server.consensus import Entry, ReadState, Role, SnapshotMetadata
 from coord.server.invariant import invariant
 from coord.server.raft.log import Log, Storage
-from coord.server.raft.tracker import Config, Tracker, joint_quorum_index
+from coord.server.raft.tracker import Config, Tracker, quorum_index
 
 # --- Messages
 
@@ -39,7 +39,7 @@ class Kind(IntEnum):
 
 
 FORWARDED = frozenset((Kind.PROP, Kind.READ_INDEX))
-"""Requests that a follower forwards to the leader. They carry term 0, because they do not belong to a term."""
+"""Requests that a follower forwards to the leader. Raft ignores their term, and leaves `PROP` to its caller."""
 
 RESPONSES = frozenset((Kind.APP_RESP, Kind.VOTE_RESP, Kind.HEARTBEAT_RESP, Kind.PRE_VOTE_RESP))
 """Responses are accepted only from current members. A removed member may still send them, even with a later term."""
@@ -65,7 +65,7 @@ class Message:
         to: Id of the receiver.
         sender: Id of the member that created the message. A forwarded `READ_INDEX` keeps it, so that the response goes
             there directly.
-        term: The sender's term; 0 for `FORWARDED` kinds. A pre-vote request carries the term after the sender's.
+        term: The sender's term; 0 for `READ_INDEX`. A pre-vote request carries the term after the sender's.
         log_term: Term of the entry at `index` (`APP`, `VOTE`, `PRE_VOTE`), at `hint` (rejecting `APP_RESP`) or at
             `commit` (rejecting `VOTE_RESP` and `PRE_VOTE_RESP`).
         index: `APP`: index of the entry before `entries`. `APP_RESP`: last matching index, or the rejected one.
@@ -111,14 +111,12 @@ class Settings:
             disturb the cluster with a higher term.
         check_quorum: A leader that hears from no quorum for `election_tick` steps down. Members that heard from a
             leader within that time ignore vote requests.
-        lease_reads: Answer reads without asking a quorum, relying on the leader lease. Not safe if clocks drift.
         max_message_size: Size of the entries in one message. A single entry is always sent.
         max_committed_size: Size of the committed entries in one `Ready`; 0 means `max_message_size`. A single entry is
             always returned.
         max_uncommitted_size: Size of the leader's proposals that are not applied yet.
         max_inflight_messages: Number of unacknowledged messages with entries for each follower.
         max_inflight_size: Size of the entries in these messages.
-        forward_proposals: Whether followers forward proposals to the leader.
         step_down_on_removal: Whether a leader steps down when it applies its own removal or demotion.
         validate_changes: Reject overlapping configuration changes. Disable it only if the caller ensures this.
         applied: Index of the last entry that the state machine has applied.
@@ -130,13 +128,11 @@ class Settings:
     heartbeat_tick: int = 1
     pre_vote: bool = True
     check_quorum: bool = True
-    lease_reads: bool = False
     max_message_size: int = 1 << 20
     max_committed_size: int = 0
     max_uncommitted_size: int = 0
     max_inflight_messages: int = 512
     max_inflight_size: int = 0
-    forward_proposals: bool = True
     step_down_on_removal: bool = False
     validate_changes: bool = True
     applied: int = 0
@@ -156,7 +152,6 @@ class Settings:
             "max_inflight_size must be 0 or at least max_message_size": 0
             < self.max_inflight_size
             < self.max_message_size,
-            "lease_reads needs check_quorum": self.lease_reads and not self.check_quorum,
             "sizes and applied must not be negative": min(
                 self.max_committed_size, self.max_uncommitted_size, self.max_inflight_size, self.applied
             )
@@ -194,7 +189,6 @@ class Core:
         reads: Reads that wait until the leader has confirmed its leadership.
         broadcast_due: Whether followers must be sent new entries or a new commit index. They are sent when the next
             `Ready` is built, so that several proposals and responses share one message.
-        forwarded: Proposals to be forwarded to the leader with the next `Ready`.
         read_states: For the next `Ready`.
         messages: For the next `Ready`.
         messages_after_sync: For the next `Ready`.
@@ -222,7 +216,6 @@ class Core:
         self.uncommitted_size = 0
         self.reads = PendingReads()
         self.broadcast_due = False
-        self.forwarded: list[Entry] = []
         self.read_states: list[ReadState] = []
         self.messages: list[Message] = []
         self.messages_after_sync: list[Message] = []
@@ -322,6 +315,6 @@ class PendingReads:
         if not self.rounds:
             return
         self._responses[leader] = self._number
-        number = joint_quorum_index(config.incoming, config.outgoing, self._responses)
+        number = quorum_index(config.voters, self._responses)
         while self.rounds and self.rounds[0].number <= number:
             yield self.rounds.popleft()

@@ -21,10 +21,10 @@ def propose(core: Core, data: bytes) -> bool:
     If the change is not possible now, an empty entry is appended instead.
     """
     try:
-        change = ConfChange.decode(data)
+        ConfChange.decode(data)
     except ChangeRefused:
         return False
-    if core.settings.validate_changes and not can_propose(core, change):
+    if core.settings.validate_changes and not can_propose(core):
         return replication.append(core, NORMAL, b"")
     if not replication.append(core, CONF_CHANGE, data):
         return False
@@ -32,18 +32,9 @@ def propose(core: Core, data: bytes) -> bool:
     return True
 
 
-def can_propose(core: Core, change: ConfChange) -> bool:
-    """Return whether no other change is pending, and `change` leaves a joint configuration exactly if there is one."""
-    return core.pending_change <= core.log.applied and core.tracker.config.joint == change.leaves_joint
-
-
-def leave_joint(core: Core) -> None:
-    """Propose to leave a joint configuration once it is applied. A new leader does so, too.
-
-    This is called with every `Ready`, because proposals are rejected during a leadership transfer.
-    """
-    if core.log.applied >= core.pending_change and not core.transferee:
-        propose(core, ConfChange().encode())
+def can_propose(core: Core) -> bool:
+    """Return whether no other change is pending."""
+    return core.pending_change <= core.log.applied
 
 
 def apply(core: Core, change: ConfChange) -> ConfState:

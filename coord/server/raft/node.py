@@ -177,9 +177,9 @@ class RaftNode:
         election.start_campaign(self._core, pre_vote=self._core.settings.pre_vote)
 
     def forget_leader(self) -> None:
-        """Let a follower that knows its leader to be gone vote at once. Ignored with lease reads, which rely on it."""
+        """Let a follower that knows its leader to be gone vote at once."""
         core = self._core
-        if core.role is Role.FOLLOWER and not core.settings.lease_reads:
+        if core.role is Role.FOLLOWER:
             core.leader = 0
 
     def report_unreachable(self, member: int) -> None:
@@ -200,7 +200,7 @@ class RaftNode:
         core, log = self._core, self._core.log
         if log.unstable.entries or log.committed != self._last_hard_state.commit:  # the most frequent reasons first
             return True
-        if core.broadcast_due or core.reads.queued or core.forwarded:
+        if core.broadcast_due or core.reads.queued:
             self._build_messages()
         return bool(
             log.max_appliable_index() > log.applied
@@ -222,7 +222,7 @@ class RaftNode:
         """
         invariant(self._current_ready is None, "ready was called before the previous batch was advanced")
         core, log, last = self._core, self._core.log, self._last_hard_state
-        if core.broadcast_due or core.reads.queued or core.forwarded:
+        if core.broadcast_due or core.reads.queued:
             self._build_messages()
         entries, snapshot = log.unstable.entries[:], log.unstable.snapshot
         vote_changed = core.term != last.term or core.vote != last.vote
@@ -275,8 +275,6 @@ class RaftNode:
         if core.role is Role.LEADER:
             if ready.entries:
                 replication.acknowledge_self(core)
-            if core.tracker.config.auto_leave:
-                membership.leave_joint(core)
         elif ready.hard_state is not None and self._is_own_vote(ready.hard_state):
             election.count_own_vote(core)
 
@@ -289,8 +287,6 @@ class RaftNode:
                 replication.broadcast(core)
         if core.reads.queued:
             reading.begin_round(core)
-        if core.forwarded:
-            receiving.forward(core)
 
     def _is_own_vote(self, durable: HardState) -> bool:
         return durable.term == self._core.term and durable.vote == self._core.id

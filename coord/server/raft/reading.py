@@ -33,7 +33,7 @@ def begin_round(core: Core) -> None:
     reads, index = core.reads, core.log.committed
     if not reads.queued or not core.committed_in_term:
         return
-    if core.settings.lease_reads or core.tracker.sole_voter == core.id:
+    if core.tracker.sole_voter == core.id:
         requests, reads.queued = reads.queued, []
         for request in requests:
             _answer(core, request, index)

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from coord.server.consensus import CONF_CHANGE, Entry, Role, SnapshotMetadata
+from coord.server.consensus import CONF_CHANGE, Role, SnapshotMetadata
 from coord.server.invariant import invariant
 from coord.server.raft import election, membership, reading, replication
 from coord.server.raft.core import FORWARDED, RESPONSES, Core, Kind, Message, ReadRequest
-from coord.server.raft.log import limit_size
 from coord.server.raft.roles import become_follower
 from coord.server.raft.tracker import Config, Progress, ProgressState
 
@@ -83,29 +82,10 @@ def _answer_earlier_term(core: Core, message: Message) -> None:
 
 
 def propose(core: Core, kind: int, data: bytes) -> bool:
-    """Append an entry to the leader's log, or forward it to the leader. Returns False if the proposal was dropped."""
-    if core.role is Role.LEADER:
-        if core.transferee or core.id not in core.tracker.progress:  # transferring leadership, or removed
-            return False
-        return membership.propose(core, data) if kind == CONF_CHANGE else replication.append(core, kind, data)
-    if not core.leader or not core.settings.forward_proposals:
+    """Append an entry to the leader's log. Returns False if the proposal was dropped, as it is by any other member."""
+    if core.role is not Role.LEADER or core.transferee or core.id not in core.tracker.progress:
         return False
-    core.forwarded.append(Entry(0, 0, kind, data))
-    return True
-
-
-def forward(core: Core) -> None:
-    """Send the queued proposals to the leader. They are dropped if there is none any more."""
-    entries, core.forwarded = core.forwarded, []
-    while entries and core.leader:
-        batch = limit_size(entries, core.settings.max_message_size)
-        core.messages.append(Message(Kind.PROP, core.leader, core.id, entries=batch))
-        entries = entries[len(batch) :]
-
-
-def _on_proposals(core: Core, message: Message) -> None:
-    for entry in message.entries:
-        propose(core, entry.kind, entry.data)
+    return membership.propose(core, data) if kind == CONF_CHANGE else replication.append(core, kind, data)
 
 
 def _on_read_index(core: Core, message: Message) -> None:
@@ -266,7 +246,6 @@ _ALL_ROLES: dict[Kind, _Handler] = {
     Kind.SNAP: on_snapshot,
     Kind.VOTE: election.on_vote_request,
     Kind.PRE_VOTE: election.on_vote_request,
-    Kind.PROP: _on_proposals,
     Kind.READ_INDEX: _on_read_index,
     Kind.TRANSFER_LEADER: election.on_transfer,
 }

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from enum import Enum, IntEnum
 
 from coord.server.consensus import ConfState
@@ -42,7 +42,7 @@ class Tracker:
             member: known.get(member) or self._new_progress(max(last_index, 1), recent_active=True)
             for member in sorted(config.members)
         }
-        self.sole_voter = min(config.incoming) if len(config.incoming) == 1 and not config.joint else 0
+        self.sole_voter = min(config.voters) if len(config.voters) == 1 else 0
         self.sole_member = self.sole_voter if len(self.progress) == 1 else 0
 
     def _new_progress(self, next_index: int, *, recent_active: bool) -> Progress:
@@ -55,20 +55,19 @@ class Tracker:
 
     def committed(self) -> int:
         """Return the last index that a quorum has in its logs."""
-        config = self.config
         if self.sole_voter:
             return self.progress[self.sole_voter].match
         matches = {member: progress.match for member, progress in self.progress.items()}
-        return joint_quorum_index(config.incoming, config.outgoing, matches)
+        return quorum_index(self.config.voters, matches)
 
     def election_result(self) -> VoteResult:
         """Return the result of the votes received so far."""
-        return joint_vote_result(self.config.incoming, self.config.outgoing, self.votes)
+        return vote_result(self.config.voters, self.votes)
 
     def quorum_active(self) -> bool:
         """Return whether a quorum has responded recently."""
         active = {member: progress.recent_active for member, progress in self.progress.items()}
-        return all(vote_result(half, active) is VoteResult.WON for half in (self.config.incoming, self.config.outgoing))
+        return vote_result(self.config.voters, active) is VoteResult.WON
 
 
 # --- Progress of one member
@@ -232,9 +231,8 @@ class Inflights:
 
 # --- Configuration changes
 
-_VERSION = 1
-_HEAD = struct.Struct("<BBH")
-_CHANGE = struct.Struct("<BQ")
+_HEADER = b"\x01\x00\x01\x00"  # the version of the encoding
+_CHANGE = struct.Struct("<4sBQ")
 
 
 class ChangeKind(IntEnum):
@@ -246,58 +244,23 @@ class ChangeKind(IntEnum):
     ADD_LEARNER = 3
 
 
-class Transition(IntEnum):
-    """Whether a change goes through a joint configuration, numbered as in raftpb.
-
-    AUTO changes a single member directly and treats any other change as IMPLICIT. IMPLICIT enters a joint
-    configuration, which the leader leaves by itself. EXPLICIT enters one that lasts until an empty change is proposed.
-    """
-
-    AUTO = 0
-    IMPLICIT = 1
-    EXPLICIT = 2
-
-
-@dataclass(frozen=True, slots=True)
-class Change:
-    """The change of the member `id`. UPDATE concerns only the state machine and has no effect here."""
-
-    kind: ChangeKind
-    id: int
-
-
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """A configuration change. Without `changes` it leaves a joint configuration.
+    """A change of one member. Any majority before it then overlaps with any majority after it.
 
     Attributes:
-        changes: Changes of single members, made one after the other.
-        transition: Whether to use a joint configuration.
+        kind: What changes. UPDATE concerns only the state machine and has no effect here.
+        id: Id of the member.
         context: Additional data for the state machine.
     """
 
-    changes: tuple[Change, ...] = ()
-    transition: Transition = Transition.AUTO
+    kind: ChangeKind
+    id: int
     context: bytes = b""
 
-    @property
-    def leaves_joint(self) -> bool:
-        return not self.changes
-
-    @property
-    def enters_joint(self) -> bool:
-        return len(self.changes) > 1 or (bool(self.changes) and self.transition is not Transition.AUTO)
-
-    @property
-    def auto_leave(self) -> bool:
-        return self.transition is not Transition.EXPLICIT
-
     def encode(self) -> bytes:
-        """Return the data of the log entry. It is empty for a plain leave, so that no size limit can reject it."""
-        if not self.changes and not self.context:
-            return b""
-        head = _HEAD.pack(_VERSION, self.transition, len(self.changes))
-        return head + b"".join(_CHANGE.pack(change.kind, change.id) for change in self.changes) + self.context
+        """Return the data of the log entry."""
+        return _CHANGE.pack(_HEADER, self.kind, self.id) + self.context
 
     @staticmethod
     def decode(data: bytes) -> ConfChange:
@@ -306,47 +269,25 @@ class ConfChange:
         Raises:
             ChangeRefused: If the data is invalid or of an unknown version.
         """
-        if not data:
-            return ConfChange()
         try:
-            version, transition, count = _HEAD.unpack_from(data)
-            end = _HEAD.size + count * _CHANGE.size
-            pairs = list(_CHANGE.iter_unpack(data[_HEAD.size : end]))
-            changes = tuple(Change(ChangeKind(kind), member) for kind, member in pairs)
-            change = ConfChange(changes, Transition(transition), data[end:])
+            header, kind, member = _CHANGE.unpack_from(data)
+            change = ConfChange(ChangeKind(kind), member, data[_CHANGE.size :])
         except (struct.error, ValueError) as error:
             raise ChangeRefused(f"not a configuration change: {error}") from error
-        if version != _VERSION or len(changes) != count:
-            raise ChangeRefused(f"a truncated configuration change, or one of the unknown version {version}")
+        if header != _HEADER:
+            raise ChangeRefused(f"a configuration change of the unknown version {header.hex()}")
         return change
 
 
 # --- Configuration
 
-Ids = frozenset[int]
-_EMPTY: Ids = frozenset()
-
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """An immutable configuration.
+    """An immutable configuration. Learners receive the log but do not vote."""
 
-    Learners are voters in neither half of a joint configuration. `learners_next` are voters of the outgoing half.
-
-    Attributes:
-        incoming: Voters. In a joint configuration, the voters of the new one.
-        outgoing: Voters of the old configuration while it is joint, else empty.
-        learners: Members that receive the log but do not vote.
-        learners_next: Outgoing voters that become learners when the joint configuration is left. Until then they still
-            vote, and a learner must not.
-        auto_leave: Whether the leader leaves the joint configuration by itself.
-    """
-
-    incoming: Ids = _EMPTY
-    outgoing: Ids = _EMPTY
-    learners: Ids = _EMPTY
-    learners_next: Ids = _EMPTY
-    auto_leave: bool = False
+    voters: frozenset[int] = frozenset()
+    learners: frozenset[int] = frozenset()
 
     @staticmethod
     def from_state(state: ConfState) -> Config:
@@ -355,35 +296,18 @@ class Config:
         Raises:
             ChangeRefused: If the state is inconsistent.
         """
-        return Config(
-            frozenset(state.voters),
-            frozenset(state.outgoing),
-            frozenset(state.learners),
-            frozenset(state.learners_next),
-            state.auto_leave,
-        )._validated()
+        config = Config(frozenset(state.voters), frozenset(state.learners))
+        if config.learners & config.voters:
+            raise ChangeRefused("a learner is also a voter")
+        return config
 
     @property
-    def voters(self) -> Ids:
-        return self.incoming | self.outgoing
-
-    @property
-    def members(self) -> Ids:
-        return self.incoming | self.outgoing | self.learners | self.learners_next
-
-    @property
-    def joint(self) -> bool:
-        return bool(self.outgoing)
+    def members(self) -> frozenset[int]:
+        return self.voters | self.learners
 
     def to_state(self) -> ConfState:
         """Return the configuration in the form in which it is stored and sent."""
-        return ConfState(
-            tuple(sorted(self.incoming)),
-            tuple(sorted(self.learners)),
-            tuple(sorted(self.outgoing)),
-            tuple(sorted(self.learners_next)),
-            self.auto_leave,
-        )
+        return ConfState(tuple(sorted(self.voters)), tuple(sorted(self.learners)))
 
     def with_change(self, change: ConfChange) -> Config:
         """Return the configuration after `change`.
@@ -391,79 +315,19 @@ class Config:
         Raises:
             ChangeRefused: If the change is not possible from this configuration.
         """
-        if change.leaves_joint:
-            return self._leave_joint()
-        if change.enters_joint:
-            return self._enter_joint(change.changes, change.auto_leave)
-        return self._change_directly(change.changes)
-
-    def _change_directly(self, changes: Iterable[Change]) -> Config:
-        if self.joint:
-            raise ChangeRefused("a joint configuration must be left first")
-        changed = self._with_changes(changes)
-        if len(changed.incoming ^ self.incoming) > 1:
-            raise ChangeRefused("more than one voter changes without a joint configuration")
-        return changed._validated()
-
-    def _enter_joint(self, changes: Iterable[Change], auto_leave: bool) -> Config:
-        if self.joint:
-            raise ChangeRefused("the configuration is joint already")
-        if not self.incoming:
-            raise ChangeRefused("a configuration without voters cannot become joint")
-        joint = replace(self, outgoing=self.incoming)._with_changes(changes)
-        return replace(joint, auto_leave=auto_leave)._validated()
-
-    def _leave_joint(self) -> Config:
-        if not self.joint:
-            raise ChangeRefused("the configuration is not joint")
-        return Config(incoming=self.incoming, learners=self.learners | self.learners_next)._validated()
-
-    def _with_changes(self, changes: Iterable[Change]) -> Config:
-        config = self
-        for change in changes:
-            config = config._with_one_change(change)
-        if not config.incoming:
-            raise ChangeRefused("no voter would be left")
-        return config
-
-    def _with_one_change(self, change: Change) -> Config:
         if change.id == 0:
             raise ChangeRefused("no member has the id 0")
-        one = frozenset((change.id,))
         if change.kind is ChangeKind.UPDATE:
             return self
-        if change.kind is ChangeKind.ADD_LEARNER and one <= self.learners:
-            return self
-        without = replace(
-            self,
-            incoming=self.incoming - one,
-            learners=self.learners - one,
-            learners_next=self.learners_next - one,
-        )
-        if change.kind is ChangeKind.ADD_VOTER:
-            return replace(without, incoming=without.incoming | one)
-        if change.kind is ChangeKind.REMOVE:
-            return without
-        if one <= self.outgoing:
-            return replace(without, learners_next=without.learners_next | one)
-        return replace(without, learners=without.learners | one)
-
-    def _validated(self) -> Config:
-        if self.learners & self.voters:
-            raise ChangeRefused("a learner is also a voter")
-        if not self.learners_next <= self.outgoing:
-            raise ChangeRefused("a member of learners_next is not an outgoing voter")
-        if self.learners_next & self.incoming:
-            raise ChangeRefused("a member of learners_next is also an incoming voter")
-        if self.auto_leave and not self.joint:
-            raise ChangeRefused("auto_leave is set, but the configuration is not joint")
-        return self
+        one = {change.id}
+        voters = self.voters | one if change.kind is ChangeKind.ADD_VOTER else self.voters - one
+        learners = self.learners | one if change.kind is ChangeKind.ADD_LEARNER else self.learners - one
+        if not voters:
+            raise ChangeRefused("no voter would be left")
+        return Config(voters, learners)
 
 
 # --- Quorums
-
-NO_LIMIT = 1 << 64
-"""The quorum index of an empty set of voters. It never holds back the other half of a joint configuration."""
 
 
 class VoteResult(Enum):
@@ -476,8 +340,6 @@ class VoteResult(Enum):
 
 def quorum_index(voters: Collection[int], indexes: Mapping[int, int]) -> int:
     """Return the largest index that a majority of `voters` has reached. A missing index counts as 0."""
-    if not voters:
-        return NO_LIMIT
     if len(voters) == 1:
         (only,) = voters
         return indexes.get(only, 0)
@@ -485,24 +347,11 @@ def quorum_index(voters: Collection[int], indexes: Mapping[int, int]) -> int:
     return reached[(len(reached) - 1) // 2]
 
 
-def joint_quorum_index(incoming: Collection[int], outgoing: Collection[int], indexes: Mapping[int, int]) -> int:
-    """Return the largest index that a majority of both halves has reached."""
-    return min(quorum_index(incoming, indexes), quorum_index(outgoing, indexes))
-
-
 def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
-    """Return the result of `votes`. Without voters the vote is won."""
-    needed = len(voters) // 2 + 1 if voters else 0
+    """Return the result of `votes`."""
+    needed = len(voters) // 2 + 1
     granted = sum(votes.get(voter, False) for voter in voters)
     missing = sum(voter not in votes for voter in voters)
     if granted >= needed:
         return VoteResult.WON
     return VoteResult.PENDING if granted + missing >= needed else VoteResult.LOST
-
-
-def joint_vote_result(incoming: Collection[int], outgoing: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
-    """Return the result of a vote that must be won in both halves."""
-    results = {vote_result(incoming, votes), vote_result(outgoing, votes)}
-    if VoteResult.LOST in results:
-        return VoteResult.LOST
-    return VoteResult.PENDING if VoteResult.PENDING in results else VoteResult.WON

@@ -349,8 +349,7 @@ class Wal:
 #   metadata    format 2, reserved 2, salt 4, cluster id 8, member id 8; the first record of a segment
 #   entry       term 8, index 8, data; the detail is the kind of the entry
 #   hard state  term 8, vote 8, commit 8
-#   mark        index 8, term 8, voters 4, learners 4, ids 8 each; in a joint configuration also
-#               outgoing voters 4, next learners 4, auto leave 8, ids 8 each
+#   mark        index 8, term 8, voters 4, learners 4, ids 8 each
 #
 # A frame is recovered completely or not at all. Its body ends in padding that is never zero, so a frame that was cut
 # off cannot look complete. Its CRC continues the CRC of the previous frame, also across segments, so a missing frame is
@@ -372,7 +371,6 @@ _METADATA = struct.Struct("<BBHIHHIQQ")
 _ENTRY = struct.Struct("<BBHIQQ")
 _HARD_STATE = struct.Struct("<BBHIQQQ")
 _MARK = struct.Struct("<BBHIQQII")
-_JOINT = struct.Struct("<IIQ")
 
 KIND_METADATA = 1
 KIND_ENTRY = 2
@@ -497,28 +495,15 @@ def encode_hard_state(state: HardState) -> bytes:
 def encode_mark(mark: SnapshotMetadata) -> bytes:
     """Return the record of `mark`."""
     conf = mark.conf
-    rest = _pack_ids(*conf.voters, *conf.learners)
-    if conf.outgoing:
-        rest += _JOINT.pack(len(conf.outgoing), len(conf.learners_next), conf.auto_leave)
-        rest += _pack_ids(*conf.outgoing, *conf.learners_next)
+    rest = struct.pack(f"<{len(conf.voters) + len(conf.learners)}Q", *conf.voters, *conf.learners)
     payload = _MARK.size - _RECORD.size + len(rest)
     return _MARK.pack(KIND_MARK, 0, 0, payload, mark.index, mark.term, len(conf.voters), len(conf.learners)) + rest
 
 
-def _pack_ids(*ids: int) -> bytes:
-    return struct.pack(f"<{len(ids)}Q", *ids)
-
-
-def _decode_mark(data: bytes, head: int, end: int) -> SnapshotMetadata:
+def _decode_mark(data: bytes, head: int) -> SnapshotMetadata:
     _, _, _, _, index, term, voters, learners = _MARK.unpack_from(data, head)
     ids = struct.unpack_from(f"<{voters + learners}Q", data, head + _MARK.size)
-    joint = head + _MARK.size + 8 * len(ids)
-    if joint == end:
-        return SnapshotMetadata(index, term, ConfState(ids[:voters], ids[voters:]))
-    outgoing, learners_next, auto_leave = _JOINT.unpack_from(data, joint)
-    others = struct.unpack_from(f"<{outgoing + learners_next}Q", data, joint + _JOINT.size)
-    conf = ConfState(ids[:voters], ids[voters:], others[:outgoing], others[outgoing:], bool(auto_leave))
-    return SnapshotMetadata(index, term, conf)
+    return SnapshotMetadata(index, term, ConfState(ids[:voters], ids[voters:]))
 
 
 def encode_entries(entries: Sequence[Entry], into: list[bytes]) -> None:
@@ -557,7 +542,7 @@ def _decode_record(data: bytes, kind: int, detail: int, start: int, end: int) ->
         if kind == KIND_HARD_STATE:
             return HardState(*_HARD_STATE.unpack_from(data, head)[4:])
         if kind == KIND_MARK:
-            return _decode_mark(data, head, end)
+            return _decode_mark(data, head)
         if kind == KIND_METADATA:
             _, _, _, _, version, _, salt, cluster, member = _METADATA.unpack_from(data, head)
             return Metadata(cluster, member, version, salt)

@@ -9,7 +9,7 @@ from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardSt
 from coord.server.raft.core import Kind, Message, Settings
 from coord.server.raft.log import MemoryStorage
 from coord.server.raft.node import RaftNode
-from coord.server.raft.tracker import Change, ChangeKind, ConfChange, Transition
+from coord.server.raft.tracker import ChangeKind, ConfChange
 
 FOLLOWER, PRE_CANDIDATE, CANDIDATE, LEADER = Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE, Role.LEADER
 E = 10
@@ -170,9 +170,9 @@ class Member:
         assert self.node.propose(data)
         return self.work()
 
-    def change(self, *changes: tuple[ChangeKind, int], transition: Transition = Transition.AUTO) -> bool:
+    def change(self, one: tuple[ChangeKind, int]) -> bool:
         """Propose a configuration change."""
-        return self.node.propose_conf_change(change(*changes, transition=transition))
+        return self.node.propose_conf_change(change(one))
 
     def tick(self, count: int = 1) -> list[Message]:
         sent = []
@@ -182,8 +182,8 @@ class Member:
         return sent
 
 
-def change(*changes: tuple[ChangeKind, int], transition: Transition = Transition.AUTO) -> ConfChange:
-    return ConfChange(tuple(Change(*one) for one in changes), transition)
+def change(one: tuple[ChangeKind, int]) -> ConfChange:
+    return ConfChange(*one)
 
 
 def of(kind: Kind, messages: Iterable[Message]) -> list[Message]:

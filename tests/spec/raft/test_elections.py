@@ -365,13 +365,10 @@ def test_s027_a_candidate_catches_up_with_the_winner(kind):
     assert (group[3].role, group[3].terms) == (FOLLOWER, group[1].terms)
 
 
-@pytest.mark.parametrize(
-    "changing", [change((ChangeKind.ADD_VOTER, 4)), change((ChangeKind.ADD_VOTER, 4), (ChangeKind.ADD_VOTER, 5))]
-)
-def test_s028_no_campaign_before_a_change_is_applied(changing):
+def test_s028_no_campaign_before_a_change_is_applied():
     """With one entry per Ready, the search for the change takes several steps."""
     member = Member(max_committed_size=1)
-    log = [*entries(1, 1, data=b"x"), Entry(1, 2, CONF_CHANGE, changing.encode())]
+    log = [*entries(1, 1, data=b"x"), Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_VOTER, 4)).encode())]
     member.hear(Kind.APP, 2, 1, entries=log)
     member.tell(Kind.HEARTBEAT, 2, 1, commit=2)
     held = member.take()

@@ -144,13 +144,10 @@ def test_s043_after_forget_leader_a_member_votes(better):
     assert answer.reject is not better
 
 
-def test_s043_forget_leader_is_ignored_by_leaders_and_with_lease_reads():
+def test_s043_forget_leader_is_ignored_by_leaders_and_candidates():
     leader = Member().lead()
     leader.node.forget_leader()
     assert (leader.role, leader.node.leader) == (LEADER, 1)
-    leased = Member(check_quorum=True, lease_reads=True).follow(2, 1)
-    leased.node.forget_leader()
-    assert leased.node.leader == 2
     candidate = Member()
     candidate.node.campaign()
     candidate.node.forget_leader()

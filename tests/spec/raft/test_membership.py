@@ -8,27 +8,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, Entry
+from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState
 from coord.server.raft.core import Kind
 from coord.server.raft.log import ChangeRefused
 from coord.server.raft.tracker import (
-    NO_LIMIT,
-    Change,
     ChangeKind,
     ConfChange,
     Config,
     ProgressState,
-    Transition,
     VoteResult,
-    joint_quorum_index,
-    joint_vote_result,
     quorum_index,
     vote_result,
 )
-from tests.spec.raft.group import CANDIDATE, FOLLOWER, LEADER, E, Group, Member, change, of
+from tests.spec.raft.group import FOLLOWER, LEADER, E, Group, Member, change, of
 
 ADD, REMOVE, UPDATE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.UPDATE, ChangeKind.ADD_LEARNER
-IMPLICIT, EXPLICIT = Transition.IMPLICIT, Transition.EXPLICIT
 
 
 def kinds(member):
@@ -136,80 +130,6 @@ def test_s118_the_same_change_twice():
         assert member.node.apply_conf_change(change((ADD, 4))) == ConfState((1, 2, 3, 4))
 
 
-def test_s119_a_joint_change_needs_both_majorities_and_ends_by_itself():
-    group = settled(5, voters=3)
-    member = group[1]
-    group.cut(1, 4)
-    group.cut(1, 5)
-    member.change((REMOVE, 2), (REMOVE, 3), (ADD, 4), (ADD, 5))
-    group.settle()
-    for number in range(5):
-        member.node.propose(b"%d" % number)
-    group.settle()
-    assert member.core.tracker.config.to_state() == ConfState((1, 4, 5), (), (1, 2, 3), (), True)
-    assert member.data() == [], "no majority of the incoming half"
-    group.heal()
-    group.tick(1)
-    group.tick(1)
-    assert member.core.tracker.config.to_state() == ConfState((1, 4, 5))
-    assert member.data() == [b"0", b"1", b"2", b"3", b"4"]
-    assert kinds(member).count(CONF_CHANGE) == 2
-
-
-@pytest.mark.parametrize("transition", [IMPLICIT, EXPLICIT])
-def test_s120_implicit_and_explicit_transitions(transition):
-    group = settled(3, voters=1)
-    member = group[1]
-    member.change((ADD, 2), transition=transition)
-    group.settle()
-    group.tick(1)
-    if transition is IMPLICIT:
-        assert member.core.tracker.config.to_state() == ConfState((1, 2))
-        return
-    assert member.core.tracker.config.to_state() == ConfState((1, 2), (), (1,))
-    member.change((ADD, 3))
-    group.settle()
-    assert (kinds(member)[-1], member.core.tracker.config.joint) == (NORMAL, True), "refused while joint"
-    member.node.propose_conf_change(ConfChange())
-    group.settle()
-    assert member.core.tracker.config.to_state() == ConfState((1, 2))
-    member.node.propose_conf_change(ConfChange())
-    assert kinds(member)[-1] == NORMAL, "there is nothing to leave"
-
-
-def test_s121_a_joint_configuration_is_left_once():
-    member = Member(voters=(1, 2), max_uncommitted_size=10).lead()
-    member.ack(2)
-    member.node.propose(b"12345678")
-    member.change((ADD, 3), (ADD, 4), transition=IMPLICIT)
-    assert kinds(member) == [NORMAL, NORMAL], "over the limit"
-    member.work()
-    member.ack(2)
-    member.change((ADD, 3), (ADD, 4))
-    member.work()
-    member.ack(2)
-    for _ in range(5):
-        member.node.propose(b"12345678")
-        member.work()
-    assert member.core.uncommitted_size > 0
-    left = [entry for entry in member.log() if entry.kind == CONF_CHANGE and not entry.data]
-    assert len(left) == 1, "it has no payload that a limit could refuse"
-
-
-def test_s121_the_next_leader_leaves_the_joint_configuration():
-    group = settled(4, voters=3)
-    group.lost = lambda m: any(entry.kind == CONF_CHANGE and not entry.data for entry in m.entries)
-    group[1].change((ADD, 4), transition=IMPLICIT)
-    group.settle()
-    group.tick(1)
-    assert [member.core.tracker.config.joint for member in group] == [True, True, True, False], "n4 has heard nothing"
-    group.heal()
-    group.isolate(1)
-    group.campaign(2)
-    assert group[2].role is LEADER
-    assert group[2].core.tracker.config.to_state() == ConfState((1, 2, 3, 4))
-
-
 @pytest.mark.parametrize("steps_down", [False, True])
 def test_s122_a_leader_that_is_removed(steps_down):
     member = Member(step_down_on_removal=steps_down).lead()
@@ -228,24 +148,6 @@ def test_s122_a_leader_that_is_removed(steps_down):
     assert member.data() == [], "it does not count itself"
     member.ack(3, 3)
     assert member.data() == [b"bar"]
-
-
-def test_s123_a_leader_is_replaced_in_one_change():
-    group = settled(4, voters=3)
-    group[1].change((ADD, 4), (REMOVE, 1), transition=EXPLICIT)
-    group.settle()
-    group.tick(1)
-    group[1].node.transfer_leadership(4)
-    group.settle()
-    assert group[4].role is LEADER
-    group[4].node.propose_conf_change(ConfChange())
-    group.settle()
-    group.tick(4)
-    assert group[4].core.tracker.config.to_state() == ConfState((2, 3, 4))
-    group[1].hear(Kind.HEARTBEAT, 4, commit=group[4].commit)
-    before = group[1].term
-    group.tick(1, 3 * E)
-    assert (group[1].role, group[1].term, group[4].role) == (FOLLOWER, before, LEADER)
 
 
 def test_s124_a_new_voter_catches_up_with_a_snapshot():
@@ -288,7 +190,7 @@ def test_a_refused_change_has_no_effect():
 
 def test_an_invalid_change_is_dropped():
     member = Member().lead()
-    member.hear(Kind.PROP, 2, 0, entries=[Entry(0, 0, CONF_CHANGE, b"\x09nonsense")])
+    assert not member.node.propose(b"\x09nonsense", CONF_CHANGE)
     assert kinds(member) == [NORMAL]
 
 
@@ -300,88 +202,14 @@ def test_a_member_without_configuration_votes_but_does_not_campaign():
     assert not member.hear(Kind.VOTE, 1, 1)[0].reject
 
 
-def test_a_candidate_needs_both_halves():
-    conf = ConfState((1, 4, 5), (), (1, 2, 3))
-    member = Member()
-    member.core.tracker.set_config(Config.from_state(conf), 0)
-    member.node.campaign()
-    member.work()
-    for voter, role in ((2, CANDIDATE), (3, CANDIDATE), (4, LEADER)):
-        member.hear(Kind.VOTE_RESP, voter)
-        assert member.role is role
-
-
 # Properties
 
 IDS = st.integers(1, 6)
-SETS = st.frozensets(IDS)
 
 
-@st.composite
-def conf_states(draw):
-    """Generate valid memberships."""
-    voters = draw(st.frozensets(IDS, min_size=1))
-    outgoing = draw(SETS)
-    learners = draw(SETS) - voters - outgoing
-    learners_next = (draw(SETS) & outgoing) - voters
-    auto_leave = bool(outgoing) and draw(st.booleans())
-    return Config(voters, outgoing, learners, learners_next, auto_leave).to_state()
-
-
-CHANGES = st.lists(st.builds(Change, st.sampled_from(ChangeKind), IDS), min_size=1, max_size=4)
-
-
-@given(conf_states())
-def test_s125_a_configuration_survives_being_stored(state):
-    assert Config.from_state(state).to_state() == state
-
-
-@pytest.mark.parametrize(
-    "state",
-    [
-        ConfState((1,), (1,)),
-        ConfState((1,), (2,), (2,)),
-        ConfState((1,), (), (), (2,)),
-        ConfState((1,), (), (1, 2), (1,)),
-        ConfState((1,), (), (), (), True),
-    ],
-)
-def test_s125_impossible_configurations_are_refused(state):
+def test_s125_a_learner_cannot_be_a_voter():
     with pytest.raises(ChangeRefused):
-        Config.from_state(state)
-
-
-@given(conf_states(), CHANGES)
-def test_s126_a_joint_change_ends_where_single_changes_do(state, changes):
-    start = Config.from_state(state)
-    if start.joint:
-        start = start.with_change(ConfChange())
-    try:
-        joint = start.with_change(ConfChange(tuple(changes), IMPLICIT))
-    except ChangeRefused:
-        joint = None
-    single = start
-    try:
-        for one in changes:
-            single = single.with_change(ConfChange((one,)))
-    except ChangeRefused:
-        return  # a step in between would leave no voter
-    assert joint is not None
-    assert (joint.outgoing, joint.auto_leave) == (start.incoming, True)
-    assert joint.with_change(ConfChange()) == single
-
-
-@given(conf_states(), CHANGES, st.sampled_from(Transition))
-def test_s126_every_change_keeps_the_invariants(state, changes, transition):
-    start = Config.from_state(state)
-    for proposed in (ConfChange(tuple(changes), transition), ConfChange()):
-        try:
-            after = start.with_change(proposed)
-        except ChangeRefused:
-            continue
-        assert after.incoming
-        assert Config.from_state(after.to_state()) == after
-        assert len(after.incoming ^ start.incoming) <= 1 or after.joint or start.joint
+        Config.from_state(ConfState((1,), (1,)))
 
 
 def brute_quorum_index(voters, values):
@@ -396,15 +224,6 @@ VALUES = st.dictionaries(IDS, st.integers(0, 9))
 @given(st.frozensets(IDS, min_size=1), VALUES)
 def test_s126_quorum_index(voters, values):
     assert quorum_index(voters, values) == brute_quorum_index(voters, values)
-    assert quorum_index((), values) == NO_LIMIT
-
-
-@given(st.frozensets(IDS, min_size=1), st.frozensets(IDS, min_size=1), VALUES)
-def test_s126_joint_quorum_index(incoming, outgoing, values):
-    assert joint_quorum_index(incoming, outgoing, values) == min(
-        quorum_index(incoming, values), quorum_index(outgoing, values)
-    )
-    assert joint_quorum_index(incoming, (), values) == quorum_index(incoming, values)
 
 
 def brute_vote_result(voters, votes):
@@ -419,32 +238,19 @@ def brute_vote_result(voters, votes):
     return VoteResult.WON if results == {True} else VoteResult.LOST
 
 
-@given(st.frozensets(IDS, min_size=1), st.frozensets(IDS), st.dictionaries(IDS, st.booleans()))
-def test_s126_vote_results(incoming, outgoing, votes):
-    assert vote_result(incoming, votes) is brute_vote_result(incoming, votes)
-    halves = [brute_vote_result(half, votes) for half in (incoming, outgoing) if half]
-    expected = (
-        VoteResult.LOST
-        if VoteResult.LOST in halves
-        else VoteResult.PENDING
-        if VoteResult.PENDING in halves
-        else VoteResult.WON
-    )
-    assert joint_vote_result(incoming, outgoing, votes) is expected
+@given(st.frozensets(IDS, min_size=1), st.dictionaries(IDS, st.booleans()))
+def test_s126_vote_results(voters, votes):
+    assert vote_result(voters, votes) is brute_vote_result(voters, votes)
 
 
-@given(CHANGES | st.just([]), st.sampled_from(Transition), st.binary(max_size=20))
-def test_a_change_can_be_decoded(changes, transition, context):
-    proposed = ConfChange(tuple(changes), transition, context)
-    if not changes and not context:
-        proposed = ConfChange()
-        assert proposed.encode() == b""
+@given(st.builds(ConfChange, st.sampled_from(ChangeKind), IDS, st.binary(max_size=20)))
+def test_a_change_can_be_decoded(proposed):
     assert ConfChange.decode(proposed.encode()) == proposed
 
 
 @given(st.binary(max_size=40))
 def test_invalid_changes_are_refused(data):
     try:
-        assert ConfChange.decode(data).encode() in (data, b"")
+        assert ConfChange.decode(data).encode() == data
     except ChangeRefused:
         return

@@ -44,8 +44,8 @@ def test_5_1_followers_are_passive():
 
 
 def test_5_1_a_follower_redirects_clients_to_the_leader():
-    (passed,) = Member().follow(2, 1).propose(b"x")
-    assert (passed.kind, passed.to, passed.entries[0].data) == (Kind.PROP, 2, b"x")
+    follower = Member().follow(2, 1)
+    assert (follower.node.propose(b"x"), follower.node.leader) == (False, 2)
 
 
 @pytest.mark.parametrize("seed", range(5))

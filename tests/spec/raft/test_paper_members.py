@@ -6,52 +6,15 @@ etcd does instead, the test says so.
 
 from __future__ import annotations
 
-import pytest
-
 from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, SnapshotMetadata
 from coord.server.raft.core import Kind, Message
-from coord.server.raft.tracker import ChangeKind, Transition
-from tests.spec.raft.group import CANDIDATE, LEADER, E, Group, Member, entries, led
+from coord.server.raft.tracker import ChangeKind
+from tests.spec.raft.group import LEADER, E, Group, Member, entries, led
 
 ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER
 
 
-# 6 Changes of members
-
-
-def test_6_the_joint_configuration_gets_entries_to_both_halves():
-    group = Group(*(Member(n, (1, 2, 3)) for n in range(1, 6)))
-    group.campaign(1)
-    group[1].change((REMOVE, 3), (ADD, 4), transition=Transition.EXPLICIT)
-    group.settle()
-    group.propose(1, b"x")
-    assert [b"x" in [entry.data for entry in member.log()] for member in group] == [True] * 4 + [False]
-
-
-def test_6_a_member_of_either_half_may_lead():
-    for leader in (3, 4):
-        group = Group(*(Member(n, (1, 2, 3)) for n in range(1, 5)))
-        group.campaign(1)
-        group[1].change((REMOVE, 3), (ADD, 4), transition=Transition.EXPLICIT)
-        group.settle()
-        group.tick(1)
-        group.campaign(leader)
-        assert group[leader].role is LEADER
-
-
-@pytest.mark.parametrize("half", [(1, 2, 3), (1, 4, 5)])
-def test_6_agreement_needs_majorities_of_both_halves(half):
-    group = Group(*(Member(n, (1, 2, 3)) for n in range(1, 6)))
-    group.campaign(1)
-    group[1].change((REMOVE, 2), (REMOVE, 3), (ADD, 4), (ADD, 5), transition=Transition.EXPLICIT)
-    group.settle()
-    group.tick(1)
-    for member in set(range(1, 6)) - set(half):
-        group.isolate(member)
-    group.propose(1, b"waits")
-    assert group[1].data() == []
-    group.campaign(half[1])
-    assert group[half[1]].role is CANDIDATE
+# 6 Changes of members, one at a time as in the thesis: there is no joint consensus
 
 
 def test_6_a_configuration_is_an_entry_of_the_log():
@@ -65,20 +28,6 @@ def test_6_a_configuration_is_an_entry_of_the_log():
     group.heal()
     group.tick(1)
     assert all(4 in member.core.tracker.config.members for member in group)
-
-
-def test_6_the_joint_configuration_is_committed_before_it_is_left():
-    group = Group(*(Member(n, (1,)) for n in (1, 2)))
-    group.campaign(1)
-    group.cut(1, 2)
-    group[1].change((ADD, 2), transition=Transition.IMPLICIT)
-    group.settle()
-    assert group[1].core.tracker.config.joint
-    assert [entry.kind for entry in group[1].log()].count(CONF_CHANGE) == 2
-    assert group[1].commit == 2, "the leave needs both"
-    group.heal()
-    group.tick(1)
-    assert not group[1].core.tracker.config.joint
 
 
 def test_6_new_members_first_receive_the_log_without_a_vote():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coord.server.consensus import ReadState
-from coord.server.raft.core import Kind, Message, Settings
+from coord.server.raft.core import Kind, Message
 from coord.server.raft.tracker import ChangeKind
 from tests.spec.raft.group import FOLLOWER, LEADER, Group, Member, change, of
 
@@ -25,12 +25,10 @@ def reading(group, rounds=2):
     return expected
 
 
-@pytest.mark.parametrize("lease", [False, True])
 @pytest.mark.parametrize("learner", [False, True])
-def test_s097_s098_reads_at_every_member(lease, learner):
-    settings = {"check_quorum": lease, "lease_reads": lease}
+def test_s097_s098_reads_at_every_member(learner):
     voters, learners = ((1, 2), (3,)) if learner else ((1, 2, 3), ())
-    group = Group(*(Member(n, voters, learners=learners, **settings) for n in (1, 2, 3)))
+    group = Group(*(Member(n, voters, learners=learners) for n in (1, 2, 3)))
     group.campaign(1)
     expected = reading(group)
     assert [state.index for _, state in expected] == [11, 21, 31, 41, 51, 61]
@@ -47,11 +45,6 @@ def test_s098_a_learner_confirms_nothing():
     assert member.reads == []
     member.hear(Kind.HEARTBEAT_RESP, 2, context=heartbeats[0].context)
     assert member.reads == [ReadState(b"t", 1)]
-
-
-def test_s099_lease_reads_need_check_quorum():
-    with pytest.raises(ValueError, match="check_quorum"):
-        Settings(id=1, randrange=lambda _: 0, lease_reads=True, check_quorum=False)
 
 
 @pytest.mark.parametrize("voters", [(1, 2, 3), (1,)])

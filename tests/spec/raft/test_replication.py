@@ -251,24 +251,15 @@ def test_s058_a_new_leader_commits_with_an_entry_of_its_own(blocked):
         assert group[2].commit == 5
 
 
-def test_s059_a_followers_proposal_goes_to_the_leader():
-    group = Group.of(3)
-    group.campaign(1)
-    assert group.propose(2, b"mine")
-    assert [member.data() for member in group] == [[b"mine"]] * 2 + [group[3].data()]
-    assert [(m.term, m.to) for m in group.seen if m.kind is Kind.PROP] == [(0, 1)]
-
-
-@pytest.mark.parametrize("case", ["candidate", "no leader", "forwarding disabled"])
+@pytest.mark.parametrize("case", ["candidate", "no leader", "follower"])
 def test_s059_proposals_that_are_dropped(case):
-    member = Member(forward_proposals=case != "forwarding disabled")
+    member = Member()
     if case == "candidate":
         member.node.campaign()
         assert member.role is CANDIDATE
-    elif case == "forwarding disabled":
+    elif case == "follower":
         member.follow(2, 1)
     assert not member.node.propose(b"x")
-    assert of(Kind.PROP, member.work()) == []
 
 
 @pytest.mark.parametrize("kind", [Kind.APP, Kind.HEARTBEAT, Kind.SNAP])

@@ -8,7 +8,7 @@ from coord.server.consensus import ConfState, HardState, SnapshotMetadata
 from coord.server.raft.core import Kind
 from coord.server.raft.log import Compacted, MemoryStorage, SnapshotUnavailable
 from coord.server.raft.tracker import ProgressState
-from tests.spec.raft.group import FOLLOWER, E, Group, Member, entries, of, stored
+from tests.spec.raft.group import FOLLOWER, E, Group, Member, entries, of
 
 
 def installed(conf, index=11, term=11):
@@ -126,8 +126,6 @@ def test_s091_a_snapshot_replaces_the_log():
     [
         ConfState((1, 3), (2,)),
         ConfState((1, 2, 3), (4,)),
-        ConfState((1, 3), (), (2, 3, 4)),
-        ConfState((1, 2), (), (1, 3), (3,), True),
     ],
 )
 @pytest.mark.parametrize("learner", [False, True])
@@ -135,8 +133,8 @@ def test_s092_a_snapshot_contains_the_membership(conf, learner):
     member = Member(2, voters=(1, 3) if learner else (1, 2, 3), learners=(2,) if learner else ())
     (answer,) = member.hear(Kind.SNAP, 1, 11, snapshot=SnapshotMetadata(11, 11, conf))
     assert (answer.index, member.core.tracker.config.to_state()) == (11, conf)
-    assert sorted(member.core.tracker.progress) == sorted({*conf.voters, *conf.learners, *conf.outgoing})
-    assert member.core.promotable == (2 in conf.voters + conf.outgoing)
+    assert sorted(member.core.tracker.progress) == sorted({*conf.voters, *conf.learners})
+    assert member.core.promotable == (2 in conf.voters)
 
 
 def test_s093_an_unneeded_snapshot_is_ignored():
@@ -217,8 +215,3 @@ def test_two_snapshots_in_short_succession():
     assert second.snapshot == newer
     member.finish(second)
     assert (member.core.log.applied, member.core.promotable, member.node.has_ready()) == (20, True, False)
-
-
-def test_a_stored_joint_configuration_is_restored():
-    conf = ConfState((1, 4), (), (1, 2, 3), (), True)
-    assert Member(storage=stored(conf)).core.tracker.config.to_state() == conf

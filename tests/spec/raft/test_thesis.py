@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.consensus import CONF_CHANGE, ConfState, HardState, ReadState
+from coord.server.consensus import CONF_CHANGE, HardState, ReadState
 from coord.server.invariant import InvariantBroken
 from coord.server.raft.core import TRANSFER, Kind
-from coord.server.raft.log import ChangeRefused
 from coord.server.raft.tracker import ChangeKind
-from tests.spec.raft.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, change, entries, led, of
+from tests.spec.raft.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, entries, led, of
 
 ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER
 
@@ -117,12 +116,6 @@ def test_3_10_a_target_that_does_not_lead_after_all_does_no_harm():
 # 4 Changes of members
 
 
-def test_4_1_one_member_at_a_time_keeps_majorities_together():
-    member = Member().lead()
-    with pytest.raises(ChangeRefused, match="more than one voter"):
-        member.core.tracker.config._change_directly(change((ADD, 4), (ADD, 5)).changes)
-
-
 def test_4_1_a_change_waits_for_the_one_before():
     group = led()
     group.isolate(1)
@@ -191,17 +184,6 @@ def test_4_2_3_a_leader_ignores_them_too():
     member = Member(check_quorum=True).lead()
     assert member.hear(Kind.VOTE, 3, 9, index=9, log_term=9) == []
     assert member.role is LEADER
-
-
-def test_4_3_many_members_are_replaced_at_once():
-    group = Group(*(Member(n, (1, 2, 3)) for n in range(1, 7)))
-    group.campaign(1)
-    group[1].change(*((ADD, new) for new in (4, 5, 6)), *((REMOVE, old) for old in (1, 2, 3)))
-    group.settle()
-    group.tick(1)
-    group.campaign(4)
-    assert group[4].role is LEADER
-    assert group[4].core.tracker.config.to_state() == ConfState((4, 5, 6))
 
 
 # 5 Compaction
@@ -276,26 +258,6 @@ def test_6_4_a_follower_asks_the_leader_for_the_index():
     group[3].node.read_index(b"t")
     group.settle()
     assert group[3].reads == [ReadState(b"t", 1)]
-
-
-def test_6_4_1_with_a_lease_no_messages_are_needed():
-    group = led(check_quorum=True, lease_reads=True)
-    group.seen.clear()
-    group[1].node.read_index(b"t")
-    group.settle()
-    assert (group[1].reads, group.seen) == ([ReadState(b"t", 1)], [])
-
-
-def test_6_4_1_a_lease_ends_before_another_can_be_elected():
-    """A partitioned leader stops before the election timeout of the others ends, if clocks run equally fast."""
-    group = led(check_quorum=True, lease_reads=True)
-    group.tick(1)
-    group.isolate(1)
-    for _ in range(2 * E):
-        group.tick(1)
-        if group[1].role is not LEADER:
-            break
-    assert not group[1].node.read_index(b"t")
 
 
 # 9.6 Pre-vote

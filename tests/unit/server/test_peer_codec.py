@@ -12,7 +12,7 @@ from coord.server.raft.core import Kind, Message
 numbers = st.integers(0, 2**64 - 1)
 entries = st.builds(Entry, numbers, numbers, st.integers(0, 1), st.binary(max_size=20))
 ids = st.lists(numbers, max_size=3).map(tuple)
-confs = st.builds(ConfState, ids, ids, ids, ids, st.booleans())
+confs = st.builds(ConfState, ids, ids)
 marks = st.none() | st.builds(SnapshotMetadata, numbers, numbers, confs)
 messages = st.builds(
     Message,

@@ -345,7 +345,7 @@ class Fuzzer:
             ],
         }
         if choice([False, True]):
-            conf = {name: self._random.sample(ids, choice([0, 1, 2])) for name in ("voters", "learners", "outgoing")}
+            conf = {name: self._random.sample(ids, choice([0, 1, 2])) for name in ("voters", "learners")}
             message["snapshot"] = {"index": number(log.committed), "term": term, "conf": conf}
         return message
 

@@ -77,15 +77,6 @@ def test_recovery_starts_after_the_newest_mark(tmp_path: Path) -> None:
     assert recovered.hard_state == HardState(1, 1, 4), "everything up to a mark was committed"
 
 
-def test_a_mark_keeps_a_joint_configuration(tmp_path: Path) -> None:
-    mark = SnapshotMetadata(1, 1, ConfState((1, 2, 3), (7,), (1, 4), (4,), True))
-    wal = new_log(RealFiles(), tmp_path)
-    wal.write(Wal.encode(HardState(1, 1, 0), [entry(1)]))
-    wal.save_mark(mark)
-    wal.close()
-    assert open_log(RealFiles(), tmp_path)[1].mark == mark
-
-
 def test_a_mark_ahead_of_the_log_replaces_it(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path)
     wal.write(Wal.encode(HardState(1, 0, 0), [entry(1), entry(2)]))
