@@ -1,101 +1,51 @@
-"""`upgrade_once` with PostgreSQL and Alembic's own template of a project."""
+"""`upgrade_once` in one process. tests/integrations/test_alembic.py runs competing processes."""
 
-from __future__ import annotations
-
-import signal
-import sys
-from functools import partial
-from pathlib import Path
+import logging
+import sqlite3
+from contextlib import closing
 
 import pytest
 from alembic import command
 from alembic.config import Config
 
-import coord
-from tests.integrations import migrating
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
-from tests.waiting import until
+from coord.integrations.alembic import _enabled_loggers, upgrade_once
 
-MIGRATION = """
-import sqlalchemy
-from alembic import op
+ENV = """
+from alembic import context
+from sqlalchemy import NullPool, create_engine
 
-revision = "1"
-down_revision = None
-
-
-def upgrade():
-    op.create_table("orders", sqlalchemy.Column("id", sqlalchemy.Integer))
-    print("migrating")
-    input()
+with create_engine(context.config.attributes["url"], poolclass=NullPool).begin() as connection:
+    for tenant in context.config.attributes["tenants"]:
+        context.configure(connection=connection, version_table=tenant)
+        context.run_migrations()
 """
 
 
-PROGRAM = """
-import sys
-from coord.integrations.alembic import upgrade_once
-
-upgrade_once(sys.argv[1], ttl=float(sys.argv[2]))
-"""
-
-
-@pytest.fixture
-def settings(database: str, tmp_path: Path) -> str:
-    """Path of the settings of a project with one migration."""
-    path = tmp_path / "alembic.ini"
-    command.init(Config(path), str(tmp_path / "migrations"))
-    url = database.replace("postgresql:", "postgresql+psycopg:")
-    path.write_text(path.read_text().replace("driver://user:pass@localhost/dbname", url))
-    (tmp_path / "migrations" / "versions" / "1.py").write_text(MIGRATION)
-    return str(path)
+def test_loggers_that_env_py_disables_are_enabled_again():
+    used, unused = logging.getLogger("coord.test.used"), logging.getLogger("coord.test.unused")
+    unused.disabled = True
+    with _enabled_loggers():
+        used.disabled = True  # as `fileConfig` does
+    assert (used.disabled, unused.disabled) == (False, True)
 
 
-@pytest.fixture
-def replica(endpoint: str, settings: str) -> partial[Actor]:
-    """Starts a process that migrates the database; lacks the ttl of the lock."""
-    words = (sys.executable, "-c", PROGRAM, settings)
-    return partial(Actor, *words, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
+@pytest.mark.parametrize("name", ["alembic.ini", "pyproject.toml"])
+def test_settings_are_read_from_pyproject_toml(name, tmp_path, coord_client):
+    ini, toml = tmp_path / "alembic.ini", tmp_path / "pyproject.toml"
+    command.init(Config(ini, toml_file=toml), str(tmp_path / "migrations"), template="pyproject")
+    (tmp_path / "migrations/env.py").write_text("raise LookupError('env.py was found')")
+    with pytest.raises(LookupError, match="was found"):
+        upgrade_once(str(tmp_path / name))
 
 
-@pytest.fixture
-def lock(client: coord.Client, database: str) -> coord.Lock:
-    return client.lock(f"migrations/127.0.0.1/{database.rpartition('/')[2]}")
-
-
-def test_works(replica: partial[Actor], lock: coord.Lock, server: ServerProcess) -> None:
-    """Ten processes start on an empty PostgreSQL: one migrates, all succeed. A restart needs no coord server."""
-    migrating.one_migrates(partial(replica, "2"), lock, server, 10)
-
-
-def test_holder_killed(replica: partial[Actor], lock: coord.Lock) -> None:
-    """A process is killed while it migrates, and the next one migrates instead."""
-    migrating.killed_while_migrating(partial(replica, "2"), lock)
-
-
-def test_server_restarted(replica: partial[Actor], lock: coord.Lock, server: ServerProcess) -> None:
-    """coord's server is killed and started again during a migration, and nobody else migrates."""
-    migrating.server_killed_while_migrating(partial(replica, "30"), lock, server)
-
-
-def test_clean_shutdown(endpoint: str, settings: str, client: coord.Client) -> None:
-    """After SIGTERM during a migration, no lease is left, and the next process migrates at once."""
-    words = (sys.executable, "-m", "coord.integrations.alembic", settings)
-    start = partial(Actor, *words, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
-    migrating.stopped_while_migrating(start, client)
-
-
-def test_a_suspended_process_rolls_back_what_it_did_without_the_lock(replica: partial[Actor], lock: coord.Lock) -> None:
-    with replica("2") as first:
-        first.wait_for("migrating")
-        with replica("30") as second:
-            until(lambda: len(lock.contenders()) == 2, "the second process waits for the lock")
-            first.signal(signal.SIGSTOP)
-            until(lambda: len(lock.contenders()) == 1, "it has the lock")
-            first.signal(signal.SIGCONT)
-            first.tell("go on")
-            assert first.end() == 1
-            assert "LockLost" in first.text
-            second.wait_for("migrating")
-            second.tell("go on")
-            assert second.end() == 0
+def test_a_tenant_is_migrated_wherever_it_is_in_the_list(tmp_path, coord_client):
+    (tmp_path / "env.py").write_text(ENV)
+    (tmp_path / "versions").mkdir()
+    (tmp_path / "versions/one.py").write_text("revision, down_revision = 'one', None\ndef upgrade(): pass")
+    for tenants in ("b", "ab", "abd", "abcd"):
+        config = Config(attributes={"url": f"sqlite:///{tmp_path}/db", "tenants": tenants})
+        config.set_main_option("script_location", str(tmp_path))
+        upgrade_once(config)
+        with closing(sqlite3.connect(tmp_path / "db")) as database:
+            for tenant in tenants:
+                assert database.execute(f"SELECT * FROM {tenant}").fetchall() == [("one",)]

@@ -1,102 +1,137 @@
-"""APScheduler in the workers of gunicorn: each tick runs in one of them."""
+"""Several APScheduler schedulers and a server in this process."""
 
 from __future__ import annotations
 
-import os
-import re
-import signal
-import sys
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
-
-import coord
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
-from tests.waiting import until
-
-SHOP = """
-import os
-
-from apscheduler.events import EVENT_JOB_SUBMITTED
+from apscheduler.jobstores.sqlalchemy import SQLAlchemyJobStore
+from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 
 import coord
 from coord.integrations.apscheduler import lead
+from tests.waiting import until
 
-coord.configure({endpoint!r})
-scheduler = BackgroundScheduler()
-scheduler.add_job(lambda: None, "cron", second="*")
-
-
-def ran(event):
-    print(f"{{event.scheduled_run_times[0]:%H:%M:%S}} ran in {{os.getpid()}}")
+ran: list[str] = []
+NewScheduler = Callable[..., Any]
 
 
-scheduler.add_listener(ran, EVENT_JOB_SUBMITTED)
-lead(scheduler, "jobs", ttl=3).start()
+def record(name: str) -> None:
+    ran.append(name)
 
 
-def app(environ, start_response):
-    start_response("204 No Content", [])
-    return []
-"""
+def shut_down(scheduler: Any) -> None:
+    scheduler.get_jobs()  # waits for its thread, which fails if it removes a finished job after the shutdown
+    scheduler.shutdown()
+
+
+@pytest.fixture(autouse=True)
+def election() -> Iterator[coord.Election]:
+    ran.clear()
+    with coord.connect("memory://") as client, coord.use_as_default(client):
+        yield client.election("jobs")
 
 
 @pytest.fixture
-def workers(tmp_path: Path, endpoint: str, client: coord.Client) -> Iterator[Actor]:
-    """Three processes with the same scheduler."""
-    (tmp_path / "shop.py").write_text(SHOP.format(endpoint=endpoint))
-    words = ("-m", "gunicorn", "--workers=3", f"--bind=unix:{tmp_path}/socket", f"--chdir={tmp_path}", "shop:app")
-    with Actor(sys.executable, *words) as gunicorn:
-        until(lambda: len(client.election("jobs").candidates()) == 3, "three processes compete")
-        yield gunicorn
-        gunicorn.signal(signal.SIGTERM)  # with its workers
-        gunicorn.end()
+def new_scheduler(election: coord.Election) -> Iterator[NewScheduler]:
+    made = []
+
+    def make(**options: Any) -> Any:
+        made.append(BackgroundScheduler(timezone="UTC", job_defaults={"misfire_grace_time": 3600}, **options))
+        return made[-1]
+
+    yield make
+    for scheduler in made:
+        if scheduler.running:
+            shut_down(scheduler)
 
 
-def runs(workers: Actor) -> list[tuple[str, int]]:
-    """The time at which each run was due, and the process that made it."""
-    return [(due, int(process)) for due, process in re.findall(r"(\S+) ran in (\d+)", workers.text)]
+@pytest.mark.parametrize(
+    "steps", ["lead start resume", "lead start_paused resume", "start lead", "lead start pause resume"]
+)
+def test_a_standby_runs_no_jobs(steps: str, election: coord.Election) -> None:
+    async def main() -> None:
+        scheduler = AsyncIOScheduler(timezone="UTC")
+        special = {"lead": lambda: lead(scheduler, "jobs"), "start_paused": lambda: scheduler.start(paused=True)}
+        with election.lead():
+            for step in steps.split():
+                (special.get(step) or getattr(scheduler, step))()
+            job = scheduler.add_job(record, args=["job"], misfire_grace_time=3600)
+            await asyncio.sleep(0)  # the scheduler's wakeup is already in the loop's queue
+            assert scheduler.get_jobs() == [job]
+        await asyncio.to_thread(until, lambda: ran == ["job"], "the new leader runs the job")
+        scheduler.shutdown()
+        await asyncio.sleep(0)
+
+    asyncio.run(main())
 
 
-def until_runs(workers: Actor, more: int, other_than: int = 0) -> None:
-    before = len(runs(workers))
-    until(
-        lambda: len([process for _, process in runs(workers)[before:] if process != other_than]) >= more,
-        f"{more} more runs",
+def test_a_paused_scheduler_does_not_block_the_others(new_scheduler: NewScheduler, election: coord.Election) -> None:
+    scheduler = lead(new_scheduler(), "jobs")
+    scheduler.start()
+    until(election.leader, "it leads")
+    scheduler.pause()
+    assert election.candidates() == []
+    with pytest.raises(coord.UsageError, match="already"):
+        lead(scheduler, "jobs")
+
+
+def test_the_leader_runs_a_job_that_a_standby_adds(new_scheduler: NewScheduler, tmp_path: Path) -> None:
+    leader, standby = (
+        lead(new_scheduler(jobstores={"default": SQLAlchemyJobStore(f"sqlite:///{tmp_path}/jobs")}), "jobs")
+        for _ in range(2)
     )
-    ticks = [due for due, _ in runs(workers)]
-    assert len(ticks) == len(set(ticks)), workers.text
+    leader.start()
+    leader.add_job(record, args=["leader"])
+    until(lambda: ran and not leader.get_jobs(), "the leader is idle")
+    standby.start()
+    standby.add_job(record, "date", run_date=datetime.now(UTC) + timedelta(seconds=0.3), args=["standby"])
+    until(lambda: ran == ["leader", "standby"], "the job has run")
 
 
-def test_works(workers: Actor) -> None:
-    """Of three workers, one runs each tick."""
-    until_runs(workers, 3)
+@pytest.mark.parametrize("trigger", ["date", "interval"])
+def test_a_successor_makes_up_missed_runs_and_repeats_none(trigger: str, new_scheduler: NewScheduler) -> None:
+    def add(scheduler: Any, name: str, due: datetime) -> None:
+        options = {"run_date": due} if trigger == "date" else {"days": 1, "start_date": due, "next_run_time": due}
+        scheduler.add_job(record, trigger, args=[name], **options)
+
+    first, second = lead(new_scheduler(), "jobs"), lead(new_scheduler(), "jobs")
+    due = datetime.now(UTC)
+    for scheduler in first, second:
+        add(scheduler, "before", due)
+    first.start()
+    until(lambda: ran, "the first leader has run the job")
+    shut_down(first)
+    add(second, "during the failover", datetime.now(UTC))
+    second.start()
+    until(lambda: "during the failover" in ran, "the run is made up")
+    shut_down(second)
+    assert ran == ["before", "during the failover"]
 
 
-def test_holder_killed(workers: Actor) -> None:
-    """Another worker runs the next ticks."""
-    until_runs(workers, 1)
-    leader = runs(workers)[-1][1]
-    os.kill(leader, signal.SIGKILL)
-    until_runs(workers, 2, other_than=leader)
-
-
-def test_server_restarted(workers: Actor, server: ServerProcess) -> None:
-    """The jobs go on."""
-    until_runs(workers, 1)
-    server.crash()
-    until_runs(workers, 2)
-
-
-def test_clean_shutdown(workers: Actor, client: coord.Client) -> None:
-    """A leader that ends is replaced at once. When all have ended, no lease is left."""
-    until_runs(workers, 1)
-    leader = runs(workers)[-1][1]
-    os.kill(leader, signal.SIGTERM)
-    until_runs(workers, 1, other_than=leader)
-    workers.signal(signal.SIGTERM)
-    assert workers.end() == 0, workers.text
-    assert client.lease.list() == ()
+@pytest.mark.parametrize("recorded", [1, 200])
+def test_a_successor_runs_its_own_one_off_job_or_warns(
+    recorded: int, new_scheduler: NewScheduler, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("coord.integrations.apscheduler.MAX_ONE_OFF_RUNS", recorded)
+    first, second = lead(new_scheduler(), "jobs"), lead(new_scheduler(), "jobs")
+    due = datetime.now(UTC) - timedelta(minutes=1)
+    for scheduler in first, second:
+        scheduler.add_job(record, "date", run_date=due, args=["same time"])
+        scheduler.add_job(record, id="startup", args=["same id"])
+    second.add_job(record, "date", run_date=due - timedelta(seconds=1), args=["old"])
+    second.add_job(record, args=["standby"], misfire_grace_time=None)
+    first.start()
+    until(lambda: len(ran) == 2, "the first leader has run its jobs")
+    shut_down(first)
+    second.start()
+    until(lambda: "standby" in ran, "the successor has run its job")
+    shut_down(second)
+    old = ["old"] if recorded > 1 else []
+    assert sorted(ran) == [*old, "same id", "same time", "standby"]
+    assert caplog.text.count("Discarded job") == 3 - len(old)

@@ -1,206 +1,60 @@
-"""Celery with the broker in a folder: beats of which one sends, and workers whose tasks are unique."""
+"""Celery's beat, with a broker and a server in this process."""
 
 from __future__ import annotations
 
-import os
-import signal
-import sys
-from collections.abc import Iterator
-from contextlib import ExitStack
-from pathlib import Path
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from celery import Celery
+from celery.schedules import crontab
 
 import coord
-import tests.integrations.folder_broker  # noqa: F401  # changes kombu
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
+from coord.errors import HistoryLost, SpaceExceeded
+from coord.integrations.celery import Scheduler
 from tests.waiting import until
 
-SHOP = """
-import os, signal, time
-from datetime import datetime, timedelta, timezone
 
-from celery import Celery, signals
-from celery.schedules import schedule
+class Sending(Scheduler):
+    """Remembers what it sent."""
 
-import coord
-import tests.integrations.folder_broker
-
-coord.configure({endpoint!r})  # no environment variable names the server
-app = Celery("shop", broker="filesystem://")
-app.conf.update(
-    broker_transport_options={{
-        "data_folder_in": {folder!r}, "data_folder_out": {folder!r}, "control_folder": {folder!r} + "/control",
-        "polling_interval": 0.05,
-    }},
-    worker_prefetch_multiplier=1,
-    worker_lost_wait=0.1,
-    coord_beat_ttl=2,
-)
-stop_when = os.environ.get("STOP_WHEN")
+    def send_task(self, name: str, *_: object, **__: object) -> None:
+        self.sent = [*getattr(self, "sent", []), name]
 
 
-def stop(when):
-    global stop_when
-    if stop_when == when:
-        stop_when = None
-        os.kill(os.getpid(), signal.SIGSTOP)
+@pytest.mark.parametrize("utc", [True, False])
+def test_the_next_beat_continues_where_the_last_one_stopped(utc: bool) -> None:
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    yesterday = datetime.now(UTC) - timedelta(days=1, minutes=1)
+    daily = {"task": "report", "schedule": crontab("0", "0"), "last_run_at": yesterday}
+    app.conf.update(timezone="Asia/Tokyo", enable_utc=utc, beat_schedule={"daily": daily}, beat_max_loop_interval=1)
+    with coord.connect("memory://") as client, coord.use_as_default(client):
+        first = Sending(app)
+        assert first.tick() == 0
+        assert first.sent == ["report"]
+        assert first.tick() > 0
+        for lease in client.lease.list():
+            client.lease.revoke(lease)
+        second = Sending(app)
+        assert second.tick() > 0
+        assert not hasattr(second, "sent")
+        assert second.get_schedule()["daily"].last_run_at == first.get_schedule()["daily"].last_run_at
+        assert second.get_schedule()["celery.backend_cleanup"]
 
 
-class Period(schedule):
-    def is_due(self, last_run_at):
-        state = super().is_due(last_run_at)
-        if state.is_due:
-            stop("checked")
-        return state
+@pytest.mark.parametrize("error", [HistoryLost, SpaceExceeded])
+@pytest.mark.parametrize("request_name", ["claim", "txn"])  # while it campaigns, and while it takes over
+def test_beat_survives_server_failures(error, request_name, coord_client, monkeypatch) -> None:
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    app.conf.update(beat_schedule={"often": {"task": "report", "schedule": 0.01}}, beat_max_loop_interval=0.1)
+
+    async def fail_once(*_: object, **__: object) -> None:
+        monkeypatch.undo()
+        raise error("injected")
+
+    monkeypatch.setattr(type(coord_client.port), request_name, fail_once)
+    beat = Sending(app)
+    until(lambda: beat.tick() is not None and hasattr(beat, "sent"), "a task is sent")
 
 
-signals.before_task_publish.connect(lambda **_: stop("recorded"), weak=False)
-period = Period(timedelta(seconds=float(os.environ.get("PERIOD", 3600))), app=app)
-yesterday = datetime.now(timezone.utc) - timedelta(days=1)
-app.conf.beat_schedule = {{"report": {{"task": "shop.report", "schedule": period, "last_run_at": yesterday}}}}
-
-
-@app.task
-def report():
-    held = coord.lock("stock", ttl=2).try_acquire()
-    print("stock is locked" if held is None else "stock is free")
-    if held is not None:
-        held.release()
-
-
-@app.task(autoretry_for=(coord.LockTimeout,), default_retry_delay=0.2, max_retries=None, acks_late=True,
-          reject_on_worker_lost=True)
-@coord.unique("sync-{{user}}", on_conflict="raise", ttl=2)
-def sync(user, seconds):
-    print(f"synchronizing {{user}} in {{os.getpid()}}")
-    time.sleep(seconds)
-    print(f"synchronized {{user}}")
-"""
-
-
-class Shop:
-    """An application, its broker, and its processes."""
-
-    def __init__(self, folder: Path, endpoint: str, stack: ExitStack) -> None:
-        self.folder = folder
-        self.broker = folder / "broker"
-        (self.broker / "control").mkdir(parents=True)
-        (folder / "shop.py").write_text(SHOP.format(endpoint=endpoint, folder=str(self.broker)))
-        self._stack = stack
-        folders = {"data_folder_in": str(self.broker), "data_folder_out": str(self.broker)}
-        folders["control_folder"] = str(self.broker / "control")
-        self._app = Celery("test", broker="filesystem://", broker_transport_options=folders, set_as_current=False)
-
-    def start(self, *words: str, **environment: str) -> Actor:
-        command = (sys.executable, "-m", "celery", "--workdir", str(self.folder), "-A", "shop", *words, "-l", "info")
-        return self._stack.enter_context(Actor(*command, environment=environment))
-
-    def beat(self, **environment: str) -> Actor:
-        return self.start("beat", "-S", "coord", "--pidfile=", **environment)
-
-    def worker(self) -> Actor:
-        worker = self.start("worker", "-c", "2", "--without-gossip", "--without-mingle", "--without-heartbeat")
-        worker.wait_for("ready.")
-        return worker
-
-    def send(self, task: str, *arguments: object) -> None:
-        self._app.send_task(f"shop.{task}", arguments)
-
-    def sent(self) -> int:
-        """How many tasks wait in the broker."""
-        return len(list(self.broker.glob("*.msg")))
-
-
-@pytest.fixture
-def shop(tmp_path: Path, endpoint: str) -> Iterator[Shop]:
-    with ExitStack() as stack:
-        yield Shop(tmp_path, endpoint, stack)
-
-
-def until_compete(client: coord.Client, count: int) -> None:
-    election = client.election("celery-beat/shop/leader")
-    until(lambda: len(election.candidates()) == count, f"{count} beats compete")
-
-
-LEADS = "this process leads"
-SENDS = "Sending due task"
-
-
-def test_works(shop: Shop, client: coord.Client) -> None:
-    """Of two beats one sends. Workers exclude a lock holder outside of them, and retry a task that was refused."""
-    beats = [shop.beat(), shop.beat()]
-    until_compete(client, 2)
-    with client.lock("stock"), client.unique("sync-alice"):
-        worker = shop.worker()
-        worker.wait_for("stock is locked")
-        shop.send("sync", "alice", 0)
-        worker.wait_for("Retry in")
-        assert not worker.said("synchronizing")
-    worker.wait_for("synchronized alice")
-    shop.send("report")
-    worker.wait_for("stock is free")
-    assert "".join(each.text for each in beats).count(SENDS) == 1
-
-
-@pytest.mark.parametrize("when", ["checked", "recorded"])
-def test_suspended_beat_sends_nothing_twice(shop: Shop, client: coord.Client, when: str) -> None:
-    first = shop.beat(STOP_WHEN=when)
-    until(lambda: state_of(first.pid) == "T", "the beat stops before it sends")
-    assert shop.sent() == 0
-    second = shop.beat()
-    second.wait_for(LEADS)
-    if when == "checked":
-        until(shop.sent, "the other beat sends the task")
-    first.signal(signal.SIGCONT)
-    until_compete(client, 2)  # the first one has noticed that it does not lead any more
-    for each in (first, second):
-        each.signal(signal.SIGTERM)
-        assert each.end() == 0, each.text
-    assert shop.sent() == 1
-
-
-def state_of(pid: int) -> str:
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-
-
-def test_holder_killed(shop: Shop, client: coord.Client) -> None:
-    """Another beat replaces one that was killed. Another worker process repeats the task of one that was killed."""
-    first, second = shop.beat(PERIOD="0.3"), shop.beat(PERIOD="0.3")
-    until_compete(client, 2)
-    leader = until(lambda: next((each for each in (first, second) if each.said(SENDS)), None), "one beat sends")
-    other = second if leader is first else first
-    leader.kill()
-    other.wait_for(SENDS)
-    other.kill()
-    worker = shop.worker()
-    shop.send("sync", "bob", 1)
-    worker.wait_for("synchronizing bob in ")
-    os.kill(int(worker.text.partition("synchronizing bob in ")[2].split()[0]), signal.SIGKILL)
-    worker.wait_for("synchronized bob")
-
-
-def test_server_restarted(shop: Shop, server: ServerProcess) -> None:
-    """The beat goes on sending."""
-    beat = shop.beat(PERIOD="0.3")
-    beat.wait_for(SENDS)
-    server.crash()
-    before = shop.sent()
-    until(lambda: shop.sent() > before + 1, "it sends again")
-
-
-def test_clean_shutdown(shop: Shop, client: coord.Client) -> None:
-    """A beat and a worker end, and no lease stays. The next beat does not repeat what was sent."""
-    first, worker = shop.beat(), shop.worker()
-    worker.wait_for("stock is free")
-    worker.signal(signal.SIGTERM)  # Celery needs some seconds for that
-    first.signal(signal.SIGTERM)
-    assert first.end() == 0, first.text
-    second = shop.beat()
-    second.wait_for(LEADS)
-    second.signal(signal.SIGTERM)
-    assert (second.end(), worker.end()) == (0, 0), worker.text
-    assert not second.said(SENDS)
-    until(lambda: not client.lease.list(), "no lease is left")
+def test_nothing_is_connected_to_show_the_scheduler() -> None:
+    Scheduler(Celery("shop", broker="memory://", set_as_current=False), lazy=True)

@@ -1,135 +1,324 @@
-"""A FastAPI application that names its server, in uvicorn, whose workers are stopped and killed."""
+"""The integration with FastAPI and Starlette, in one process. tests/integrations has real servers."""
 
-from __future__ import annotations
-
-import json
-import os
-import re
-import signal
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from pathlib import Path
-
-import coord
-from tests.integrations.web import ask, workers, write
-from tests.process.actors import Actor
-from tests.servers import Port, ServerProcess
-from tests.waiting import until
-
-APPLICATION = """
-import os
+import asyncio
+import contextlib
+import importlib
+import sys
+import threading
 from dataclasses import dataclass
 from typing import Annotated
 
+import pytest
 from fastapi import Depends, FastAPI
+from fastapi.testclient import TestClient
+from starlette.applications import Starlette
+
+import coord
+from coord.integrations import fastapi as integration
 from coord.integrations.fastapi import Coord
+from tests.waiting import PATIENCE, until
+
+
+def make() -> tuple[Coord, FastAPI]:
+    """An application with a server of its own."""
+    bound = Coord("orders", url="memory://", address="10.0.0.7:80")
+    return bound, FastAPI(lifespan=bound.lifespan)
+
+
+def test_endpoints_get_the_client_of_the_application():
+    bound, app = make()
+
+    @app.get("/")
+    async def read(client: Annotated[coord.aio.Client, Depends(bound.client)]) -> list[str]:
+        assert client is coord.aio.default_client()
+        await client.put("apples", "12")
+        return [item.name for item in (await client.range("a", prefix=True)).items]
+
+    with TestClient(app) as browser:
+        assert browser.get("/").json() == ["apples"]
+
+
+@pytest.mark.parametrize("given", [(), ("url",), ("namespace",), ("url", "namespace")])
+def test_blocking_and_asyncio_code_share_server_and_namespace(given, coord_server):
+    settings = {"url": coord_server.url, "namespace": "shop/"}
+    stock = coord.lock("stock")
+    coord.configure(**{name: value for name, value in settings.items() if name not in given})
+    bound = Coord(**{name: settings[name] for name in given})
+    app = FastAPI(lifespan=bound.lifespan)
+
+    @app.get("/")
+    async def busy() -> list[bool]:
+        attempts = [await asyncio.to_thread(stock.try_acquire), await coord.aio.lock("stock").try_acquire()]
+        return [held is None for held in attempts]
+
+    with coord.connect(**settings) as other, other.lock("stock"):
+        for _ in range(2):
+            with TestClient(app) as browser:
+                assert browser.get("/").json() == [True, True]
+
+
+def test_the_lifespan_refuses_a_second_namespace(coord_server):
+    coord.configure(coord_server.url)
+    app = FastAPI(lifespan=Coord(namespace="shop/").lifespan)
+    with coord.lock("stock"), pytest.raises(coord.UsageError, match="other settings"), TestClient(app):
+        pass
+
+
+@pytest.mark.parametrize("chosen", [False, True])
+def test_the_lifespan_leaves_the_programs_client_open(chosen):
+    async def program() -> None:
+        async with coord.aio.default_client() as client:
+            with coord.aio.use_as_default(client) if chosen else contextlib.nullcontext():
+                async with Coord().lifespan():
+                    await coord.aio.counter("visits").add()
+                assert await client.counter("visits").add() == 2
+
+    coord.configure("memory://")
+    asyncio.run(program())
+
+
+def test_without_a_lifespan_the_error_says_what_to_do():
+    bound, app = make()
+    app.add_route("/ready", bound.ready)
+    with pytest.raises(coord.UsageError, match=r"lifespan=coord\.lifespan"):
+        TestClient(app).get("/ready")
+
 
 @dataclass
 class Settings:
     level: str = "info"
 
-coord = Coord("orders", url={url!r}, drain={drain}, metadata={{"pid": str(os.getpid())}})
-app = FastAPI(lifespan=coord.lifespan)
-app.add_route("/ready", coord.ready)
 
-@app.get("/reports/{{day}}", dependencies=[Depends(coord.lock("reports/{{day}}"))])
-async def report(settings: Annotated[Settings, Depends(coord.config("/orders/", Settings))]) -> str:
-    return f"{{settings.level}} in {{os.getpid()}}"
+def test_endpoints_get_the_current_configuration():
+    bound, app = make()
+    settings = bound.config("/orders/", Settings)
+    seen = []
 
-@coord.every("500ms", ttl=2)
-async def clean_up():
-    print("ran in", os.getpid(), flush=True)
-"""
+    @app.put("/{level}")
+    async def change(level: str) -> None:
+        async with coord.aio.config("/orders/", Settings) as config:
+            await config.update(level=level)
 
+    @app.get("/")
+    async def read(current: Annotated[Settings, Depends(settings)]) -> str:
+        seen.append(current)
+        return current.level
 
-@contextmanager
-def serving(folder: Path, client: coord.Client, url: str, *, number: int, drain: int = 0) -> Iterator[Actor]:
-    """uvicorn with the application, once all workers serve and its address is registered."""
-    write(folder, {"shop.py": APPLICATION.format(url=url, drain=drain)})
-    with closing(Port()) as port:
-        words = ("uvicorn", "shop:app", f"--app-dir={folder}", f"--port={port.number}", f"--workers={number}")
-        with workers(*words, environment={"COORD_ADVERTISE": "", "POD_IP": ""}) as uvicorn:
-            until(lambda: uvicorn.text.count("startup complete") == number or not uvicorn.running, "all workers serve")
-            until(lambda: client.instances("orders") or not uvicorn.running, "it is registered")
-            assert [each.address for each in client.instances("orders")] == [f"127.0.0.1:{port.number}"], uvicorn.text
-            yield uvicorn
+    with TestClient(app) as browser:
+        assert [browser.get("/").json() for _ in range(2)] == ["info", "info"]
+        assert seen[0] is seen[1], "all requests share what the application follows"
+        browser.put("/debug")
+        until(lambda: browser.get("/").json() == "debug", "the new value is used")
+    with pytest.raises(coord.UsageError, match="no lifespan"):
+        asyncio.run(settings())
 
 
-def end(uvicorn: Actor) -> None:
-    """Stop it with SIGTERM, which ends its workers as well."""
-    uvicorn.signal(signal.SIGTERM)
-    assert uvicorn.end() in (0, -signal.SIGTERM), uvicorn.text
+@pytest.mark.parametrize("timeout", [0, 0.5])
+def test_a_request_that_does_not_get_the_lock_is_refused(timeout):
+    bound, app = make()
+    held = Depends(bound.lock("report/{id}", timeout=timeout))
+
+    @app.get("/{id}")
+    async def report(guard: Annotated[coord.aio.Guard, held]) -> str:
+        return guard.name
+
+    @app.get("/{id}/twice", dependencies=[held, Depends(bound.lock("report/{id}", timeout=timeout))])
+    async def never() -> None:
+        raise AssertionError("it does not have the second lock")
+
+    with TestClient(app) as browser:
+        refused = browser.get("/7/twice")
+        assert (refused.status_code, refused.json()) == (
+            409,
+            {"detail": "'report/7' is locked by another request or program"},
+        )
+        assert browser.get("/7").json() == "report/7", "the refused request has released the first lock"
 
 
-def port_of(client: coord.Client) -> int:
-    (instance,) = client.instances("orders")
-    return int(instance.address.rpartition(":")[2])
+def test_a_lock_can_only_refer_to_parameters_of_the_path():
+    bound, app = make()
+    app.get("/report", dependencies=[Depends(bound.lock("report/{id}"))])(lambda: None)
+    with TestClient(app) as browser, pytest.raises(coord.UsageError, match="refers to 'id', which is not a parameter"):
+        browser.get("/report?id=7")
 
 
-def registered_worker(client: coord.Client) -> int:
-    """Process id of the worker that registered the address."""
-    (instance,) = client.instances("orders")
-    return int(instance.metadata["pid"])
+def test_a_request_without_an_answer_from_the_server_is_refused():
+    bound = Coord(url="http://127.0.0.1:1")
+    app = FastAPI(lifespan=bound.lifespan)
+    app.get("/", dependencies=[Depends(bound.lock("report", timeout=0.05))])(lambda: None)
+    with TestClient(app) as browser:
+        assert browser.get("/").status_code == 503
 
 
-def runners(uvicorn: Actor) -> list[int]:
-    """Process ids of the workers that ran the job, one for each run."""
-    return [int(number) for number in re.findall(r"ran in (\d+)", uvicorn.text)]
+def test_a_request_that_loses_its_lock_fails(coord_server, coord_client):
+    bound = Coord()  # connects to the server of `coord_client`, the default client
+    app = FastAPI(lifespan=bound.lifespan)
+
+    @app.get("/")
+    async def report(guard: Annotated[coord.aio.Guard, Depends(bound.lock("report", ttl=2))]) -> None:
+        coord_server.expire(guard.lease)
+        await asyncio.Event().wait()
+
+    with TestClient(app, raise_server_exceptions=False) as browser:
+        assert browser.get("/").status_code == 500
 
 
-def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """Two workers are one instance, run a job once, see new settings, and answer 409 if a lock is held elsewhere."""
-    with serving(tmp_path, client, endpoint, number=2) as uvicorn:
-        port = port_of(client)
-        status, answer = ask(port, "/reports/monday")
-        assert (status, "info" in answer) == (200, True)
-        with client.lock("reports/monday"):
-            assert ask(port, "/reports/monday")[0] == 409
-            assert ask(port, "/reports/tuesday")[0] == 200
-        client.config("/orders/").update(level="debug")
-        changed = answer.replace("info", "debug")
-        until(lambda: ask(port, "/reports/monday")[1] == changed, "the same worker uses the new setting")
-        until(lambda: len(runners(uvicorn)) >= 3, "the job runs")
-        end(uvicorn)
-        assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
+def test_jobs_run_with_the_application():
+    bound, app = make()
+    ran, ran_in_thread, led = (threading.Event() for _ in range(3))
+    loop: list[threading.Thread] = []
+
+    @bound.every("20ms")
+    async def clean_up() -> None:
+        ran.set()
+
+    @bound.every("20ms", name="blocking")
+    def clean_up_slowly() -> None:
+        if loop and threading.current_thread() is not loop[0]:
+            ran_in_thread.set()
+
+    @bound.leader_only
+    async def follow() -> None:
+        loop.append(threading.current_thread())
+        led.set()
+
+    with TestClient(app):
+        assert all(event.wait(PATIENCE) for event in (ran, led, ran_in_thread))
 
 
-def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """After kill -9 of the worker that is registered or runs the job, another worker replaces it."""
-    with serving(tmp_path, client, endpoint, number=2) as uvicorn:
-        first = registered_worker(client)
-        os.kill(first, signal.SIGKILL)
-        until(lambda: registered_worker(client) != first, "another worker has registered the address")
-        second = until(lambda: next((each for each in runners(uvicorn)[::-1] if each != first), 0), "another runs it")
-        os.kill(second, signal.SIGKILL)
-        until(lambda: runners(uvicorn)[-1] not in (first, second), "a third one runs it")
-        end(uvicorn)
-        assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
+def test_a_job_in_a_thread_ends_before_another_process_can_run_it():
+    bound, app = make()
+    started, ended = threading.Event(), threading.Event()
+
+    @bound.every("20ms", guard="held")
+    def clean_up(held: coord.aio.Guard) -> None:
+        started.set()
+        ended.wait(0.3)  # works
+        assert held.fence
+        ended.set()
+
+    with TestClient(app):
+        assert started.wait(PATIENCE)
+    assert ended.is_set()
 
 
-def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, server: ServerProcess) -> None:
-    """After coord's server was killed and started again, locks and jobs work, and the address is registered."""
-    with serving(tmp_path, client, endpoint, number=1) as uvicorn:
-        port = port_of(client)
-        server.crash()
-        runs = len(runners(uvicorn))
-        until(lambda: len(runners(uvicorn)) > runs, "the job runs")
-        until(lambda: ask(port, "/reports/monday")[0] == 200, "the lock is acquired")
-        until(lambda: client.instances("orders"), "the address is registered")
+def test_a_leader_that_fails_is_called_again(monkeypatch, caplog):
+    monkeypatch.setattr(integration, "RESTART_SECONDS", 0)
+    bound, app = make()
+    calls, done = [], threading.Event()
+
+    @bound.leader_only
+    async def follow() -> None:
+        calls.append(1)
+        if len(calls) == 1:
+            raise ValueError("no network")
+        done.set()
+
+    with TestClient(app):
+        assert done.wait(PATIENCE)
+    assert "'orders.follow' failed" in caplog.text
 
 
-def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """After SIGTERM the port stays open until the address is deregistered, and no lease is left behind."""
-    with serving(tmp_path, client, endpoint, number=1, drain=600) as uvicorn:
-        port = port_of(client)
-        assert ready(port) == (200, True)
-        uvicorn.signal(signal.SIGTERM)
-        until(lambda: not client.instances("orders"), "it is deregistered")
-        assert ready(port) == (503, False)
-        end(uvicorn)  # a second SIGTERM does not wait for clients any longer
-        assert client.lease.list() == ()
+def test_jobs_need_names_of_their_own():
+    def clean_up() -> None: ...
+
+    with pytest.raises(coord.UsageError, match="name the service"):
+        Coord().every("5m")(clean_up)
+    bound = Coord("orders")
+    bound.every("5m")(clean_up)
+    with pytest.raises(coord.UsageError, match=r"two jobs with the name 'orders\.clean_up'"):
+        bound.every("5m")(clean_up)
+    with pytest.raises(coord.UsageError, match="must be a coroutine function"):
+        bound.leader_only(make)
 
 
-def ready(port: int) -> tuple[int, bool]:
-    status, text = ask(port, "/ready")
-    return status, json.loads(text)["ready"]
+def test_readiness(monkeypatch):
+    bound = Coord(url="memory://")
+    app = Starlette(lifespan=bound.lifespan)
+    app.add_route("/ready", bound.ready)
+    with TestClient(app) as browser:
+        assert (browser.get("/ready").status_code, browser.get("/ready").json()["ready"]) == (200, True)
+        lost = coord.Health(coord.ConnectionState.LOST, 0.0)
+        monkeypatch.setattr(coord.aio.Client, "health", lost)
+        answer = browser.get("/ready")
+        assert (answer.status_code, answer.json()) == (503, {"ready": False, "coord": "lost"})
+
+
+async def listen() -> asyncio.Server:
+    """Open a port as an ASGI server does."""
+    return await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", 0)
+
+
+async def registered(client: coord.aio.Client) -> str:
+    """The address of the only instance, once there is one."""
+    async with client.discover("orders") as view:
+        return (await view.pick(timeout=PATIENCE)).address
+
+
+@pytest.mark.parametrize(
+    ("given", "environment", "expected"),
+    [
+        (None, {}, "127.0.0.1:{port}"),
+        ("10.0.0.7", {"COORD_ADVERTISE": "10.0.0.8"}, "10.0.0.7:{port}"),
+        ("10.0.0.7:80", {}, "10.0.0.7:80"),
+        (None, {"COORD_ADVERTISE": "orders.example:80", "POD_IP": "10.0.0.9"}, "orders.example:80"),
+        (None, {"POD_IP": "10.0.0.9"}, "10.0.0.9:{port}"),
+        (None, {"POD_IP": "fd00::9"}, "[fd00::9]:{port}"),
+        ("[fd00::9]:80", {}, "[fd00::9]:80"),
+        ("https://orders.example", {}, "https://orders.example"),
+    ],
+)
+def test_the_address_is_given_or_found(monkeypatch, given, environment, expected):
+    for name in ("COORD_ADVERTISE", "POD_IP"):
+        monkeypatch.delenv(name, raising=False)
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+
+    async def main() -> None:
+        bound = Coord("orders", url="memory://", address=given)
+        async with bound.lifespan(), await listen() as listener:
+            address = await registered(await bound.client())
+            assert address == expected.format(port=listener.sockets[0].getsockname()[1])
+
+    asyncio.run(main())
+
+
+def test_a_server_on_all_interfaces_is_registered_at_one_of_them():
+    async def main() -> None:
+        bound = Coord("orders", url="memory://", address="0.0.0.0:80")
+        async with bound.lifespan():
+            host, _, port = (await registered(await bound.client())).rpartition(":")
+            assert port == "80"
+            assert host.strip("[]") not in ("", "0.0.0.0", "::")
+
+    asyncio.run(main())
+
+
+def test_a_process_with_several_ports_must_name_one(caplog):
+    async def main() -> None:
+        async with await listen(), await listen(), Coord("orders", url="memory://").lifespan():
+            await asyncio.to_thread(until, lambda: "several ports" in caplog.text, "the error is logged")
+
+    asyncio.run(main())
+
+
+def test_workers_of_one_address_are_one_instance(coord_server):
+    async def main() -> None:
+        first, second = (Coord("orders", url=coord_server.url, address="10.0.0.7:80").lifespan() for _ in range(2))
+        async with coord.aio.connect(coord_server.url) as client:
+            await first.__aenter__()
+            assert await registered(client) == "10.0.0.7:80"
+            async with second:
+                assert len(await client.instances("orders")) == 1
+                await first.__aexit__(None, None, None)
+                assert await registered(client) == "10.0.0.7:80", "the other one has registered it again"
+            assert await client.instances("orders") == ()
+
+    asyncio.run(main())
+
+
+def test_without_a_framework_the_error_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "starlette.exceptions", None)
+    monkeypatch.delitem(sys.modules, integration.__name__)
+    with pytest.raises(ImportError, match=r"pip install fastapi"):
+        importlib.import_module(integration.__name__)

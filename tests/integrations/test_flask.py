@@ -1,121 +1,22 @@
-"""A Flask application in gunicorn, whose configuration names the server."""
+"""The settings of the Flask extension. tests/integrations has real servers."""
 
-from __future__ import annotations
+import pytest
+from flask import Flask
 
-import os
-import signal
-from contextlib import closing
-from pathlib import Path
-
-import coord
-from tests.integrations.web import ask, gunicorn, send, write
-from tests.servers import ServerProcess
-from tests.waiting import until
-
-APPLICATION = """
-import os, threading
-from flask import Flask, request
 import coord
 from coord.integrations.flask import Coord
 
-app = Flask(__name__)
-app.config.from_mapping(COORD_URL={url!r}, COORD_NAMESPACE="/shop/")
-extension = Coord(app)
-app.add_url_rule("/ready", view_func=extension.ready)
 
-@app.get("/reports/<day>")
-@coord.synchronized("reports/{{day}}", timeout=0, ttl={ttl})
-def report(day):
-    if "wait" in request.args:
-        threading.Event().wait()
-    return str(os.getpid())
-"""
-LOCK = "/shop/reports/monday"
-REGISTRATION = """
-import coord
-
-def post_worker_init(worker):
-    coord.serving("shop", drain=0.1, metadata={"worker": str(worker.pid)})
-"""
+@pytest.mark.parametrize("name", ["COORD_URL", "COORD_ENDPOINTS"])
+def test_the_config_selects_the_server(name):
+    app = Flask("shop")
+    app.config[name] = "http://127.0.0.1:1"
+    Coord(app)
+    assert coord.default_client().endpoints == ("127.0.0.1:1",)
 
 
-def write_application(folder: Path, url: str, *, ttl: int = 60) -> None:
-    write(folder, {"shop.py": APPLICATION.format(url=url, ttl=ttl), "gunicorn.conf.py": REGISTRATION})
-
-
-def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """gunicorn answers 409 while another program holds the lock, and is registered once; also with --preload."""
-    write_application(tmp_path, endpoint)
-    with gunicorn(tmp_path, "shop:app") as (_, usual), gunicorn(tmp_path, "shop:app", "--preload") as (_, preloaded):
-        for port in (usual, preloaded):
-            assert ask(port, "/reports/monday")[0] == 200
-            with client.lock(LOCK):
-                assert ask(port, "/reports/monday")[0] == 409
-                assert ask(port, "/reports/tuesday")[0] == 200
-            assert ask(port, "/reports/monday")[0] == 200
-            assert ask(port, "/ready")[0] == 200
-        with coord.connect(endpoint, namespace="/shop/") as own:
-            expected = sorted(f"127.0.0.1:{port}" for port in (usual, preloaded))
-            until(lambda: sorted(each.address for each in own.instances("shop")) == expected, "both are registered")
-
-
-def test_stays_registered_while_workers_are_replaced(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """SIGHUP and --max-requests leave the instance registered; a shutdown deregisters it."""
-    write_application(tmp_path, endpoint)
-    with (
-        coord.connect(endpoint, namespace="/shop/") as own,
-        gunicorn(tmp_path, "shop:app", "--workers=1", "--max-requests=1") as (master, port),
-    ):
-        (first,) = until(lambda: own.instances("shop"), "it is registered")
-        seen = set()
-
-        def workers_seen() -> int:
-            (instance,) = own.instances("shop")
-            assert instance.revision == first.revision, "it was deleted in between"
-            seen.add(instance.metadata["worker"])
-            return len(seen)
-
-        assert workers_seen() == 1
-        master.signal(signal.SIGHUP)
-        until(lambda: workers_seen() == 2, "the worker after the reload has registered")
-        assert ask(port, "/reports/monday")[0] == 200
-        until(lambda: workers_seen() == 3, "the worker after the last request has registered")
-        master.signal(signal.SIGTERM)
-        assert master.end() == 0, master.text
-        assert own.instances("shop") == ()
-
-
-def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """After kill -9 of the worker whose request holds the lock, a request to another worker gets it."""
-    write_application(tmp_path, endpoint, ttl=2)
-    with gunicorn(tmp_path, "shop:app", "--preload") as (_, port), closing(send(port, "/reports/monday?wait")):
-        holder = until(client.lock(LOCK).holder, "the request holds the lock")
-        assert ask(port, "/reports/monday")[0] == 409
-        os.kill(holder.owner.pid, signal.SIGKILL)
-        until(lambda: ask(port, "/reports/monday")[0] == 200, "the lock is free")
-
-
-def test_server_restarted(tmp_path: Path, endpoint: str, server: ServerProcess) -> None:
-    """Without coord's server a request for a lock is answered with 503, and works again once the server is back."""
-    write_application(tmp_path, endpoint)
-    with gunicorn(tmp_path, "shop:app", "--workers=1") as (_, port):
-
-        def statuses() -> tuple[int, int]:
-            return ask(port, "/reports/monday")[0], ask(port, "/ready")[0]
-
-        assert statuses() == (200, 200)
-        server.kill()
-        until(lambda: statuses() == (503, 503), "no lock, and not ready")
-        server.start()
-        until(lambda: statuses() == (200, 200), "the lock is acquired")
-
-
-def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """After SIGTERM gunicorn ends with status 0, and its workers leave no lease behind."""
-    write_application(tmp_path, endpoint)
-    with gunicorn(tmp_path, "shop:app", "--preload") as (master, port):
-        assert ask(port, "/reports/monday")[0] == 200
-        assert client.lease.list()
-        master.signal(signal.SIGTERM)
-        assert master.end() == 0, master.text
-        assert client.lease.list() == ()
+def test_a_misspelled_setting_is_an_error():
+    app = Flask("shop")
+    app.config["COORD_NAMSPACE"] = "shop/"
+    with pytest.raises(coord.UsageError, match="COORD_NAMSPACE"):
+        Coord(app)

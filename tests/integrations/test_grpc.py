@@ -1,106 +1,157 @@
-"""gRPC with three servers."""
+"""Channels to a server in the same process. tests/integrations/test_grpc.py kills real servers."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
+import threading
 from collections.abc import Iterator
-from typing import Any
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
 
 import grpc
 import pytest
-from google.protobuf.empty_pb2 import Empty
-from google.protobuf.wrappers_pb2 import Int64Value
 
 import coord
-from coord.integrations.grpc import FenceInterceptor, async_channel, channel, fence_metadata
-from tests.integrations.shop import SITUATIONS, Call, Shop
+from coord.integrations.grpc import add_health, async_channel, channel
+from tests.authority import Authority
+from tests.waiting import in_thread, until
 
-SERVER = """
-import os, signal, sys, time
-from concurrent.futures import ThreadPoolExecutor
-import grpc
-from google.protobuf.empty_pb2 import Empty
-from google.protobuf.wrappers_pb2 import Int64Value
-import coord
-from coord.integrations.grpc import add_health, fence_of
-
-dying = []
-signal.signal(signal.SIGUSR1, lambda *_: dying.append(True))
-
-def answer(request, context):
-    time.sleep(0.05)
-    if dying:
-        os.kill(os.getpid(), signal.SIGKILL)
-    return Int64Value(value=os.getpid())
-
-def fence(request, context):
-    return Int64Value(value=fence_of(context))
-
-def method(function):
-    return grpc.unary_unary_rpc_method_handler(function, Empty.FromString, Int64Value.SerializeToString)
-
-server = grpc.server(ThreadPoolExecutor(20))
-methods = {"Find": method(answer), "Pay": method(answer), "Fence": method(fence)}
-server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("shop.Orders", methods)])
-add_health(server)
-server.add_insecure_port(f"127.0.0.1:{sys.argv[1]}")
-server.start()
-signal.signal(signal.SIGTERM, lambda *_: server.stop(grace=10))
-with coord.serving("orders"):
-    server.wait_for_termination()
-"""
+CHECK = "/grpc.health.v1.Health/Check"
+NOT_LISTENING = "127.0.0.1:1"
+DEADLINE_EXCEEDED = grpc.StatusCode.DEADLINE_EXCEEDED
+SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 
 
-class OrdersStub:
-    """As protoc generates it."""
-
-    def __init__(self, channel: Any) -> None:
-        def method(path: str) -> Any:
-            return channel.unary_unary(
-                path,
-                request_serializer=Empty.SerializeToString,
-                response_deserializer=Int64Value.FromString,
-                _registered_method=True,
-            )
-
-        self.Find, self.Pay = method("/shop.Orders/Find"), method("/shop.Orders/Pay")
-
-
-@pytest.fixture(scope="module")
-def shop() -> Iterator[Shop]:
-    with Shop(SERVER) as shop:
-        yield shop
+@contextmanager
+def serving(credentials: Any = None, host: str = "127.0.0.1", **options: Any) -> Iterator[str]:
+    """The address of a server that answers health checks."""
+    server = grpc.server(ThreadPoolExecutor(4))
+    add_health(server, **options)
+    if credentials is None:
+        port = server.add_insecure_port(f"{host}:0")
+    else:
+        port = server.add_secure_port(f"{host}:0", credentials)
+    server.start()
+    yield f"{host}:{port}"
+    server.stop(grace=0).wait()
 
 
-@pytest.fixture
-def call(shop: Shop) -> Iterator[Call]:
-    with coord.use_as_default(shop.client), channel("orders", idempotent=["shop.Orders/Find"]) as orders:
-        stub = OrdersStub(orders)
-        methods = {"GET": stub.Find, "POST": stub.Pay}
-        yield lambda method: int(methods[method](Empty()).value)
+def test_calls_in_progress_end_when_the_instances_change(coord_client: coord.Client) -> None:
+    asked, answer = threading.Event(), threading.Event()
+
+    def ready() -> bool:
+        first = not asked.is_set()
+        asked.set()
+        return not first or answer.wait(20)
+
+    with serving(ready=ready) as old, serving(ready=lambda: False) as new:
+        registration = coord_client.register("orders", old)
+        with channel("orders") as orders:
+            check = orders.unary_unary(CHECK)
+            slow = check.future(b"")
+            assert asked.wait(20)
+            coord_client.register("orders", new)
+            registration.close()
+            until(lambda: check(b"") == NOT_SERVING, "the new instance gets the calls")
+            answer.set()
+            assert slow.result(20) == SERVING
 
 
-def test_asyncio(shop: Shop) -> None:
-    async def answers() -> set[int]:
-        async with coord.aio.connect(shop.server.endpoint) as client:
-            with coord.aio.use_as_default(client):
-                async with async_channel("orders") as orders:
-                    stub = OrdersStub(orders)
-                    return {(await stub.Find(Empty())).value for _ in range(10)}
-
-    assert asyncio.run(answers()) == shop.pids
+def status_of(call: Any, **options: Any) -> Any:
+    try:
+        return call(b"", **options)
+    except grpc.RpcError as error:
+        return error.code()
 
 
-def test_health_and_fencing(shop: Shop) -> None:
-    with coord.use_as_default(shop.client), channel("orders") as orders, shop.client.lock("stock") as held:
-        check = orders.unary_unary("/grpc.health.v1.Health/Check")
-        assert check(b"") == b"\x08\x01"
-        fence = orders.unary_unary("/shop.Orders/Fence", response_deserializer=Int64Value.FromString)
-        assert fence(b"", metadata=fence_metadata(held)).value == held.fence
-        intercept: Any = grpc.intercept_channel  # its stubs accept only gRPC's own class
-        fenced = intercept(orders, FenceInterceptor(held))
-        fence = fenced.unary_unary("/shop.Orders/Fence", response_deserializer=Int64Value.FromString)
-        assert fence(b"", metadata=[("shop", "1")]).value == held.fence
+def has_ipv6() -> bool:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
 
 
-test_works, test_server_restarted, test_clean_shutdown, test_holder_killed = SITUATIONS
+def test_every_kind_of_address_gets_calls_despite_a_proxy(
+    coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("http_proxy", f"http://{NOT_LISTENING}")
+    hosts = {"127.0.0.1", "localhost", *(["[::1]"] if has_ipv6() else [])}
+    called: set[str] = set()
+    with ExitStack() as stack:
+        for host in hosts:
+            address = stack.enter_context(serving(host=host, ready=partial(called.add, host)))
+            coord_client.register("orders", address)
+        coord_client.register("orders", "localhost:not-a-port")
+        check = stack.enter_context(channel("orders")).unary_unary(CHECK)
+        until(lambda: check(b"") and called == hosts, "every instance has had a call")
+
+
+def test_an_instance_that_hangs_is_ejected(coord_client: coord.Client) -> None:
+    end = threading.Event()
+    with serving() as good, serving(ready=end.wait) as hanging, ExitStack() as stack:
+        stack.callback(end.set)
+        coord_client.register("orders", good)
+        coord_client.register("orders", hanging)
+        check = stack.enter_context(channel("orders")).unary_unary(CHECK)
+        until(lambda: status_of(check, timeout=0.2) is DEADLINE_EXCEEDED, "the hanging instance gets a call")
+        until(lambda: all(status_of(check, timeout=0.2) == SERVING for _ in range(6)), "it gets no more calls")
+
+
+def test_waiting_for_ready_follows_the_service(coord_client: coord.Client) -> None:
+    coord_client.register("orders", NOT_LISTENING)
+    with serving() as address, channel("orders") as orders:
+        check = orders.unary_unary(CHECK)
+        ready, waiting = (
+            grpc.channel_ready_future(cast("Any", orders)),
+            in_thread(lambda: check(b"", wait_for_ready=True)),
+        )
+        assert status_of(check, wait_for_ready=True, timeout=0.2) is DEADLINE_EXCEEDED
+        assert not ready.done()
+        coord_client.register("orders", address)
+        assert (waiting(), ready.result(20)) == (SERVING, None)
+
+
+def test_waiting_for_ready_follows_the_service_in_asyncio(coord_client: coord.Client) -> None:
+    async def main(address: str) -> None:
+        async with coord.aio.default_client() as client, async_channel("orders") as orders:
+            check = orders.unary_unary(CHECK)
+            unary = check(b"", wait_for_ready=True)
+            stream = orders.stream_stream(CHECK)(iter([b""]), wait_for_ready=True)
+            with pytest.raises(grpc.RpcError, match="DEADLINE_EXCEEDED"):
+                await check(b"", wait_for_ready=True, timeout=0.2)
+            async with client.register("orders", address):
+                await orders.channel_ready()
+                assert [await unary, *[each async for each in stream]] == [SERVING, SERVING]
+
+    with serving() as address, coord_client.register("orders", NOT_LISTENING):
+        asyncio.run(main(address))
+
+
+def test_options_reach_grpc(coord_client: coord.Client) -> None:
+    with serving() as address:
+        coord_client.register("orders", address)
+        with channel("orders", options=[("grpc.max_receive_message_length", 1)]) as orders:
+            assert status_of(orders.unary_unary(CHECK)) is grpc.StatusCode.RESOURCE_EXHAUSTED
+
+
+def test_without_any_instance(coord_client: coord.Client) -> None:
+    with channel("orders") as orders, pytest.raises(coord.NoInstances):
+        orders.unary_unary(CHECK)(b"")
+
+
+def test_an_instance_has_the_certificate_of_its_service(coord_client: coord.Client, tmp_path: Path) -> None:
+    authority = Authority(tmp_path / "authority")
+    certificate, key = authority.issue("orders", "subjectAltName=DNS:orders.coord.internal")
+    trust = grpc.ssl_channel_credentials(authority.ca.read_bytes())
+    with serving(grpc.ssl_server_credentials([(key.read_bytes(), certificate.read_bytes())])) as address:
+        coord_client.register("orders", address)
+        coord_client.register("bills", address)
+        with channel("orders", credentials=trust) as orders:
+            assert orders.unary_unary(CHECK)(b"") == SERVING
+        with channel("bills", credentials=trust) as bills, pytest.raises(grpc.RpcError, match="Hostname"):
+            bills.unary_unary(CHECK)(b"")

@@ -1,52 +1,79 @@
-"""A program whose log messages name its lock."""
+"""Log messages name what their thread or task holds."""
 
-from __future__ import annotations
+import asyncio
+import logging
 
-import re
+import pytest
+import structlog
 
-from tests.process.actors import Actor, python
-from tests.servers import ServerProcess
-from tests.waiting import until
-
-NOT_APPLICABLE = {
-    "holder_killed": "each process names only what it holds itself",
-    "clean_shutdown": "it keeps nothing outside the process",
-}
-
-PROGRAM = """
-import coord, logging, threading
-from coord.integrations.logging import HeldFilter
-
-handler = logging.StreamHandler()
-handler.setFormatter(logging.Formatter("%(message)s: %(held)s"))
-handler.addFilter(HeldFilter())
-logging.basicConfig(handlers=[handler])
-while True:
-    held = coord.lock("stock", ttl=1).acquire()
-    while not held.lost:
-        logging.warning("working with %s", held.fence)
-        threading.Event().wait(0.05)
-    for _ in range(20):  # the thread that renews leases may notice it a little later
-        logging.warning("lost")
-        threading.Event().wait(0.05)
-"""
+import coord
+from coord.integrations.logging import HeldFilter, add_held, held
+from tests.waiting import in_thread, until
 
 
-def start(server: ServerProcess) -> Actor:
-    return python(PROGRAM, environment={"COORD_ENDPOINTS": server.endpoint})
+@pytest.fixture(autouse=True)
+def nothing_held(monkeypatch):
+    """Other tests leave locks of the same name and token."""
+    monkeypatch.setattr("coord.integrations.logging._held", [])
 
 
-def test_works(server: ServerProcess) -> None:
-    """A message names the lock that its thread holds, with the fencing token."""
-    with start(server) as program:
-        program.wait_for("working with 2: {'stock': 2}")
+@pytest.fixture
+def client():
+    with coord.connect("memory://") as client:
+        yield client
 
 
-def test_server_restarted(server: ServerProcess) -> None:
-    """A lock that was lost while the server was away is not named any more; the next one is."""
-    with start(server) as program:
-        program.wait_for("{'stock': 2}")
-        server.kill()
-        program.wait_for("lost: {}")
-        server.start()
-        until(lambda: re.search(r"working with ([3-9]): {'stock': \1}", program.text), "the next lock")
+def test_records_have_the_locks_of_their_thread(client):
+    record = logging.makeLogRecord({})
+    with client.lock("stock") as stock, client.election("cron").lead() as cron:
+        assert HeldFilter().filter(record)
+        assert vars(record)["held"] == {"stock": stock.fence, "cron": cron.fence}
+        assert in_thread(held)() == {}
+    assert HeldFilter().filter(record)
+    assert vars(record)["held"] == {}
+
+
+def test_structlog_gets_them_only_if_there_are_any(client):
+    with structlog.testing.capture_logs([add_held]) as messages:
+        log = structlog.get_logger()
+        log.info("before")
+        with client.lock("stock") as stock:
+            log.info("inside")
+    assert [each.get("held") for each in messages] == [None, {"stock": stock.fence}]
+
+
+def test_a_reentrant_lock_is_held_until_the_last_release(client):
+    lock = client.rlock("stock")
+    with lock as outer:
+        with lock:
+            pass
+        assert held() == {"stock": outer.fence}
+    assert held() == {}
+
+
+def test_a_lost_lock_is_not_held(client):
+    stock = client.lock("stock", ttl=1).acquire()
+    assert held() == {"stock": stock.fence}
+    client.lease.revoke(stock.lease)
+    assert stock.lost.wait(20)
+    until(lambda: held() == {}, "the loss is told")
+
+
+def test_tasks_have_their_own_locks_and_those_of_their_parents():
+    async def main():
+        async with coord.aio.connect("memory://") as client, client.lock("stock") as stock:
+            entered, leave = asyncio.Event(), asyncio.Event()
+
+            async def other():
+                async with client.lock("mail") as mail:
+                    entered.set()
+                    await leave.wait()
+                    assert held() == {"stock": stock.fence, "mail": mail.fence}
+
+            task = asyncio.create_task(other())
+            await entered.wait()
+            assert held() == {"stock": stock.fence}
+            leave.set()
+            await task
+
+    asyncio.run(main())

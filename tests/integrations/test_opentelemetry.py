@@ -1,73 +1,80 @@
-"""A program whose spans are exported by OpenTelemetry's SDK."""
+"""Spans and metrics of OpenTelemetry."""
 
-from __future__ import annotations
-
-import re
-import signal
-
-from tests.process.actors import Actor, python
-from tests.servers import ServerProcess
-from tests.waiting import until
-
-NOT_APPLICABLE = {"holder_killed": "it only records what its own process does"}
-
-PROGRAM = """
-import coord, threading
-from opentelemetry import trace
+import pytest
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
-from coord.integrations.opentelemetry import instrument
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import StatusCode
 
-def shown(span):
-    parent = "root" if span.parent is None else "child"
-    return f"{span.name}: {parent} {span.attributes.get('error.type', 'ok')} {len(span.events)} retries\\n"
-
-provider = TracerProvider()
-provider.add_span_processor(BatchSpanProcessor(ConsoleSpanExporter(formatter=shown), schedule_delay_millis=50))
-trace.set_tracer_provider(provider)
-instrument()
-coord.exit_on_sigterm()
-tracer = trace.get_tracer("shop")
-with tracer.start_as_current_span("first"), coord.lock("stock"):
-    while True:
-        with tracer.start_as_current_span("request"):
-            try:
-                coord.default_client().put("apples", "12", timeout=0.5)
-            except coord.CoordError:
-                pass
-        threading.Event().wait(0.05)
-"""
+import coord
+from coord.integrations.opentelemetry import instrument, uninstrument
 
 
-def start(server: ServerProcess) -> Actor:
-    return python(PROGRAM, environment={"COORD_ENDPOINTS": server.endpoint})
+@pytest.fixture
+def spans():
+    return InMemorySpanExporter()
 
 
-def test_works(server: ServerProcess) -> None:
-    """Calls and waits for locks are spans below those of the program."""
-    with start(server) as program:
-        program.wait_for("request: child ok 0 retries")
-        assert program.said("acquire lock: child ok")
-        assert program.said("Put: child ok")
+@pytest.fixture
+def reader():
+    return InMemoryMetricReader()
 
 
-def test_server_restarted(server: ServerProcess) -> None:
-    """Failed calls and attempts are recorded while the server is away, and successful calls when it is back."""
-    with start(server) as program:
-        program.wait_for("Put: child ok")
-        server.kill()
-        until(lambda: re.search(r"request: child ok [1-9]\d* retries", program.text), "an attempt that failed")
-        until(lambda: re.search(r"Put: child [A-Z]", program.text), "a call that failed")
-        before = program.text.count("Put: child ok")
-        server.start()
-        until(lambda: program.text.count("Put: child ok") > before + 5, "calls that succeed")
+@pytest.fixture
+def tracer(spans, reader):
+    provider, meters = TracerProvider(), MeterProvider([reader])
+    provider.add_span_processor(SimpleSpanProcessor(spans))
+    instrument(tracer_provider=provider, meter_provider=meters)
+    yield provider.get_tracer("test")
+    uninstrument()
+    meters.shutdown()
 
 
-def test_clean_shutdown(server: ServerProcess) -> None:
-    """After SIGTERM the program ends, and even its last call is exported, which revokes its lease."""
-    with start(server) as program:
-        program.wait_for("Put: child ok")
-        program.signal(signal.SIGTERM)
-        assert program.end() == 143
-        assert program.said("first: root")
-        assert program.said("LeaseRevoke: root ok")
+def test_calls_are_children_of_the_callers_span(tracer, spans):
+    with coord.connect("memory://") as client, tracer.start_as_current_span("request") as request:
+        client.put("secret", "xyzzy")
+        with pytest.raises(coord.RequestRefused):
+            client.put("secret", "xyzzy", lease=7)
+    put, refused = [each for each in spans.get_finished_spans() if each.name == "Put"]
+    assert put.parent.span_id == request.get_span_context().span_id
+    assert request.start_time <= put.start_time < put.end_time <= request.end_time
+    assert put.attributes["db.system.name"] == "etcd"
+    assert put.status.status_code is StatusCode.UNSET
+    assert refused.status.status_code is StatusCode.ERROR
+    assert refused.attributes["error.type"] == "LeaseNotFound"
+
+
+def test_neither_keys_nor_values_nor_names_are_recorded(tracer, spans, reader):
+    with coord.connect("memory://") as client, client.lock("secret"):
+        client.put("secret", "xyzzy")
+        with pytest.raises(coord.RequestRefused):
+            client.put("secret", "xyzzy", lease=7)
+    recorded = "".join(span.to_json() for span in spans.get_finished_spans()) + reader.get_metrics_data().to_json()
+    assert "acquire lock" in recorded
+    assert "secret" not in recorded
+    assert "xyzzy" not in recorded
+
+
+def test_lease_renewals_are_no_traces(tracer, spans, reader):
+    with coord.connect("memory://") as client:
+        client.lease.keep_alive_once(client.session(ttl=10).lease)
+    assert "LeaseKeepAlive" not in {each.name for each in spans.get_finished_spans()}
+    assert "LeaseKeepAlive" in reader.get_metrics_data().to_json()
+
+
+def test_a_port_is_a_number(tracer, spans):
+    with coord.connect("http://127.0.0.1:1", timeout=0.1) as client, pytest.raises(coord.CoordError):
+        client.get("k")
+    (call,) = spans.get_finished_spans()
+    assert (call.attributes["server.address"], call.attributes["server.port"]) == ("127.0.0.1", 1)
+
+
+def test_it_can_be_instrumented_again(tracer, spans):
+    instrument()
+    uninstrument()
+    uninstrument()
+    with coord.connect("memory://") as client:
+        client.put("k", "v")
+    assert spans.get_finished_spans() == ()

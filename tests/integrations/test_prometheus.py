@@ -1,164 +1,77 @@
-"""A real Prometheus finds the instances in coord's registry and reads their metrics."""
-
-from __future__ import annotations
+"""The metrics of Prometheus, and the files that it reads."""
 
 import json
-import os
-import shutil
-import signal
-import urllib.error
-import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
-from typing import Any
+import threading
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 import coord
-from tests.process.actors import Actor, python
-from tests.servers import Port, ServerProcess
+from coord.integrations.prometheus import install, write_targets
 from tests.waiting import until
 
-SHOP = """
-import coord
-from prometheus_client import start_http_server
-from coord.integrations.prometheus import install
 
-coord.exit_on_sigterm()
-install()
-server, thread = start_http_server(0, "127.0.0.1")
-address = f"127.0.0.1:{server.server_port}"
-with coord.register("shop", address, metadata={"build-id": "ü"}, ttl=2), coord.lock("stock", ttl=2):
-    print("serves", address)
-    thread.join()
-"""
-
-DISCOVERY = """
-import coord, os, threading
-from wsgiref.simple_server import make_server
-from coord.integrations.prometheus import http_sd, write_targets
-
-coord.configure(os.environ["COORD_ENDPOINTS"], timeout=1)
-threading.Thread(target=write_targets, args=("targets.json",), daemon=True).start()
-with make_server("127.0.0.1", 0, http_sd) as server:
-    print("serves", f"127.0.0.1:{server.server_port}")
-    server.serve_forever()
-"""
-
-CONFIGURATION = """
-global: {scrape_interval: 200ms, scrape_timeout: 200ms}
-scrape_configs:
-  - job_name: http
-    http_sd_configs: [{url: "http://DISCOVERY/?service=shop", refresh_interval: 1s}]
-  - job_name: file
-    file_sd_configs: [{files: [targets.json]}]
-"""
+@pytest.fixture
+def registry():
+    registry = CollectorRegistry()
+    remove = install(registry)
+    yield registry
+    remove()
 
 
-@contextmanager
-def serving(program: str, server: ServerProcess) -> Iterator[tuple[Actor, str]]:
-    """A program and the address that it serves."""
-    with python(program, environment={"COORD_ENDPOINTS": server.endpoint}) as actor:
-        actor.wait_for("serves")
-        yield actor, actor.text.split()[-1]
+@pytest.fixture
+def client(registry):
+    with coord.connect("memory://") as client:
+        yield client
 
 
-def get(url: str) -> str:
-    with urllib.request.urlopen(url, timeout=10) as response:
-        return str(response.read().decode())
+def test_calls_are_counted_with_their_errors(client, registry):
+    client.put("k", "v")
+    client.put("k", "v")
+    with pytest.raises(coord.RequestRefused):
+        client.put("k", "v", lease=7)
+    count = registry.get_sample_value
+    assert count("coord_client_requests_total", {"method": "Put", "error": ""}) == 2
+    assert count("coord_client_requests_total", {"method": "Put", "error": "LeaseNotFound"}) == 1
+    assert count("coord_client_request_duration_seconds_count", {"method": "Put"}) == 3
 
 
-def found(discovery: str) -> list[str]:
-    """The addresses that Prometheus would be told."""
-    return [group["targets"][0] for group in json.loads(get(f"http://{discovery}/"))]
+def test_what_is_held_is_shown(client, registry):
+    value = registry.get_sample_value
+    with client.lock("a"), client.lock("b"), client.election("cron").lead():
+        assert value("coord_locks_held", {"kind": "lock"}) == 2
+        assert value("coord_is_leader", {"election": "cron"}) == 1
+    assert value("coord_locks_held", {"kind": "lock"}) == 0
+    assert value("coord_is_leader", {"election": "cron"}) == 0
+    assert value("coord_lock_wait_seconds_count", {"kind": "lock"}) == 2
 
 
-class Prometheus:
-    """A Prometheus server."""
-
-    def __init__(self, url: str) -> None:
-        self.url = url
-
-    def targets(self) -> dict[tuple[str, str], str]:
-        """Health by job and address."""
-        active: list[dict[str, Any]] = json.loads(get(f"{self.url}/api/v1/targets"))["data"]["activeTargets"]
-        return {(each["labels"]["job"], each["labels"]["instance"]): each["health"] for each in active}
-
-    def query(self, expression: str) -> list[dict[str, Any]]:
-        """The labels of all series."""
-        answer = json.loads(get(f"{self.url}/api/v1/query?query={expression}"))
-        return [each["metric"] for each in answer["data"]["result"]]
+def test_losses_and_jobs_are_counted(client, registry):
+    with pytest.raises(coord.LockLost), client.lock("a") as held:
+        client.delete(held.key)
+    client.queue("mail").put("x")
+    with client.queue("mail").take():
+        pass
+    value = registry.get_sample_value
+    assert value("coord_locks_held", {"kind": "lock"}) == 0
+    assert value("coord_locks_lost_total", {"kind": "lock", "cause": "revoked"}) == 1
+    assert value("coord_job_duration_seconds_count", {"queue": "mail", "outcome": "done"}) == 1
 
 
-@contextmanager
-def prometheus(home: Path, discovery: str) -> Iterator[Prometheus]:
-    """Debian's Prometheus. Without it the test is skipped, and fails in CI."""
-    program = shutil.which("prometheus")
-    if program is None:
-        missing = "no Prometheus here: apt-get install prometheus"
-        if os.environ.get("CI") == "true":
-            pytest.fail(missing)
-        pytest.skip(missing)
-    (home / "prometheus.yml").write_text(CONFIGURATION.replace("DISCOVERY", discovery))
-    port = Port()
-    address = f"127.0.0.1:{port.number}"
-    options = ("--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}")
-    try:
-        with Actor(program, *options) as server:
-            server.wait_for("Server is ready to receive web requests")
-            yield Prometheus(f"http://{address}")
-    finally:
-        port.close()
+def test_the_file_follows_the_registry(tmp_path):
+    path = tmp_path / "targets.json"
 
+    def addresses():
+        return [each["targets"] for each in json.loads(path.read_text())]
 
-@pytest.fixture(autouse=True)
-def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder in which all programs run."""
-    monkeypatch.chdir(tmp_path)
-    return tmp_path
-
-
-def test_works(server: ServerProcess, home: Path) -> None:
-    """Prometheus finds an instance through HTTP and through a file, and reads the metrics of its lock."""
-    with serving(SHOP, server) as (_, shop), serving(DISCOVERY, server) as (_, discovery):
-        until((home / "targets.json").exists, "the file")
-        with prometheus(home, discovery) as monitor:
-            expected = {("http", shop): "up", ("file", shop): "up"}
-            until(lambda: monitor.targets() == expected, "both targets")
-            held = until(lambda: monitor.query("coord_locks_held==1"), "the metrics")
-            assert {(each["instance"], each["service"], each["kind"]) for each in held} == {(shop, "shop", "lock")}
-
-
-def test_holder_killed(server: ServerProcess) -> None:
-    """An instance that was killed is no target any more when its lease has ended."""
-    with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (actor, shop):
-        assert found(discovery) == [shop]
-        actor.kill()
-        until(lambda: not found(discovery), "the instance is gone")
-        until(lambda: json.loads(Path("targets.json").read_text()) == [], "also in the file")
-
-
-def test_server_restarted(server: ServerProcess, client: coord.Client, home: Path) -> None:
-    """Prometheus keeps its targets while coord's server is away, and new ones are found when it is back."""
-    with serving(SHOP, server) as (_, shop), serving(DISCOVERY, server) as (_, discovery):
-        with prometheus(home, discovery) as monitor:
-            until(lambda: len(monitor.targets()) == 2, "both targets")
-            server.kill()
-            with pytest.raises(urllib.error.HTTPError, match="503"):
-                found(discovery)
-            until(lambda: "prometheus_sd_http_failures_total 0" not in get(f"{monitor.url}/metrics"), "a failure")
-            assert monitor.targets().keys() == {("http", shop), ("file", shop)}
-        server.start()
-        with client.register("shop", "127.0.0.1:1"):
-            until(lambda: found(discovery) == [shop, "127.0.0.1:1"], "both instances")
-
-
-def test_clean_shutdown(server: ServerProcess, client: coord.Client) -> None:
-    """After SIGTERM an instance is no target any more, and neither its registration nor its lock is left."""
-    with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (actor, shop):
-        assert found(discovery) == [shop]
-        actor.signal(signal.SIGTERM)
-        assert actor.end() == 143
-        assert found(discovery) == []
-        assert client.range("", prefix=True).items == ()
+    with coord.connect("memory://") as client, coord.use_as_default(client):
+        writer = threading.Thread(target=write_targets, args=(path, "shop"))
+        writer.start()
+        until(path.exists, "the file, without any instance")
+        assert addresses() == []
+        with client.register("shop", "10.0.0.7:80", metadata={"version": "3"}), client.register("other", "10.0.0.8:80"):
+            until(lambda: addresses() == [["10.0.0.7:80"]], "the instance")
+            assert json.loads(path.read_text())[0]["labels"]["__meta_coord_metadata_version"] == "3"
+        until(lambda: addresses() == [], "the instance has left")
+    writer.join(20)
+    assert not writer.is_alive()

@@ -1,136 +1,58 @@
-"""`fence` with PostgreSQL. tests/unit/integrations/test_sqlalchemy.py has SQLite."""
+"""`fence` with SQLite."""
 
 from __future__ import annotations
 
-import asyncio
-import signal
-import sys
 from collections.abc import Iterator
-from functools import partial
 
 import pytest
-from sqlalchemy import Engine, create_engine, text
-from sqlalchemy.exc import OperationalError
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy import Engine, create_engine, select
+from sqlalchemy.orm import Session
 
 import coord
-from coord.errors import LockLost
+from coord.errors import LeadershipLost, LockLost
 from coord.integrations.sqlalchemy import fence, fences
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
-
-NOT_APPLICABLE = {"clean_shutdown": "it runs nothing in the background, and the lock is not its own"}
-
-WRITER = """
-import sys
-import coord
-from coord.integrations.sqlalchemy import fence
-from sqlalchemy import create_engine, text
-
-url, name = sys.argv[1:]
-held = coord.lock("stock", ttl=2).acquire()
-print("locked")
-for _ in sys.stdin:
-    try:
-        with create_engine(url).begin() as connection:
-            fence(connection, held)
-            connection.execute(text("UPDATE stock SET writer = :name"), {"name": name})
-        print("written")
-    except coord.LockLost as error:
-        print("refused:", error)
-"""
 
 
 @pytest.fixture
-def url(database: str) -> str:
-    return database.replace("postgresql:", "postgresql+psycopg:")
-
-
-@pytest.fixture
-def engine(url: str) -> Iterator[Engine]:
-    engine = create_engine(url)
+def engine() -> Iterator[Engine]:
+    engine = create_engine("sqlite://")
     fences.create(engine)
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE stock (writer TEXT)"))
-        connection.execute(text("INSERT INTO stock VALUES ('nobody')"))
     yield engine
     engine.dispose()
 
 
-def writer_of(engine: Engine) -> str:
-    with engine.connect() as connection:
-        return str(connection.execute(text("SELECT writer FROM stock")).scalar_one())
+def write(engine: Engine, held: coord.Guard) -> None:
+    with Session(engine) as session, session.begin():
+        fence(session, held)
 
 
-def write(engine: Engine, held: coord.Guard, name: str) -> None:
-    with engine.begin() as connection:
-        fence(connection, held)
-        connection.execute(text("UPDATE stock SET writer = :name"), {"name": name})
-
-
-def test_works(engine: Engine, client: coord.Client) -> None:
-    """An owner writes as often as it likes. PostgreSQL refuses it once the next owner has written."""
-    old = client.lock("stock").acquire()
-    write(engine, old, "first")
-    write(engine, old, "first again")
-    client.lease.revoke(old.lease)
-    with client.lock("stock") as new:
-        write(engine, new, "second")
-        with pytest.raises(LockLost, match="a later owner has written"):
-            write(engine, old, "late")
-        assert writer_of(engine) == "second"
-
-
-def test_holder_killed(engine: Engine, endpoint: str, url: str) -> None:
-    """A holder is suspended for longer than its lease. The next one writes, and the late write is refused."""
-    start = partial(Actor, sys.executable, "-c", WRITER, url, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
-    with start("first") as first:
-        first.wait_for("locked")
-        first.signal(signal.SIGSTOP)
-        with start("second") as second:
-            second.wait_for("locked")
-            second.tell("write")
-            second.wait_for("written")
-            first.signal(signal.SIGCONT)
-            first.tell("write")
-            first.wait_for("refused: the database refused")
-            assert writer_of(engine) == "second"
-
-
-def test_server_restarted(engine: Engine, client: coord.Client, server: ServerProcess) -> None:
-    """After coord's server was killed and started again, the next owner's token is still larger."""
-    with client.lock("stock") as held:
-        write(engine, held, "before")
-    server.crash()
-    with client.lock("stock") as held:
-        write(engine, held, "after")
-    assert writer_of(engine) == "after"
-
-
-def test_a_paused_transaction_delays_the_next_owner(engine: Engine, client: coord.Client) -> None:
-    """The next owner must not read what the former one is about to change."""
-    old = client.lock("stock").acquire()
-    with engine.begin() as connection:
-        fence(connection, old)
+def test_a_former_owner_is_refused_once_the_next_one_has_written(engine: Engine) -> None:
+    with coord.connect("memory://") as client:
+        old = client.lock("stock").acquire()
+        write(engine, old)
         client.lease.revoke(old.lease)
-        with client.lock("stock") as new, engine.connect() as other:
-            other.execute(text("SET lock_timeout = '100ms'"))
-            with pytest.raises(OperationalError, match="lock timeout"):
-                fence(other, new)
+        with client.lock("stock") as new:
+            write(engine, old)  # nobody else has written yet
+            write(engine, new)
+            write(engine, new)
+            with pytest.raises(LockLost, match="a later owner has written") as caught:
+                write(engine, old)
+            assert (caught.value.name, caught.value.fence) == ("stock", old.fence)
+            with engine.connect() as connection:
+                assert connection.execute(select(fences)).all() == [("stock", new.fence)]
 
 
-def test_asyncio(engine: Engine, url: str, endpoint: str) -> None:
-    async def run() -> None:
-        asynchronous = create_async_engine(url)
-        async with (
-            coord.aio.connect(endpoint) as client,
-            client.lock("stock") as held,
-            AsyncSession(asynchronous) as session,
-            session.begin(),
-        ):
-            await session.run_sync(fence, held)
-            await session.execute(text("UPDATE stock SET writer = 'a task'"))
-        await asynchronous.dispose()
+def test_a_former_leader_is_refused(engine: Engine) -> None:
+    with coord.connect("memory://") as client:
+        old = client.election("cron").campaign("first")
+        client.lease.revoke(old.lease)
+        with client.election("cron").lead("second") as new:
+            write(engine, new)
+            with pytest.raises(LeadershipLost):
+                write(engine, old)
 
-    asyncio.run(run())
-    assert writer_of(engine) == "a task"
+
+def test_locks_do_not_affect_each_other(engine: Engine) -> None:
+    with coord.connect("memory://") as client, client.lock("stock") as older, client.lock("orders") as newer:
+        write(engine, newer)
+        write(engine, older)

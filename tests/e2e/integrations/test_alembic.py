@@ -1,0 +1,101 @@
+"""`upgrade_once` with PostgreSQL and Alembic's own template of a project."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from functools import partial
+from pathlib import Path
+
+import pytest
+from alembic import command
+from alembic.config import Config
+
+import coord
+from tests.integrations import migrating
+from tests.process.actors import Actor
+from tests.servers import ServerProcess
+from tests.waiting import until
+
+MIGRATION = """
+import sqlalchemy
+from alembic import op
+
+revision = "1"
+down_revision = None
+
+
+def upgrade():
+    op.create_table("orders", sqlalchemy.Column("id", sqlalchemy.Integer))
+    print("migrating")
+    input()
+"""
+
+
+PROGRAM = """
+import sys
+from coord.integrations.alembic import upgrade_once
+
+upgrade_once(sys.argv[1], ttl=float(sys.argv[2]))
+"""
+
+
+@pytest.fixture
+def settings(database: str, tmp_path: Path) -> str:
+    """Path of the settings of a project with one migration."""
+    path = tmp_path / "alembic.ini"
+    command.init(Config(path), str(tmp_path / "migrations"))
+    url = database.replace("postgresql:", "postgresql+psycopg:")
+    path.write_text(path.read_text().replace("driver://user:pass@localhost/dbname", url))
+    (tmp_path / "migrations" / "versions" / "1.py").write_text(MIGRATION)
+    return str(path)
+
+
+@pytest.fixture
+def replica(endpoint: str, settings: str) -> partial[Actor]:
+    """Starts a process that migrates the database; lacks the ttl of the lock."""
+    words = (sys.executable, "-c", PROGRAM, settings)
+    return partial(Actor, *words, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
+
+
+@pytest.fixture
+def lock(client: coord.Client, database: str) -> coord.Lock:
+    return client.lock(f"migrations/127.0.0.1/{database.rpartition('/')[2]}")
+
+
+def test_works(replica: partial[Actor], lock: coord.Lock, server: ServerProcess) -> None:
+    """Ten processes start on an empty PostgreSQL: one migrates, all succeed. A restart needs no coord server."""
+    migrating.one_migrates(partial(replica, "2"), lock, server, 10)
+
+
+def test_holder_killed(replica: partial[Actor], lock: coord.Lock) -> None:
+    """A process is killed while it migrates, and the next one migrates instead."""
+    migrating.killed_while_migrating(partial(replica, "2"), lock)
+
+
+def test_server_restarted(replica: partial[Actor], lock: coord.Lock, server: ServerProcess) -> None:
+    """coord's server is killed and started again during a migration, and nobody else migrates."""
+    migrating.server_killed_while_migrating(partial(replica, "30"), lock, server)
+
+
+def test_clean_shutdown(endpoint: str, settings: str, client: coord.Client) -> None:
+    """After SIGTERM during a migration, no lease is left, and the next process migrates at once."""
+    words = (sys.executable, "-m", "coord.integrations.alembic", settings)
+    start = partial(Actor, *words, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
+    migrating.stopped_while_migrating(start, client)
+
+
+def test_a_suspended_process_rolls_back_what_it_did_without_the_lock(replica: partial[Actor], lock: coord.Lock) -> None:
+    with replica("2") as first:
+        first.wait_for("migrating")
+        with replica("30") as second:
+            until(lambda: len(lock.contenders()) == 2, "the second process waits for the lock")
+            first.signal(signal.SIGSTOP)
+            until(lambda: len(lock.contenders()) == 1, "it has the lock")
+            first.signal(signal.SIGCONT)
+            first.tell("go on")
+            assert first.end() == 1
+            assert "LockLost" in first.text
+            second.wait_for("migrating")
+            second.tell("go on")
+            assert second.end() == 0

@@ -1,0 +1,102 @@
+"""APScheduler in the workers of gunicorn: each tick runs in one of them."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import coord
+from tests.process.actors import Actor
+from tests.servers import ServerProcess
+from tests.waiting import until
+
+SHOP = """
+import os
+
+from apscheduler.events import EVENT_JOB_SUBMITTED
+from apscheduler.schedulers.background import BackgroundScheduler
+
+import coord
+from coord.integrations.apscheduler import lead
+
+coord.configure({endpoint!r})
+scheduler = BackgroundScheduler()
+scheduler.add_job(lambda: None, "cron", second="*")
+
+
+def ran(event):
+    print(f"{{event.scheduled_run_times[0]:%H:%M:%S}} ran in {{os.getpid()}}")
+
+
+scheduler.add_listener(ran, EVENT_JOB_SUBMITTED)
+lead(scheduler, "jobs", ttl=3).start()
+
+
+def app(environ, start_response):
+    start_response("204 No Content", [])
+    return []
+"""
+
+
+@pytest.fixture
+def workers(tmp_path: Path, endpoint: str, client: coord.Client) -> Iterator[Actor]:
+    """Three processes with the same scheduler."""
+    (tmp_path / "shop.py").write_text(SHOP.format(endpoint=endpoint))
+    words = ("-m", "gunicorn", "--workers=3", f"--bind=unix:{tmp_path}/socket", f"--chdir={tmp_path}", "shop:app")
+    with Actor(sys.executable, *words) as gunicorn:
+        until(lambda: len(client.election("jobs").candidates()) == 3, "three processes compete")
+        yield gunicorn
+        gunicorn.signal(signal.SIGTERM)  # with its workers
+        gunicorn.end()
+
+
+def runs(workers: Actor) -> list[tuple[str, int]]:
+    """The time at which each run was due, and the process that made it."""
+    return [(due, int(process)) for due, process in re.findall(r"(\S+) ran in (\d+)", workers.text)]
+
+
+def until_runs(workers: Actor, more: int, other_than: int = 0) -> None:
+    before = len(runs(workers))
+    until(
+        lambda: len([process for _, process in runs(workers)[before:] if process != other_than]) >= more,
+        f"{more} more runs",
+    )
+    ticks = [due for due, _ in runs(workers)]
+    assert len(ticks) == len(set(ticks)), workers.text
+
+
+def test_works(workers: Actor) -> None:
+    """Of three workers, one runs each tick."""
+    until_runs(workers, 3)
+
+
+def test_holder_killed(workers: Actor) -> None:
+    """Another worker runs the next ticks."""
+    until_runs(workers, 1)
+    leader = runs(workers)[-1][1]
+    os.kill(leader, signal.SIGKILL)
+    until_runs(workers, 2, other_than=leader)
+
+
+def test_server_restarted(workers: Actor, server: ServerProcess) -> None:
+    """The jobs go on."""
+    until_runs(workers, 1)
+    server.crash()
+    until_runs(workers, 2)
+
+
+def test_clean_shutdown(workers: Actor, client: coord.Client) -> None:
+    """A leader that ends is replaced at once. When all have ended, no lease is left."""
+    until_runs(workers, 1)
+    leader = runs(workers)[-1][1]
+    os.kill(leader, signal.SIGTERM)
+    until_runs(workers, 1, other_than=leader)
+    workers.signal(signal.SIGTERM)
+    assert workers.end() == 0, workers.text
+    assert client.lease.list() == ()

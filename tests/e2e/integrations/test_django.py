@@ -1,0 +1,121 @@
+"""A Django project, whose settings name the server: in gunicorn, and with a command that one process runs."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from pathlib import Path
+
+import coord
+from tests.integrations.web import ONLY_SETTINGS, ask, gunicorn, write
+from tests.process.actors import Actor
+from tests.servers import ServerProcess
+from tests.waiting import until
+
+PROJECT = {
+    "shop/settings.py": """
+SECRET_KEY = "x"
+ALLOWED_HOSTS = ["127.0.0.1"]
+ROOT_URLCONF = "shop.urls"
+INSTALLED_APPS = ["coord.integrations.django", "shop"]
+MIDDLEWARE = ["coord.integrations.django.LockMiddleware"]
+""",
+    "shop/wsgi.py": """
+import os
+from django.core.wsgi import get_wsgi_application
+
+os.environ["DJANGO_SETTINGS_MODULE"] = "shop.settings"
+application = get_wsgi_application()
+""",
+    "shop/urls.py": """
+import coord
+from django.http import HttpResponse
+from django.urls import path
+
+@coord.synchronized("reports/{pk}", timeout=0)
+def report(request, pk):
+    return HttpResponse("made")
+
+urlpatterns = [path("reports/<int:pk>", report)]
+""",
+    "shop/management/commands/follow.py": """
+import os
+import coord
+from coord.integrations.django import LeaderCommand
+from django.conf import settings
+
+class Command(LeaderCommand):
+    ttl = settings.TTL
+
+    def handle_leader(self, leader, *args, **options):
+        while not leader.lost.wait(0.05):
+            try:
+                leader.put("leader", str(os.getpid()))
+            except coord.RequestError:
+                pass  # the server is restarted
+""",
+}
+
+
+def write_project(folder: Path, url: str, *, ttl: int = 60) -> None:
+    settings = f"{PROJECT['shop/settings.py']}COORD = {{'url': {url!r}, 'namespace': '/shop/'}}\nTTL = {ttl}\n"
+    write(folder, {**PROJECT, "shop/settings.py": settings})
+
+
+def follow(folder: Path) -> Actor:
+    """The command, which stores its process id while it leads."""
+    words = ("-m", "django", "follow", "--settings=shop.settings", f"--pythonpath={folder}")
+    return Actor(sys.executable, *words, environment=ONLY_SETTINGS)
+
+
+def leader(client: coord.Client) -> int:
+    """Process id that the leading command has stored last; 0 if there is none."""
+    item = client.get("/shop/leader")
+    return 0 if item is None else int(item.text)
+
+
+def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
+    """While another program holds the lock of a view, gunicorn answers 409, also with --preload."""
+    write_project(tmp_path, endpoint)
+    with gunicorn(tmp_path, "shop.wsgi") as (_, usual), gunicorn(tmp_path, "shop.wsgi", "--preload") as (_, preloaded):
+        for port in (usual, preloaded):
+            assert ask(port, "/reports/7") == (200, "made")
+            with client.lock("/shop/reports/7"):
+                assert ask(port, "/reports/7")[0] == 409
+                assert ask(port, "/reports/8")[0] == 200
+            assert ask(port, "/reports/7")[0] == 200
+
+
+def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
+    """A LeaderCommand runs in one process, and in another one after kill -9 of the first."""
+    write_project(tmp_path, endpoint, ttl=2)
+    with follow(tmp_path) as first, follow(tmp_path) as second:
+        election = client.election("/shop/shop.follow")
+        until(lambda: len(election.candidates()) == 2 and leader(client), "both campaign, and one leads")
+        leading, waiting = (first, second) if leader(client) == first.pid else (second, first)
+        assert leader(client) == leading.pid
+        leading.kill()
+        until(lambda: leader(client) == waiting.pid, "the other one leads")
+
+
+def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, server: ServerProcess) -> None:
+    """A LeaderCommand goes on leading after coord's server was killed and started again."""
+    write_project(tmp_path, endpoint)
+    with follow(tmp_path) as command:
+        until(lambda: leader(client) == command.pid, "it leads")
+        server.crash()
+        client.delete("/shop/leader")
+        until(lambda: leader(client) == command.pid, "it leads")
+
+
+def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
+    """After SIGTERM gunicorn and a LeaderCommand end by themselves, and leave no lease behind."""
+    write_project(tmp_path, endpoint)
+    with follow(tmp_path) as command, gunicorn(tmp_path, "shop.wsgi", "--preload") as (master, port):
+        assert ask(port, "/reports/7")[0] == 200
+        until(lambda: leader(client), "the command leads")
+        assert len(client.lease.list()) == 2
+        for process in (command, master):
+            process.signal(signal.SIGTERM)
+        assert (command.end(), master.end()) == (128 + signal.SIGTERM, 0), command.text + master.text
+        assert client.lease.list() == ()

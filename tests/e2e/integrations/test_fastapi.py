@@ -1,0 +1,135 @@
+"""A FastAPI application that names its server, in uvicorn, whose workers are stopped and killed."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import coord
+from tests.integrations.web import ask, workers, write
+from tests.process.actors import Actor
+from tests.servers import Port, ServerProcess
+from tests.waiting import until
+
+APPLICATION = """
+import os
+from dataclasses import dataclass
+from typing import Annotated
+
+from fastapi import Depends, FastAPI
+from coord.integrations.fastapi import Coord
+
+@dataclass
+class Settings:
+    level: str = "info"
+
+coord = Coord("orders", url={url!r}, drain={drain}, metadata={{"pid": str(os.getpid())}})
+app = FastAPI(lifespan=coord.lifespan)
+app.add_route("/ready", coord.ready)
+
+@app.get("/reports/{{day}}", dependencies=[Depends(coord.lock("reports/{{day}}"))])
+async def report(settings: Annotated[Settings, Depends(coord.config("/orders/", Settings))]) -> str:
+    return f"{{settings.level}} in {{os.getpid()}}"
+
+@coord.every("500ms", ttl=2)
+async def clean_up():
+    print("ran in", os.getpid(), flush=True)
+"""
+
+
+@contextmanager
+def serving(folder: Path, client: coord.Client, url: str, *, number: int, drain: int = 0) -> Iterator[Actor]:
+    """uvicorn with the application, once all workers serve and its address is registered."""
+    write(folder, {"shop.py": APPLICATION.format(url=url, drain=drain)})
+    with closing(Port()) as port:
+        words = ("uvicorn", "shop:app", f"--app-dir={folder}", f"--port={port.number}", f"--workers={number}")
+        with workers(*words, environment={"COORD_ADVERTISE": "", "POD_IP": ""}) as uvicorn:
+            until(lambda: uvicorn.text.count("startup complete") == number or not uvicorn.running, "all workers serve")
+            until(lambda: client.instances("orders") or not uvicorn.running, "it is registered")
+            assert [each.address for each in client.instances("orders")] == [f"127.0.0.1:{port.number}"], uvicorn.text
+            yield uvicorn
+
+
+def end(uvicorn: Actor) -> None:
+    """Stop it with SIGTERM, which ends its workers as well."""
+    uvicorn.signal(signal.SIGTERM)
+    assert uvicorn.end() in (0, -signal.SIGTERM), uvicorn.text
+
+
+def port_of(client: coord.Client) -> int:
+    (instance,) = client.instances("orders")
+    return int(instance.address.rpartition(":")[2])
+
+
+def registered_worker(client: coord.Client) -> int:
+    """Process id of the worker that registered the address."""
+    (instance,) = client.instances("orders")
+    return int(instance.metadata["pid"])
+
+
+def runners(uvicorn: Actor) -> list[int]:
+    """Process ids of the workers that ran the job, one for each run."""
+    return [int(number) for number in re.findall(r"ran in (\d+)", uvicorn.text)]
+
+
+def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
+    """Two workers are one instance, run a job once, see new settings, and answer 409 if a lock is held elsewhere."""
+    with serving(tmp_path, client, endpoint, number=2) as uvicorn:
+        port = port_of(client)
+        status, answer = ask(port, "/reports/monday")
+        assert (status, "info" in answer) == (200, True)
+        with client.lock("reports/monday"):
+            assert ask(port, "/reports/monday")[0] == 409
+            assert ask(port, "/reports/tuesday")[0] == 200
+        client.config("/orders/").update(level="debug")
+        changed = answer.replace("info", "debug")
+        until(lambda: ask(port, "/reports/monday")[1] == changed, "the same worker uses the new setting")
+        until(lambda: len(runners(uvicorn)) >= 3, "the job runs")
+        end(uvicorn)
+        assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
+
+
+def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
+    """After kill -9 of the worker that is registered or runs the job, another worker replaces it."""
+    with serving(tmp_path, client, endpoint, number=2) as uvicorn:
+        first = registered_worker(client)
+        os.kill(first, signal.SIGKILL)
+        until(lambda: registered_worker(client) != first, "another worker has registered the address")
+        second = until(lambda: next((each for each in runners(uvicorn)[::-1] if each != first), 0), "another runs it")
+        os.kill(second, signal.SIGKILL)
+        until(lambda: runners(uvicorn)[-1] not in (first, second), "a third one runs it")
+        end(uvicorn)
+        assert len(runners(uvicorn)) <= len(client.every("500ms", name="orders.clean_up").history(1000))
+
+
+def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, server: ServerProcess) -> None:
+    """After coord's server was killed and started again, locks and jobs work, and the address is registered."""
+    with serving(tmp_path, client, endpoint, number=1) as uvicorn:
+        port = port_of(client)
+        server.crash()
+        runs = len(runners(uvicorn))
+        until(lambda: len(runners(uvicorn)) > runs, "the job runs")
+        until(lambda: ask(port, "/reports/monday")[0] == 200, "the lock is acquired")
+        until(lambda: client.instances("orders"), "the address is registered")
+
+
+def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
+    """After SIGTERM the port stays open until the address is deregistered, and no lease is left behind."""
+    with serving(tmp_path, client, endpoint, number=1, drain=600) as uvicorn:
+        port = port_of(client)
+        assert ready(port) == (200, True)
+        uvicorn.signal(signal.SIGTERM)
+        until(lambda: not client.instances("orders"), "it is deregistered")
+        assert ready(port) == (503, False)
+        end(uvicorn)  # a second SIGTERM does not wait for clients any longer
+        assert client.lease.list() == ()
+
+
+def ready(port: int) -> tuple[int, bool]:
+    status, text = ask(port, "/ready")
+    return status, json.loads(text)["ready"]

@@ -1,0 +1,52 @@
+"""A program whose log messages name its lock."""
+
+from __future__ import annotations
+
+import re
+
+from tests.process.actors import Actor, python
+from tests.servers import ServerProcess
+from tests.waiting import until
+
+NOT_APPLICABLE = {
+    "holder_killed": "each process names only what it holds itself",
+    "clean_shutdown": "it keeps nothing outside the process",
+}
+
+PROGRAM = """
+import coord, logging, threading
+from coord.integrations.logging import HeldFilter
+
+handler = logging.StreamHandler()
+handler.setFormatter(logging.Formatter("%(message)s: %(held)s"))
+handler.addFilter(HeldFilter())
+logging.basicConfig(handlers=[handler])
+while True:
+    held = coord.lock("stock", ttl=1).acquire()
+    while not held.lost:
+        logging.warning("working with %s", held.fence)
+        threading.Event().wait(0.05)
+    for _ in range(20):  # the thread that renews leases may notice it a little later
+        logging.warning("lost")
+        threading.Event().wait(0.05)
+"""
+
+
+def start(server: ServerProcess) -> Actor:
+    return python(PROGRAM, environment={"COORD_ENDPOINTS": server.endpoint})
+
+
+def test_works(server: ServerProcess) -> None:
+    """A message names the lock that its thread holds, with the fencing token."""
+    with start(server) as program:
+        program.wait_for("working with 2: {'stock': 2}")
+
+
+def test_server_restarted(server: ServerProcess) -> None:
+    """A lock that was lost while the server was away is not named any more; the next one is."""
+    with start(server) as program:
+        program.wait_for("{'stock': 2}")
+        server.kill()
+        program.wait_for("lost: {}")
+        server.start()
+        until(lambda: re.search(r"working with ([3-9]): {'stock': \1}", program.text), "the next lock")

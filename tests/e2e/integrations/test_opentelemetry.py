@@ -1,0 +1,73 @@
+"""A program whose spans are exported by OpenTelemetry's SDK."""
+
+from __future__ import annotations
+
+import re
+import signal
+
+from tests.process.actors import Actor, python
+from tests.servers import ServerProcess
+from tests.waiting import until
+
+NOT_APPLICABLE = {"holder_killed": "it only records what its own process does"}
+
+PROGRAM = """
+import coord, threading
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, ConsoleSpanExporter
+from coord.integrations.opentelemetry import instrument
+
+def shown(span):
+    parent = "root" if span.parent is None else "child"
+    return f"{span.name}: {parent} {span.attributes.get('error.type', 'ok')} {len(span.events)} retries\\n"
+
+provider = TracerProvider()
+provider.add_span_processor(BatchSpanProcessor(ConsoleSpanExporter(formatter=shown), schedule_delay_millis=50))
+trace.set_tracer_provider(provider)
+instrument()
+coord.exit_on_sigterm()
+tracer = trace.get_tracer("shop")
+with tracer.start_as_current_span("first"), coord.lock("stock"):
+    while True:
+        with tracer.start_as_current_span("request"):
+            try:
+                coord.default_client().put("apples", "12", timeout=0.5)
+            except coord.CoordError:
+                pass
+        threading.Event().wait(0.05)
+"""
+
+
+def start(server: ServerProcess) -> Actor:
+    return python(PROGRAM, environment={"COORD_ENDPOINTS": server.endpoint})
+
+
+def test_works(server: ServerProcess) -> None:
+    """Calls and waits for locks are spans below those of the program."""
+    with start(server) as program:
+        program.wait_for("request: child ok 0 retries")
+        assert program.said("acquire lock: child ok")
+        assert program.said("Put: child ok")
+
+
+def test_server_restarted(server: ServerProcess) -> None:
+    """Failed calls and attempts are recorded while the server is away, and successful calls when it is back."""
+    with start(server) as program:
+        program.wait_for("Put: child ok")
+        server.kill()
+        until(lambda: re.search(r"request: child ok [1-9]\d* retries", program.text), "an attempt that failed")
+        until(lambda: re.search(r"Put: child [A-Z]", program.text), "a call that failed")
+        before = program.text.count("Put: child ok")
+        server.start()
+        until(lambda: program.text.count("Put: child ok") > before + 5, "calls that succeed")
+
+
+def test_clean_shutdown(server: ServerProcess) -> None:
+    """After SIGTERM the program ends, and even its last call is exported, which revokes its lease."""
+    with start(server) as program:
+        program.wait_for("Put: child ok")
+        program.signal(signal.SIGTERM)
+        assert program.end() == 143
+        assert program.said("first: root")
+        assert program.said("LeaseRevoke: root ok")
