@@ -98,10 +98,10 @@ bench: prepare-all ## benchmarks; takes minutes, wants an idle machine
 	@$(BIN)/python -m benchmarks
 
 kubernetes: prepare-all ## an unmodified Kubernetes API server on coord and on etcd: works, speed, leader killed
-	@$(BIN)/python -m tests.kubernetes
+	@$(BIN)/python -m tests.e2e.kubernetes
 
 deployment: prepare-all ## lint the files in deploy/, and run their commands
-	@$(BIN)/python -m pytest -q tests/process/test_deployment.py
+	@$(BIN)/python -m pytest -q tests/e2e/server/test_deployment.py
 
 demo: ## a tour: what coord does, on a server of its own
 	@PYTHON="$(PYTHON)" tools/prepare.sh library && $(BIN)/python tools/demo.py

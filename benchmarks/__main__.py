@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from benchmarks import cluster, fanout, handover, locks, million_keys, registry, transport
 from benchmarks.report import ROUNDS, Line
 from benchmarks.rivals import bench as rivals
-from tests.servers import ServerMissing
+from tests.support.servers import ServerMissing
 
 _COMPARED: dict[str, Callable[[int], Iterator[Line]]] = {
     each.NAME: each.run for each in (transport, locks, rivals, handover, fanout, registry, cluster)

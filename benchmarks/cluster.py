@@ -14,9 +14,9 @@ from functools import partial
 import coord
 from benchmarks import load, places
 from benchmarks.report import Line, alternate, ratios
+from coord._wire import rpc_pb2
 from coord.errors import CoordError
-from coord.wire import rpc_pb2
-from tests import servers
+from tests.support import servers
 
 NAME = "cluster"
 ELECTION_SECONDS = 1.0  # both servers' default

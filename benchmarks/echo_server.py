@@ -16,8 +16,8 @@ from typing import Any
 import grpc.aio
 
 from benchmarks import places
+from coord._wire import mvcc_pb2, rpc_pb2
 from coord.server.member.journal import WorkerThread
-from coord.wire import mvcc_pb2, rpc_pb2
 
 _HEADER = rpc_pb2.ResponseHeader(cluster_id=1 << 63, member_id=1 << 62, revision=1000, raft_term=2)
 _ANSWER = rpc_pb2.PutResponse(header=_HEADER).SerializeToString()

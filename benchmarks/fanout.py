@@ -17,7 +17,7 @@ import grpc.aio
 
 from benchmarks import places
 from benchmarks.report import Line, ratios
-from coord.wire import rpc_pb2
+from coord._wire import rpc_pb2
 
 NAME = "fanout"
 STREAMS = 8

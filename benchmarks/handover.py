@@ -18,9 +18,9 @@ from typing import NamedTuple
 import coord
 from benchmarks import places
 from benchmarks.report import Line, ratios
-from coord.recipes.lock import AsyncLock
-from tests import golang
-from tests.servers import ServerProcess, running
+from coord.recipes.locks.lock import AsyncLock
+from tests.support import golang
+from tests.support.servers import ServerProcess, running
 
 NAME = "handover"
 SIZES = (100, 1000)

@@ -16,10 +16,10 @@ import coord
 import coord.aio
 from benchmarks import places
 from benchmarks.report import Line, alternate, ratios
-from coord.client import calls
-from coord.keys import prefix_end
+from coord._client import calls
+from coord._core.keys import prefix_end
+from coord._wire import rpc_pb2
 from coord.ops import Delete, Join
-from coord.wire import rpc_pb2
 
 NAME = "lock"
 CYCLES = 50

@@ -16,8 +16,8 @@ import grpc
 
 from benchmarks import places
 from benchmarks.prober import Prober
-from coord.wire import rpc_pb2
-from tests import servers
+from coord._wire import rpc_pb2
+from tests.support import servers
 
 NAME = "million"
 KEYS = 1_000_000

@@ -11,8 +11,8 @@ from typing import Any
 
 import grpc
 
-from coord.wire import rpc_pb2
-from tests import servers
+from coord._wire import rpc_pb2
+from tests.support import servers
 
 ETCD = "etcd34"
 BUNDLED = "bundled"

@@ -12,8 +12,8 @@ import threading
 import time
 
 from benchmarks import places
-from coord.wire import rpc_pb2
-from tests import servers
+from coord._wire import rpc_pb2
+from tests.support import servers
 
 _PAUSE = 0.002
 

@@ -22,11 +22,11 @@ import coord
 from benchmarks import places
 from benchmarks.million_keys import resident
 from benchmarks.report import Line, ratios
+from coord._wire import rpc_pb2
 from coord.ops import Put
-from coord.recipes._roster import ChangeKind
-from coord.recipes.register import Instance, new_instance, service_prefix
-from coord.wire import rpc_pb2
-from tests import servers
+from coord.recipes._base.roster import ChangeKind
+from coord.recipes.registry.register import Instance, new_instance, service_prefix
+from tests.support import servers
 
 NAME = "registry"
 SERVICE = "bench"

@@ -19,11 +19,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from coord._wire.rpc_pb2 import PutRequest
 from coord.server.member.boot import open_member
 from coord.server.member.member import Member
 from coord.server.member.pending import Pending
 from coord.server.settings.config import ServerConfig
-from coord.wire.rpc_pb2 import PutRequest
 
 VALUE = b"v" * 256
 

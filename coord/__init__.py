@@ -11,7 +11,7 @@
         client.put("greeting", "hello")
 
 `coord.aio` has the same functions and classes for asyncio. If no endpoint is configured, a local server is used, see
-`coord.connection_url`.
+`coord._client.server_address`.
 """
 
 from __future__ import annotations
@@ -21,14 +21,66 @@ import os as _os
 from collections.abc import Callable as _Callable
 from typing import TYPE_CHECKING
 
-# Names are imported on first use. After a change of these imports, run tools/generate_blocking.py.
+# Names are imported on first use. After a change of these imports, run `python -m tools.generate`.
 if TYPE_CHECKING:
-    from coord import aio, events, ops, recipe_functions
-    from coord.client.address import Tls
-    from coord.client.blocking.client import Client
-    from coord.client.blocking.watch import Watch
-    from coord.client.lease_session import Session
+    from coord import aio as aio
+    from coord import events, ops
+    from coord._api.functions import (
+        barrier,
+        cache,
+        config,
+        counter,
+        cyclic_barrier,
+        delay_queue,
+        discover,
+        double_barrier,
+        election,
+        every,
+        gated_queue,
+        instances,
+        latch,
+        lock,
+        lock_graph,
+        locks,
+        monitor,
+        once,
+        partitioner,
+        party,
+        priority_queue,
+        progress,
+        queue,
+        rate_limit,
+        register,
+        rlock,
+        rwlock,
+        semaphore,
+        sequence,
+        service,
+        serving,
+        stm,
+        synchronized,
+        topic,
+        unique,
+    )
+    from coord._client._blocking.client import Client
+    from coord._client._blocking.watch.watch import Watch
+    from coord._client.connection.address import Tls
+    from coord._client.default.blocking import configure, connect, default_client, use_as_default
+    from coord._client.keepalive.session import Session
+    from coord._core.model import (
+        DEFAULT,
+        ConnectionState,
+        EventKind,
+        Health,
+        KeyValue,
+        LeaseState,
+        WatchBatch,
+        WatchEvent,
+    )
+    from coord._core.signals import exit_on_sigterm
     from coord.errors import (
+        AlreadyDone,
+        AlreadyRunning,
         AuthenticationFailed,
         BarrierBroken,
         CacheFull,
@@ -64,39 +116,59 @@ if TYPE_CHECKING:
         TxnConflict,
         Unavailable,
         UsageError,
+        WaitTimeout,
     )
     from coord.events import add_listener
-    from coord.model import DEFAULT, ConnectionState, Event, EventKind, Health, KeyValue, LeaseState, WatchBatch
-    from coord.recipe_functions import *  # noqa: F403  # all recipes
-    from coord.recipes._common import Background
-    from coord.recipes._config_sources import Change as ConfigChange
-    from coord.recipes._guard import Held as Guard
-    from coord.recipes.blocking.election import Leadership
-    from coord.recipes.blocking.once import Attempt
-    from coord.recipes.blocking.partitioner import Shard
-    from coord.recipes.blocking.party import Membership
-    from coord.recipes.blocking.progress import Reporter
-    from coord.recipes.blocking.queue import Job
-    from coord.recipes.blocking.stm import Transaction
-    from coord.recipes.blocking.topic import Subscription
-    from coord.recipes.discover import Change as InstanceChange
+    from coord.recipes._base.client import Background
+    from coord.recipes._base.guard import Guard
+    from coord.recipes._blocking.barriers.barrier import Barrier
+    from coord.recipes._blocking.barriers.cyclic_barrier import CyclicBarrier
+    from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
+    from coord.recipes._blocking.barriers.latch import Latch
+    from coord.recipes._blocking.cache import KeyCache
+    from coord.recipes._blocking.config.config import Config
+    from coord.recipes._blocking.counter import Counter
+    from coord.recipes._blocking.election import Election, Leadership
+    from coord.recipes._blocking.jobs.every import Every
+    from coord.recipes._blocking.jobs.once import Attempt, Once
+    from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
+    from coord.recipes._blocking.jobs.progress import Progress, Reporter
+    from coord.recipes._blocking.jobs.unique import Unique
+    from coord.recipes._blocking.locks.lock import Lock
+    from coord.recipes._blocking.locks.multi import Locks
+    from coord.recipes._blocking.locks.rlock import RLock
+    from coord.recipes._blocking.locks.rwlock import RWLock
+    from coord.recipes._blocking.locks.semaphore import Semaphore
+    from coord.recipes._blocking.membership.monitor import Monitor
+    from coord.recipes._blocking.membership.party import Membership, Party
+    from coord.recipes._blocking.queue.queue import DelayQueue, GatedQueue, Job, PriorityQueue, Queue
+    from coord.recipes._blocking.rate_limit import RateLimit
+    from coord.recipes._blocking.registry.discover import View
+    from coord.recipes._blocking.registry.register import Registration, Service
+    from coord.recipes._blocking.registry.serving import Serving
+    from coord.recipes._blocking.sequence import Sequence
+    from coord.recipes._blocking.stm import Transaction
+    from coord.recipes._blocking.topic import Subscription, Topic
+    from coord.recipes.config.sources import Change as ConfigChange
     from coord.recipes.election import Candidate, Leader
-    from coord.recipes.lock import Contender
-    from coord.recipes.lock_graph import LockGraph
-    from coord.recipes.monitor import MonitorEvent
-    from coord.recipes.once import Run
-    from coord.recipes.party import Change as MemberChange
-    from coord.recipes.party import Member
-    from coord.recipes.register import Instance
+    from coord.recipes.jobs.once import Run
+    from coord.recipes.locks.graph import LockGraph
+    from coord.recipes.locks.lock import Contender
+    from coord.recipes.membership.monitor import MonitorEvent
+    from coord.recipes.membership.party import Change as MemberChange
+    from coord.recipes.membership.party import Member
+    from coord.recipes.registry.discover import Change as InstanceChange
+    from coord.recipes.registry.register import Instance
     from coord.recipes.topic import Message
-    from coord.signals import exit_on_sigterm
-    from coord.sync import configure, connect, default_client, use_as_default
 
     __all__ = [
         "DEFAULT",
+        "AlreadyDone",
+        "AlreadyRunning",
         "Attempt",
         "AuthenticationFailed",
         "Background",
+        "Barrier",
         "BarrierBroken",
         "CacheFull",
         "CallTimeout",
@@ -105,15 +177,22 @@ if TYPE_CHECKING:
         "Client",
         "ClosedError",
         "Compacted",
+        "Config",
         "ConfigChange",
         "ConfigConflict",
         "ConfigInvalid",
         "ConnectionState",
         "Contender",
         "CoordError",
-        "Event",
+        "Counter",
+        "CyclicBarrier",
+        "DelayQueue",
+        "DoubleBarrier",
+        "Election",
         "EventKind",
+        "Every",
         "ForkedError",
+        "GatedQueue",
         "Guard",
         "Health",
         "HistoryLost",
@@ -121,62 +200,119 @@ if TYPE_CHECKING:
         "InstanceChange",
         "Job",
         "JobLost",
+        "KeyCache",
         "KeyValue",
+        "Latch",
         "Leader",
         "Leadership",
         "LeadershipLost",
         "LeaseLost",
         "LeaseState",
         "LocalServerNotice",
+        "Lock",
         "LockGraph",
         "LockLost",
         "LockTimeout",
+        "Locks",
         "Member",
         "MemberChange",
         "Membership",
         "Message",
         "MessagesMissed",
+        "Monitor",
         "MonitorEvent",
         "NoCandidate",
         "NoInstances",
         "NotConfigured",
         "NotOwner",
+        "Once",
         "OnceFailed",
         "OutcomeUnknown",
+        "Partitioner",
+        "Party",
         "PermissionDenied",
+        "PriorityQueue",
+        "Progress",
+        "Queue",
         "QueueEmpty",
         "QueueFull",
+        "RLock",
+        "RWLock",
+        "RateLimit",
+        "Registration",
         "Reporter",
         "RequestError",
         "RequestRefused",
         "Run",
+        "Semaphore",
+        "Sequence",
+        "Service",
+        "Serving",
         "Session",
         "Shard",
         "ShardLost",
         "SpaceExceeded",
         "Subscription",
         "Tls",
+        "Topic",
         "Transaction",
         "TxnConflict",
         "Unavailable",
+        "Unique",
         "UsageError",
+        "View",
+        "WaitTimeout",
         "Watch",
         "WatchBatch",
+        "WatchEvent",
         "add_listener",
-        "aio",
+        "barrier",
+        "cache",
+        "config",
         "configure",
         "connect",
+        "counter",
+        "cyclic_barrier",
         "default_client",
+        "delay_queue",
+        "discover",
+        "double_barrier",
+        "election",
         "events",
+        "every",
         "exit_on_sigterm",
+        "gated_queue",
+        "instances",
+        "latch",
+        "lock",
+        "lock_graph",
+        "locks",
+        "monitor",
+        "once",
         "ops",
+        "partitioner",
+        "party",
+        "priority_queue",
+        "progress",
+        "queue",
+        "rate_limit",
+        "register",
+        "rlock",
+        "rwlock",
+        "semaphore",
+        "sequence",
+        "service",
+        "serving",
+        "stm",
+        "synchronized",
+        "topic",
+        "unique",
         "use_as_default",
     ]
-    __all__ += recipe_functions.__all__
 else:
 
     def __getattr__(name: str) -> object:
-        from coord.lazy import load_attribute
+        from coord._core.lazy import load_attribute
 
         return load_attribute(__name__, name)
 

@@ -20,7 +20,8 @@
     ├── LeaseLost
     │   └── LockLost, LeadershipLost, ShardLost, JobLost
     ├── UsageError (ValueError)
-    ├── LockTimeout (TimeoutError)
+    ├── WaitTimeout (TimeoutError)
+    │   └── LockTimeout, QueueEmpty, QueueFull
     └── …  one class for each other way in which a recipe can fail
 
 Every error has two class attributes. ``retryable`` says that the same call may succeed if it is repeated.
@@ -30,7 +31,7 @@ An error is either transient (see `TRANSIENT`) or permanent. Calls that wait for
 after a transient error; the client logs a warning when an outage begins and when it is over. A permanent error reaches
 the caller at once.
 
-gRPC statuses are translated to these errors in `coord.wire.status` and nowhere else.
+gRPC statuses are translated to these errors in `coord._wire.status` and nowhere else.
 """
 
 from __future__ import annotations
@@ -284,7 +285,25 @@ class JobLost(LeaseLost):
     tries: int = 0
 
 
-class QueueEmpty(CoordError, queue.Empty):
+class WaitTimeout(CoordError, TimeoutError):
+    """What the caller waited for did not happen before the timeout, although the server was reachable.
+
+    An unreachable server raises `Unavailable` or `CallTimeout` instead.
+
+    Attributes:
+        name: Name of the recipe that was waited for.
+        revision: Revision that a cache did not reach in time.
+        retry_after: Seconds until a rate limit has enough tokens.
+    """
+
+    name: str = ""
+    revision: int = 0
+    retry_after: float = 0.0
+
+    retryable = True
+
+
+class QueueEmpty(WaitTimeout, queue.Empty):
     """No job arrived before the timeout.
 
     Attributes:
@@ -296,7 +315,7 @@ class QueueEmpty(CoordError, queue.Empty):
     retryable = True
 
 
-class QueueFull(CoordError, queue.Full):
+class QueueFull(WaitTimeout, queue.Full):
     """The queue had no room before the timeout. The job was not added.
 
     Attributes:
@@ -308,7 +327,7 @@ class QueueFull(CoordError, queue.Full):
     retryable = True
 
 
-class LockTimeout(CoordError, TimeoutError):
+class LockTimeout(WaitTimeout):
     """The lock was not acquired before the timeout. The caller has left the wait queue.
 
     Attributes:
@@ -402,6 +421,28 @@ class OutOfBounds(CoordError, ValueError):
     value: int = 0
     minimum: int | None = None
     maximum: int | None = None
+
+
+class AlreadyRunning(CoordError):
+    """The block was not entered, because another caller is running the same job.
+
+    Attributes:
+        name: Name of the job.
+    """
+
+    name: str = ""
+
+    retryable = True
+
+
+class AlreadyDone(CoordError):
+    """The block was not entered, because the job has already been completed.
+
+    Attributes:
+        name: Name of the job.
+    """
+
+    name: str = ""
 
 
 class OnceFailed(CoordError):
@@ -508,7 +549,7 @@ class LocalServerNotice(UserWarning):
 TRANSIENT: Final = (Unavailable, CallTimeout, OutcomeUnknown)
 """For ``except``: The servers cannot be reached, have no leader, or did not answer in time."""
 
-PASSING: Final = (SpaceExceeded, HistoryLost, LeaseLost)
+RECOVERABLE: Final = (SpaceExceeded, HistoryLost, LeaseLost)
 """For ``except`` in background programs, which try again: an operator can remove the cause of these errors."""
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from coord.clock import now
+from coord._core.clock import now
 
 logger = logging.getLogger("coord.events")
 

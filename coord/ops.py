@@ -1,7 +1,7 @@
 """Operations of the key-value store: reads, writes, deletions and transactions.
 
 Users call the functions `get`, `put`, `delete`, `value`, `version` and so on. They accept text or bytes, check their
-arguments and return immutable values, which `coord.wire.convert` turns into protobuf messages.
+arguments and return immutable values, which `coord._wire.convert` turns into protobuf messages.
 
 The values are named tuples, since a frozen dataclass takes seven times as long to create, and acquiring and releasing a
 lock creates a dozen.
@@ -13,9 +13,9 @@ import enum
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from coord._core.keys import EVERYTHING, prefix_end, to_bytes
+from coord._core.model import KeyValue
 from coord.errors import UsageError
-from coord.keys import EVERYTHING, prefix_end, to_bytes
-from coord.model import KeyValue
 
 
 class Order(enum.IntEnum):

@@ -70,7 +70,7 @@ class _ServiceChannel:
         """The gRPC channel, or None if there never was an instance."""
         instances, period = resolved = self._view.instances, time.monotonic() // DNS_SECONDS
         if resolved != self._resolved:
-            target = _target(each for one in instances if one.takes_calls for each in _resolve(one.address, period))
+            target = _target(each for one in instances if one.available for each in _resolve(one.address, period))
             if target and target != self._current[0]:  # if none is registered, the last ones may still respond
                 self._current = target, self._connect(target)
             self._resolved = resolved

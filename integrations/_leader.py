@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 import coord
-from coord.errors import PASSING, TRANSIENT, CoordError, NotOwner
+from coord.errors import RECOVERABLE, TRANSIENT, CoordError, NotOwner
 
 logger = logging.getLogger("coord.background")
 T = TypeVar("T")
@@ -21,7 +21,7 @@ def retry_while_leading(leader: coord.Leadership, request: Callable[[], T]) -> T
     while not leader.lost:
         try:
             return request()
-        except (*TRANSIENT, *PASSING, NotOwner) as error:
+        except (*TRANSIENT, *RECOVERABLE, NotOwner) as error:
             if type(error) is not logged:
                 logged = type(error)
                 logger.warning("the leader of %r cannot start work: %s", leader.name, error)

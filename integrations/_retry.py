@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import coord
 from coord import aio
-from coord.recipes.register import Instance
+from coord.recipes.registry.register import Instance
 
 DOMAIN: Final = ".coord.internal"
 
@@ -59,7 +59,7 @@ class Attempts:
         self.failed()
         if sent and not (method.upper() in IDEMPOTENT and rereadable):
             return False
-        others = [each for each in self._view.instances if each.takes_calls and each not in self._tried]
+        others = [each for each in self._view.instances if each.available and each not in self._tried]
         if not others or len(self._tried) == TRIES:
             return False
         self._tried.append(random.choice(others))

@@ -15,10 +15,10 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar, cast
 
 from coord import aio
-from coord.aio_client import application_client
-from coord.callables import is_async
+from coord._client.default.aio import application_client
+from coord._core.callables import is_async
+from coord._core.waiting import async_in_thread
 from coord.errors import CoordError, LockTimeout, UsageError
-from coord.waiting import async_in_thread
 
 try:
     from starlette.exceptions import HTTPException

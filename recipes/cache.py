@@ -15,15 +15,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from coord._core.backend import Backend
+from coord._core.coroutines import run_async
+from coord._core.durations import Timeout
+from coord._core.keys import to_bytes
+from coord._core.model import DEFAULT, KeyValue, WatchEvent
+from coord._core.waiting import AsyncMailbox
 from coord.errors import CacheFull, CallTimeout, UsageError
-from coord.keys import to_bytes
-from coord.model import DEFAULT, Event, KeyValue
 from coord.ops import Get, Order, Target, span
-from coord.port import Port
-from coord.recipes._common import HasPrograms, Retrier, Timeout, client_deadline
-from coord.recipes._live_view import AsyncLiveView, RangeFollower
-from coord.recipes._roster import RangeMirror, RangeSnapshot
-from coord.waiting import AsyncMailbox
+from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.live_view import AsyncLiveView, RangeFollower
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.roster import RangeMirror, RangeSnapshot
 
 ENTRY_OVERHEAD: Final = 300
 """Bytes of memory that an entry takes in addition to its key and value."""
@@ -99,7 +102,7 @@ class CacheMirror(RangeMirror[KeyValue, Change]):
             return []
         return super().replace(items, revision)
 
-    def apply(self, events: Iterable[Event], revision: int) -> list[Change]:
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[Change]:
         """Apply the events of one revision; returns what changed.
 
         Raises:
@@ -187,9 +190,9 @@ def _size_of(item: KeyValue | None) -> int:
 class CacheFollower(RangeFollower[Change]):
     """Reads a range and follows its changes. Only one program may use it at a time."""
 
-    def __init__(self, port: Port, start: bytes, end: bytes, max_bytes: int | None = None) -> None:
+    def __init__(self, backend: Backend, start: bytes, end: bytes, max_bytes: int | None = None) -> None:
         self.cache_mirror = CacheMirror(max_bytes)
-        super().__init__(port, start, end, self.cache_mirror, "the cached keys")
+        super().__init__(backend, start, end, self.cache_mirror, "the cached keys")
 
     async def read(self, deadline: float | None) -> list[Change]:
         """Read the whole range. The next changes are those after this revision."""
@@ -202,7 +205,9 @@ class CacheFollower(RangeFollower[Change]):
         return self.cache_mirror.seen
 
 
-async def confirm_current(port: Port, start: bytes, end: bytes, mirror: CacheMirror, deadline: float | None) -> bool:
+async def confirm_current(
+    backend: Backend, start: bytes, end: bytes, mirror: CacheMirror, deadline: float | None
+) -> bool:
     """Check with one small read whether the mirror is up to date; False if an event is still on its way.
 
     Raises:
@@ -210,7 +215,7 @@ async def confirm_current(port: Port, start: bytes, end: bytes, mirror: CacheMir
         RequestRefused, HistoryLost, ClosedError.
     """
     newest = Get(start, end, limit=1, order=Order.DESCEND, target=Target.MOD, keys_only=True)
-    found = await Retrier(port, deadline).read(newest)
+    found = await Retrier(backend, deadline).read(newest)
     first = found.first
     return mirror.confirm(found.header.revision, found.count, first.mod_revision if first is not None else 0)
 
@@ -242,7 +247,7 @@ class AsyncKeyCache(AsyncLiveView[Change, Snapshot]):
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         key: str | bytes,
         *,
         prefix: bool = True,
@@ -323,7 +328,9 @@ class AsyncKeyCache(AsyncLiveView[Change, Snapshot]):
                 mirror = self._mirror
                 if mirror.revision < revision:
                     try:
-                        await confirm_current(self._client.port, self._start, self._end, mirror, deadline)
+                        await run_async(
+                            confirm_current(self._client._backend, self._start, self._end, mirror, deadline)
+                        )
                     except CallTimeout as late:
                         raise too_late from late.__cause__
                 if mirror.revision >= revision:
@@ -338,7 +345,7 @@ class AsyncKeyCache(AsyncLiveView[Change, Snapshot]):
         return f"the cache of {self._key.decode('utf-8', 'backslashreplace')!r}"
 
     def _follow(self) -> CacheFollower:
-        return CacheFollower(self._client.port, self._start, self._end, self._max_bytes)
+        return CacheFollower(self._client._backend, self._start, self._end, self._max_bytes)
 
     def _differences(self, before: Snapshot | None, after: Snapshot) -> list[Change]:
         changed = [(None, item) for item in after.values()] if before is None else before.changes_until(after)

@@ -18,13 +18,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from coord._core.backend import Backend, Session, Ticket
+from coord._core.coroutines import run_async
+from coord._core.durations import Timeout
+from coord._core.model import DEFAULT, KeyValue, TxnResult
 from coord.errors import OutcomeUnknown, OutOfBounds, UsageError
-from coord.model import DEFAULT, KeyValue, TxnResult
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn, missing, unchanged
-from coord.port import Port, Session, Ticket
-from coord.recipes._common import ForPort, HasPrograms, Named, Retrier, Timeout, back_off
-from coord.recipes._keys import own_range
-from coord.recipes._wait_queue import AcquireOptions, PlaceLost, with_session
+from coord.recipes._base.client import Named, PerBackend, RecipeClient
+from coord.recipes._base.keys import own_range
+from coord.recipes._base.retry import Retrier, back_off
+from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, with_session
 
 TTL: Final = 10.0  # seconds, of the lease to which receipts are attached
 
@@ -85,13 +88,13 @@ class SharedNumber:
     """The algorithm of a counter. Several threads or tasks may use it at the same time.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         name: The name of the counter.
         start: The value before the first change.
     """
 
-    def __init__(self, port: Port, name: bytes, start: int) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, name: bytes, start: int) -> None:
+        self._backend = backend
         self._start = start
         self._key: Final = counter_key(name)
         self._receipts_prefix: Final = receipts_prefix(name)
@@ -105,7 +108,7 @@ class SharedNumber:
             UsageError: If the key holds something else than a number.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return self._value((await self._port.range(Get(self._key), deadline=deadline)).first)
+        return self._value((await self._backend.range(Get(self._key), deadline=deadline)).first)
 
     async def change(self, transform: Transform, deadline: float | None) -> ChangeResult:
         """Change the number exactly once. `transform` may be called several times and may raise.
@@ -117,19 +120,19 @@ class SharedNumber:
             LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError.
         """
         return await with_session(
-            self._port,
+            self._backend,
             AcquireOptions(TTL, deadline),
             lambda session: self._change_in_session(session, transform, deadline),
         )
 
     async def _change_in_session(self, session: Session, transform: Transform, deadline: float | None) -> ChangeResult:
-        retrier = Retrier(self._port, deadline, session)
+        retrier = Retrier(self._backend, deadline, session)
         receipt, seen, fresh = await self._take_receipt(session, retrier)
         try:
             result = await self._commit(receipt, seen, fresh, transform, retrier)
         except BaseException:
             # A request that may still be on its way is refused once its receipt is deleted.
-            await self._port.withdraw(receipt.ticket)
+            await self._backend.withdraw(receipt.ticket)
             raise
         self._free_receipts.append(receipt)
         if result.error is not None:
@@ -165,7 +168,7 @@ class SharedNumber:
             fresh, seen = True, answer.range(1).first
             self._seen = seen
             conflicts += 1
-            await back_off(self._port, conflicts, receipt.ticket.key, retrier.session)
+            await back_off(self._backend, conflicts, receipt.ticket.key, retrier.session)
 
     def _compute(self, transform: Transform, seen: KeyValue | None) -> ChangeResult:
         value = self._value(seen)
@@ -184,17 +187,17 @@ class SharedNumber:
                 break
             if receipt.ticket.session is session:
                 return receipt, self._seen, False
-        ticket = self._port.ticket(session, self._receipts_prefix)
+        ticket = self._backend.ticket(session, self._receipts_prefix)
         try:
             receipt = Receipt(ticket)
             create = Put(ticket.key, receipt.stored, session.lease)
             read = Get(self._key)
             answer = await retrier.claim(ticket, Txn((missing(ticket.key),), (read, create), (read,)))
             seen = self._seen = answer.range(0).first
-            self._port.hold(ticket, receipt)
+            self._backend.hold(ticket, receipt)
             return receipt, seen, True
         except BaseException:
-            await self._port.withdraw(ticket)
+            await self._backend.withdraw(ticket)
             raise
 
     def _request(self, receipt: Receipt, seen: KeyValue | None, value: int) -> Txn:
@@ -244,7 +247,7 @@ class AsyncCounter(Named):
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         name: str | bytes,
         *,
         start: int = 0,
@@ -259,7 +262,7 @@ class AsyncCounter(Named):
         self._maximum = maximum
         if self._is_out_of_bounds(check_integer(start, "start")):
             raise UsageError(f"start is out of bounds: {start}")
-        self._number = ForPort(client, partial(SharedNumber, name=self._key, start=start))
+        self._number = PerBackend(client, partial(SharedNumber, name=self._key, start=start))
 
     async def get(self, *, timeout: Timeout = DEFAULT) -> int:
         """The current value.
@@ -267,7 +270,7 @@ class AsyncCounter(Named):
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return await self._number().get(self._deadline(timeout))
+        return await run_async(self._number().get(self._deadline(timeout)))
 
     async def add(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
         """Add `n` exactly once; returns the new value.
@@ -328,7 +331,7 @@ class AsyncCounter(Named):
                 )
             return wanted
 
-        return await self._number().change(bounded, self._deadline(timeout))
+        return await run_async(self._number().change(bounded, self._deadline(timeout)))
 
     def _is_out_of_bounds(self, value: int) -> bool:
         too_small = self._minimum is not None and value < self._minimum

@@ -20,9 +20,15 @@ from types import MethodType
 from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from coord import events
-from coord.callables import async_call, async_check_callback, parameters
+from coord._core.backend import Backend, Session, Ticket, Watching, WatchTarget
+from coord._core.callables import async_call, async_check_callback, parameters
+from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.durations import Duration, Timeout, seconds, waits
+from coord._core.keys import as_text, prefix_end, to_bytes
+from coord._core.model import DEFAULT, Default, EventKind, KeyValue, LeaseState, TxnResult, WatchEvent
+from coord._core.signals import exit_on_sigterm
 from coord.errors import (
-    PASSING,
+    RECOVERABLE,
     TRANSIENT,
     CallTimeout,
     Compacted,
@@ -37,30 +43,14 @@ from coord.errors import (
     Unavailable,
     UsageError,
 )
-from coord.keys import as_text, prefix_end, to_bytes
-from coord.model import DEFAULT, Default, Event, EventKind, KeyValue, LeaseState, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Order, Relation, Target, Txn
-from coord.port import Port, Session, Ticket, Watching, WatchTarget
-from coord.recipes._common import (
-    OUTAGE_PAUSE_SECONDS,
-    Background,
-    HasPrograms,
-    Retrier,
-    Seconds,
-    Timeout,
-    call_deadline,
-    client_deadline,
-    enduring,
-    grace_period_end,
-    logger,
-    seconds,
-    waits,
-)
-from coord.recipes._guard import AsyncHeld, GuardBase, async_lost_on_close
-from coord.recipes._keys import is_contender
-from coord.recipes._live_view import RangeFollower
-from coord.recipes._names import CallName
-from coord.recipes._wait_queue import (
+from coord.recipes._base.client import Background, RecipeClient, call_deadline, client_deadline
+from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
+from coord.recipes._base.keys import is_contender
+from coord.recipes._base.live_view import RangeFollower
+from coord.recipes._base.names import CallName
+from coord.recipes._base.retry import OUTAGE_PAUSE_SECONDS, Retrier, grace_period_end, logger, retry_forever
+from coord.recipes._base.wait_queue import (
     AcquireOptions,
     Contended,
     Owner,
@@ -71,7 +61,6 @@ from coord.recipes._wait_queue import (
     parse_owner,
     with_session,
 )
-from coord.signals import exit_on_sigterm
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -128,7 +117,7 @@ class Candidate:
         return parse_owner(self.value)
 
     @property
-    def steps_behind(self) -> bool:
+    def can_requeue(self) -> bool:
         """True if the candidate rejoins at the end of the queue when its key is deleted.
 
         Candidates of coord do. Those of Go do not watch their own key, and would believe that they lead without one.
@@ -211,7 +200,7 @@ class LeadershipBase(GuardBase):
         return found or self._suspended  # If the key is missing during a transfer, the transfer has deleted it.
 
 
-class AsyncLeadership(LeadershipBase, AsyncHeld):
+class AsyncLeadership(LeadershipBase, AsyncGuard):
     """Proves that this process leads: ``async with election.lead("a") as leader: ...``.
 
     Leaving the block resigns. It raises `LeadershipLost` if leadership was lost before. In asyncio, the loss also
@@ -233,10 +222,10 @@ class AsyncLeadership(LeadershipBase, AsyncHeld):
 
     async def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
         """Transfer leadership to a candidate. See `AsyncElection.transfer`."""
-        await LeadershipTransfer(self, to, timeout).complete()
+        await run_async(LeadershipTransfer(self, to, timeout).complete())
 
     async def resign(self) -> bool:
-        """Give up leadership, so that the next candidate leads. See `AsyncHeld.release`."""
+        """Give up leadership, so that the next candidate leads. See `AsyncGuard.release`."""
         return await self.release()
 
 
@@ -254,9 +243,9 @@ class LeadershipTransfer:
 
     def __init__(self, guard: LeadershipBase, to: Candidate | str | bytes, timeout: Timeout) -> None:
         self._waits = waits(timeout)  # for candidates that do not rejoin
-        self._retrier = Retrier(guard.port, call_deadline(guard.port, timeout), guard.session)
+        self._retrier = Retrier(guard.backend, call_deadline(guard.backend, timeout), guard.session)
         self._guard = guard
-        self._port = guard.port
+        self._backend = guard.backend
         self._target = to
         start = guard.key.rpartition(b"/")[0] + b"/"
         self._queue = Get(start, prefix_end(start), order=Order.ASCEND, target=Target.CREATE)
@@ -293,7 +282,7 @@ class LeadershipTransfer:
                 text = f"{self._target!r} is not a candidate of {guard.name!r}; the leader stays"
                 raise NoCandidate(text, name=guard.name)
             ahead = [each for each in queue if guard.fence < each.term < target.term]
-            staying = [each.key for each in ahead if not each.steps_behind]
+            staying = [each.key for each in ahead if not each.can_requeue]
             if staying:
                 await self._wait_until_gone(staying, target.key, revision + 1)
             elif await self._hand_over(target, [each.key for each in ahead]):
@@ -317,7 +306,7 @@ class LeadershipTransfer:
             text = f"candidate {staying[0]!r} is in front of the target and cannot be moved to the end of the queue"
             raise CallTimeout(text, name=guard.name)
         keys = (*staying, target, guard.key)
-        watch = self._port.watch([WatchTarget(key, puts=False) for key in keys], from_revision=from_revision)
+        watch = self._backend.watch([WatchTarget(key, puts=False) for key in keys], from_revision=from_revision)
         try:
             await watch.next(deadline=self._retrier.deadline, session=guard.session)
         except Compacted:
@@ -377,7 +366,7 @@ class LeadershipTransfer:
             before, self._may_have_happened = self._may_have_happened, True
             trouble: CoordError
             try:
-                result = await self._port.txn(request, deadline=self._retrier.attempt())
+                result = await self._backend.txn(request, deadline=self._retrier.attempt())
             except OutcomeUnknown as unanswered:
                 trouble = unanswered
             except (Unavailable, CallTimeout) as unsent:
@@ -423,7 +412,7 @@ class ElectionState:
         self._candidates = {each.key: each for each in parse_candidates(self._name, items)}
         return self._changed(revision)
 
-    def apply(self, events: Iterable[Event], revision: int) -> list[Leader | None]:
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[Leader | None]:
         """Apply the events of one revision. Returns the leader if it or its value changed."""
         for event in events:
             self._candidates.pop(event.item.key, None)
@@ -443,10 +432,10 @@ class ElectionState:
 class Observer(RangeFollower[Leader | None]):
     """Follows the leader of one election. Used by one program at a time."""
 
-    def __init__(self, port: Port, name: bytes) -> None:
+    def __init__(self, backend: Backend, name: bytes) -> None:
         start = name + b"/"
         self.election = ElectionState(name)
-        super().__init__(port, start, prefix_end(start), self.election, "the candidates")
+        super().__init__(backend, start, prefix_end(start), self.election, "the candidates")
 
 
 # --- Reports of the own role
@@ -485,7 +474,7 @@ class Candidacy(WaitQueue, Generic[L]):
     """Campaigns again and again, and reports the own role. Used by one program at a time.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         name: Name of the election.
         value: The candidate's value.
         ttl: Time to live of the lease, in seconds.
@@ -494,9 +483,15 @@ class Candidacy(WaitQueue, Generic[L]):
     """
 
     def __init__(
-        self, port: Port, name: bytes, value: bytes, ttl: float, interval: float, make_guard: Callable[[Ownership], L]
+        self,
+        backend: Backend,
+        name: bytes,
+        value: bytes,
+        ttl: float,
+        interval: float,
+        make_guard: Callable[[Ownership], L],
     ) -> None:
-        super().__init__(port, election_rules(name))
+        super().__init__(backend, election_rules(name))
         self._name = as_text(name)
         self._value = value
         self._ttl = ttl
@@ -514,9 +509,9 @@ class Candidacy(WaitQueue, Generic[L]):
         Raises:
             RequestRefused, ForkedError, ClosedError: If a request fails permanently.
         """
-        until = self._port.now() + self._interval
+        until = self._backend.now() + self._interval
         if not self._reported:
-            soon = AcquireOptions(self._ttl, call_deadline(self._port, DEFAULT), wait=False)
+            soon = AcquireOptions(self._ttl, call_deadline(self._backend, DEFAULT), wait=False)
             report = Report.FIRST_LEADER if await self._campaign(soon) else Report.FIRST_FOLLOWER
             self._reported = True
         elif self._guard is None:
@@ -531,24 +526,26 @@ class Candidacy(WaitQueue, Generic[L]):
 
     async def _campaign(self, options: AcquireOptions) -> bool:
         """Wait to lead, in the place that this candidate already has. True once it leads."""
-        port = self._port
-        resume = grace_period_end(port, self._ttl)
-        if resume <= port.now():
+        backend = self._backend
+        resume = grace_period_end(backend, self._ttl)
+        if resume <= backend.now():
             try:
-                self._guard = await with_session(port, options, lambda session: self._campaign_with(session, options))
+                self._guard = await with_session(
+                    backend, options, lambda session: self._campaign_with(session, options)
+                )
             except (CallTimeout, LockTimeout):
                 return False
-            except PASSING as error:
+            except RECOVERABLE as error:
                 logger.warning("the campaign for %r was interrupted and will continue: %s", self._name, error)
-                resume = port.now() + min(self._ttl, OUTAGE_PAUSE_SECONDS)
+                resume = backend.now() + min(self._ttl, OUTAGE_PAUSE_SECONDS)
             else:
                 return True
         if options.wait:
-            await port.sleep(until=resume if options.deadline is None else min(resume, options.deadline))
+            await backend.sleep(until=resume if options.deadline is None else min(resume, options.deadline))
         return False
 
     async def _campaign_with(self, session: Session, options: AcquireOptions) -> L:
-        retrier = Retrier(self._port, options.deadline, session)
+        retrier = Retrier(self._backend, options.deadline, session)
         try:
             ticket, fence, first = await self._enter_queue(session, retrier)
             while not first:
@@ -560,7 +557,7 @@ class Candidacy(WaitQueue, Generic[L]):
             await self._leave_queue()
             raise
         guard = self._make_guard(Ownership(ticket, fence))
-        self._port.hold(ticket, guard)
+        self._backend.hold(ticket, guard)
         self._watch = self._watch_deletion(ticket.key, fence + 1)
         self._ticket = self._fence = None
         return guard
@@ -573,8 +570,8 @@ class Candidacy(WaitQueue, Generic[L]):
         if self._ticket is not None and self._ticket.session is not session:
             await self._leave_queue()
         if self._ticket is None:
-            self._ticket = self._port.ticket(session, self._rules.own)
-            self._port.hold(self._ticket, self)  # The key is deleted when this object is collected.
+            self._ticket = self._backend.ticket(session, self._rules.own)
+            self._backend.hold(self._ticket, self)  # The key is deleted when this object is collected.
         if self._fence is not None:
             return self._ticket, self._fence, False
         self._fence, first = await self._join(self._ticket, self._value, retrier)
@@ -583,10 +580,10 @@ class Candidacy(WaitQueue, Generic[L]):
     async def _leave_queue(self) -> None:
         ticket, self._ticket, self._fence = self._ticket, None, None
         if ticket is not None:
-            await self._port.withdraw(ticket)
+            await self._backend.withdraw(ticket)
 
     def _watch_deletion(self, key: bytes, from_revision: int) -> Watching:
-        return self._port.watch([WatchTarget(key, puts=False)], from_revision=from_revision)
+        return self._backend.watch([WatchTarget(key, puts=False)], from_revision=from_revision)
 
     async def _stay_leader(self, guard: L, until: float) -> bool:
         """Lead until the given instant. False as soon as leadership ends."""
@@ -604,7 +601,7 @@ class Candidacy(WaitQueue, Generic[L]):
     async def _wait_for_deletion(self, guard: L, until: float) -> None:
         """Wait until the own key is deleted. A leader that writes nothing would not notice otherwise."""
         if self._watch is None:
-            seen = await Retrier(self._port, until, guard.session).read(Get(guard.key, keys_only=True))
+            seen = await Retrier(self._backend, until, guard.session).read(Get(guard.key, keys_only=True))
             gone = seen.first is None or seen.first.create_revision != guard.fence
             self._watch = self._watch_deletion(guard.key, seen.header.revision + 1)
         else:
@@ -703,14 +700,14 @@ class AsyncElection(Contended):
 
     what: ClassVar[str] = "an election"
     _check_callback = staticmethod(async_check_callback)
-    _client: HasPrograms
+    _client: RecipeClient
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         name: str | bytes,
         *,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncLeadership], object] | None = None,
     ) -> None:
@@ -733,7 +730,7 @@ class AsyncElection(Contended):
             RequestRefused: If the server refuses the request, for example for lack of permission.
             ClosedError: If the client was closed.
         """
-        return await self._lead(self._client.port, self._stored_value(value), timeout)
+        return await run_async(self._lead(self._client._backend, self._stored_value(value), timeout))
 
     @asynccontextmanager
     async def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> AsyncIterator[AsyncLeadership]:
@@ -797,11 +794,12 @@ class AsyncElection(Contended):
     def _stored_value(self, value: CandidateValue) -> bytes:
         return describe_caller(self._client) if value is None else to_bytes(value)
 
-    async def _lead(self, port: Port, value: bytes, timeout: Timeout) -> AsyncLeadership:
-        return await self._queue(port).take(value, self._options(timeout), partial(self._won, port))
+    @async_as_coroutine
+    async def _lead(self, backend: Backend, value: bytes, timeout: Timeout) -> AsyncLeadership:
+        return await run_async(self._queue(backend).take(value, self._options(timeout), partial(self._won, backend)))
 
-    def _won(self, port: Port, ownership: Ownership) -> AsyncLeadership:
-        guard = self._won_last = AsyncLeadership(port, self.name, ownership, self._on_lost)
+    def _won(self, backend: Backend, ownership: Ownership) -> AsyncLeadership:
+        guard = self._won_last = AsyncLeadership(backend, self.name, ownership, self._on_lost)
         return guard  # Not `self._won_last`: another thread may have changed it.
 
     # --- observing
@@ -812,7 +810,7 @@ class AsyncElection(Contended):
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        places = await self._queue(self._client.port).places(client_deadline(self._client, timeout))
+        places = await run_async(self._queue(self._client._backend).places(client_deadline(self._client, timeout)))
         return parse_candidates(self._key, places)
 
     async def leader(self, *, timeout: Timeout = DEFAULT) -> Leader | None:
@@ -834,9 +832,9 @@ class AsyncElection(Contended):
             RequestRefused: If the client may not read the election.
             ClosedError: If the client was closed.
         """
-        with closing(Observer(self._client.port, self._key)) as observer:
+        with closing(Observer(self._client._backend, self._key)) as observer:
             while True:
-                for leader in await observer.next(None):
+                for leader in await run_async(observer.next(None)):
                     if events.listeners:
                         events.tell(events.LeaderChanged(self.name, 0 if leader is None else leader.term))
                     yield leader
@@ -844,7 +842,7 @@ class AsyncElection(Contended):
     # --- working as the leader
 
     def transitions(
-        self, value: CandidateValue = None, *, interval: Seconds | None = None
+        self, value: CandidateValue = None, *, interval: Duration | None = None
     ) -> AsyncIterator[Transition[AsyncLeadership]]:
         """Campaign again and again, and iterate over reports of the own role.
 
@@ -864,15 +862,15 @@ class AsyncElection(Contended):
         pause = self._ttl / 2 if interval is None else seconds(interval, "interval")
         if not pause:
             raise UsageError("interval must be more than 0 seconds")
-        port, stored = self._client.port, self._stored_value(value)
-        return self._transitions(Candidacy(port, self._key, stored, self._ttl, pause, partial(self._won, port)))
+        backend, stored = self._client._backend, self._stored_value(value)
+        return self._transitions(Candidacy(backend, self._key, stored, self._ttl, pause, partial(self._won, backend)))
 
     async def _transitions(self, candidacy: Candidacy[AsyncLeadership]) -> AsyncIterator[Transition[AsyncLeadership]]:
         try:
             while True:
-                yield await candidacy.next()
+                yield await run_async(candidacy.next())
         finally:
-            await candidacy.leave()
+            await run_async(candidacy.leave())
 
     @overload
     def leader_only(
@@ -912,7 +910,7 @@ class AsyncElection(Contended):
             async def work(leader: AsyncLeadership) -> Any:
                 return await async_call(function, *before, leader, *after, **kwargs)
 
-            result: R = await election._work(self._client.port, self._stored_value(None), work, self._timeout)
+            result: R = await election._work(self._client._backend, self._stored_value(None), work, self._timeout)
             return result
 
         return wraps(leading)(_LeaderOnlyMethod(_with_run(leading))) if position else _with_run(leading)
@@ -936,28 +934,29 @@ class AsyncElection(Contended):
         async_check_callback(function)
         stored = self._stored_value(value)
 
-        async def program(port: Port) -> None:
-            await self._work(port, stored, function, None)
+        @async_as_coroutine
+        async def program(backend: Backend) -> None:
+            await self._work(backend, stored, function, None)
 
-        campaign = self._client.background(program, name=f"lead {self.name}")
+        campaign = self._client._background(program, name=f"lead {self.name}")
         campaign.outlasts_close = True
         return campaign
 
     async def _work(
-        self, port: Port, value: bytes, function: Callable[[AsyncLeadership], Awaitable[R]], timeout: Timeout
+        self, backend: Backend, value: bytes, function: Callable[[AsyncLeadership], Awaitable[R]], timeout: Timeout
     ) -> R:
         """Lead and call the function, until it returns while this process leads.
 
         Without a timeout the campaign continues through all failures of the server.
         """
         endures = timeout is None or isinstance(timeout, Default)
-        lead = partial(self._lead, port, value, timeout)
+        lead = partial(self._lead, backend, value, timeout)
         while True:
-            leader = await (enduring(port, repr(self), lead, ttl=self._ttl) if endures else lead())
+            leader = await run_async(retry_forever(backend, repr(self), lead, ttl=self._ttl) if endures else lead())
             lost = True  # if it was lost before the block
             try:
                 async with leader:
-                    with async_lost_on_close(port, leader):
+                    with async_lost_on_close(backend, leader):
                         try:
                             result = await async_call(function, leader)
                         finally:
@@ -970,4 +969,4 @@ class AsyncElection(Contended):
             except (LeadershipLost, NotOwner, *TRANSIENT):
                 if not lost:
                     raise
-            await port.sleep(until=grace_period_end(port, self._ttl))
+            await run_async(backend.sleep(until=grace_period_end(backend, self._ttl)))

@@ -22,14 +22,17 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from coord._core.backend import Backend
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout, seconds
+from coord._core.keys import as_text
+from coord._core.model import DEFAULT, KeyValue
 from coord.errors import CallTimeout, UsageError
-from coord.keys import as_text
-from coord.model import DEFAULT, KeyValue
 from coord.ops import Delete, Get, Put, Txn, unchanged
-from coord.port import Port
-from coord.recipes._common import ForPort, HasPrograms, Named, Retrier, Seconds, Timeout, back_off, period
-from coord.recipes._keys import own_range
-from coord.recipes.barrier import wait_limit
+from coord.recipes._base.client import Named, PerBackend, RecipeClient
+from coord.recipes._base.keys import own_range
+from coord.recipes._base.retry import Retrier, back_off
+from coord.recipes.barriers.barrier import wait_limit
 
 logger = logging.getLogger("coord.rate_limit")
 
@@ -105,7 +108,7 @@ class Reservation(NamedTuple):
 
     Attributes:
         granted: False if the tokens would have come too late. Nothing was taken then.
-        ready: When the tokens are there, by the port's clock.
+        ready: When the tokens are there, by the backend's clock.
     """
 
     granted: bool
@@ -116,15 +119,15 @@ class TokenBucket:
     """The algorithm of a rate limit. Several threads or tasks may use it at the same time.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         name: The name of the rate limit.
         rate: Its rate, which must be the same for all users of the name.
         wall_clock: Returns the wall clock time in seconds since 1970.
         salt: Different for each user; it identifies calls.
     """
 
-    def __init__(self, port: Port, name: bytes, rate: Rate, wall_clock: Callable[[], float], salt: str) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, name: bytes, rate: Rate, wall_clock: Callable[[], float], salt: str) -> None:
+        self._backend = backend
         self._rate = rate
         self._wall_clock = wall_clock
         self._salt = salt
@@ -148,7 +151,7 @@ class TokenBucket:
             RequestRefused, HistoryLost, ForkedError, ClosedError.
         """
         writer = f"{self._salt}-{next(self._calls)}"
-        retrier = Retrier(self._port, deadline)
+        retrier = Retrier(self._backend, deadline)
         conflicts = 0
         while True:
             seen_at, seen = self._seen_at, self._seen
@@ -156,7 +159,7 @@ class TokenBucket:
             ready = self._ready_at(state)
             if (not wait and self._waiting_time(state)) or (deadline is not None and ready > deadline):
                 # Since then, others can only have taken more, unless someone reset the bucket.
-                if self._port.now() - seen_at < FRESH_SECONDS:
+                if self._backend.now() - seen_at < FRESH_SECONDS:
                     return Reservation(False, ready)
                 try:
                     self._remember((await retrier.read(Get(self._key))).first)
@@ -174,7 +177,7 @@ class TokenBucket:
             if found is not None and found.writer == writer:
                 return Reservation(True, self._ready_at(found))  # the answer to an earlier attempt was lost
             conflicts += 1
-            await back_off(self._port, conflicts, self._salt.encode())
+            await back_off(self._backend, conflicts, self._salt.encode())
 
     async def available(self, deadline: float | None) -> float:
         """The number of tokens that are there now.
@@ -183,7 +186,7 @@ class TokenBucket:
             UsageError: If the key holds something else.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        state = self._current_state((await self._port.range(Get(self._key), deadline=deadline)).first)
+        state = self._current_state((await self._backend.range(Get(self._key), deadline=deadline)).first)
         until_full = max(0, state.full_at - state.clock)
         return max(0, self._rate.fill_time - until_full) * self._rate.per_second / SECOND
 
@@ -193,7 +196,7 @@ class TokenBucket:
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        await self._port.txn(Txn(then=(Delete(self._key),)), deadline=deadline)
+        await self._backend.txn(Txn(then=(Delete(self._key),)), deadline=deadline)
         self._seen = None
 
     def state_after(self, seen: KeyValue | None, tokens: int, writer: str) -> BucketState:
@@ -225,10 +228,10 @@ class TokenBucket:
         return max(0, state.full_at - state.clock - self._rate.fill_time)
 
     def _ready_at(self, state: BucketState) -> float:
-        return self._port.now() + self._waiting_time(state) / SECOND
+        return self._backend.now() + self._waiting_time(state) / SECOND
 
     def _remember(self, item: KeyValue | None) -> None:
-        self._seen, self._seen_at = item, self._port.now()
+        self._seen, self._seen_at = item, self._backend.now()
 
 
 class AsyncRateLimit(Named):
@@ -258,10 +261,10 @@ class AsyncRateLimit(Named):
     what = "rate limit"
 
     def __init__(
-        self, client: HasPrograms, name: str | bytes, rate: float, *, per: Seconds | str = 1, burst: int | None = None
+        self, client: RecipeClient, name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None
     ) -> None:
         super().__init__(client, name)
-        length = period(per, "per")
+        length = seconds(per, "per")
         if isinstance(rate, bool) or not isinstance(rate, (int, float)) or not 0 < rate < math.inf or not length:
             raise UsageError(f"a rate is a number of tokens above 0 in a time above 0, not {rate!r} in {per!r}")
         capacity = max(1, math.floor(rate)) if burst is None else burst
@@ -273,7 +276,9 @@ class AsyncRateLimit(Named):
                 f"a rate is from one token in 1,000 years to a million per second, not {rate!r} in {per!r}"
             )
         self._rate = speed
-        self._bucket = ForPort(client, lambda port: TokenBucket(port, key, speed, time.time, secrets.token_hex(6)))
+        self._bucket = PerBackend(
+            client, lambda backend: TokenBucket(backend, key, speed, time.time, secrets.token_hex(6))
+        )
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} {self._rate.per_second:g}/s burst={self._rate.burst}>"
@@ -290,17 +295,17 @@ class AsyncRateLimit(Named):
             UsageError: If `n` is larger than the burst.
             RequestRefused, HistoryLost, ClosedError.
         """
-        port, tokens = self._client.port, self._check_tokens(n)
-        within = wait_limit(port, timeout)
-        reservation = await self._bucket().take(tokens, within.deadline, wait=within.wait)
+        backend, tokens = self._client._backend, self._check_tokens(n)
+        within = wait_limit(backend, timeout)
+        reservation = await run_async(self._bucket().take(tokens, within.deadline, wait=within.wait))
         if not reservation.granted:
-            after = max(0.0, reservation.ready - port.now())
+            after = max(0.0, reservation.ready - backend.now())
             raise CallTimeout(
                 f"rate limit {self.name!r}: {after:.3f} s until {tokens} of {self._rate.burst} tokens are there",
                 name=self.name,
                 retry_after=after,
             )
-        await port.sleep(until=reservation.ready)
+        await run_async(backend.sleep(until=reservation.ready))
 
     async def try_acquire(self, n: int = 1) -> bool:
         """Take `n` tokens if they are there. No request is made while it is known that they are not.
@@ -311,7 +316,7 @@ class AsyncRateLimit(Named):
             RequestRefused, HistoryLost, ClosedError.
         """
         tokens, deadline = self._check_tokens(n), self._deadline(DEFAULT)
-        return (await self._bucket().take(tokens, deadline, wait=False)).granted
+        return (await run_async(self._bucket().take(tokens, deadline, wait=False))).granted
 
     async def available(self, *, timeout: Timeout = DEFAULT) -> float:
         """The number of tokens that are there now.
@@ -319,7 +324,7 @@ class AsyncRateLimit(Named):
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return await self._bucket().available(self._deadline(timeout))
+        return await run_async(self._bucket().available(self._deadline(timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Fill the bucket.
@@ -327,7 +332,7 @@ class AsyncRateLimit(Named):
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        await self._bucket().reset(self._deadline(timeout))
+        await run_async(self._bucket().reset(self._deadline(timeout)))
 
     def _check_tokens(self, n: int) -> int:
         if isinstance(n, bool) or not isinstance(n, int) or not 1 <= n <= self._rate.burst:

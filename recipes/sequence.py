@@ -14,14 +14,17 @@ import secrets
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
+from coord._core.backend import Backend
+from coord._core.coroutines import run_async
+from coord._core.durations import Timeout
+from coord._core.model import DEFAULT, KeyValue
+from coord._core.waiting import async_mutex
 from coord.errors import UsageError
-from coord.model import DEFAULT, KeyValue
 from coord.ops import Get, Put, Txn, unchanged
-from coord.port import Port
-from coord.recipes._common import ForPort, HasPrograms, Named, Retrier, Timeout, back_off
-from coord.recipes._keys import own_range
+from coord.recipes._base.client import Named, PerBackend, RecipeClient
+from coord.recipes._base.keys import own_range
+from coord.recipes._base.retry import Retrier, back_off
 from coord.recipes.counter import check_integer, parse_number
-from coord.waiting import async_mutex
 
 MAX_BLOCK: Final = 1_000_000
 """Largest number of ids that can be reserved at once."""
@@ -36,14 +39,14 @@ class IdAllocator:
     """Reserves blocks of ids. Several threads or tasks may use it at the same time.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         name: The name of the sequence.
         start: The first id.
         salt: Different for each user, so that pauses after a conflict differ in length.
     """
 
-    def __init__(self, port: Port, name: bytes, start: int, salt: bytes) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, name: bytes, start: int, salt: bytes) -> None:
+        self._backend = backend
         self._start = start
         self._salt = salt
         self._key: Final = sequence_key(name)
@@ -56,7 +59,7 @@ class IdAllocator:
             UsageError: If the key holds something else than a number.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return self._value((await self._port.range(Get(self._key), deadline=deadline)).first)
+        return self._value((await self._backend.range(Get(self._key), deadline=deadline)).first)
 
     async def reserve(self, count: int, deadline: float | None) -> range:
         """Reserve the next `count` ids for the caller.
@@ -66,7 +69,7 @@ class IdAllocator:
             CallTimeout: If the deadline passed. There may be a gap.
             RequestRefused, HistoryLost, ForkedError, ClosedError.
         """
-        retrier = Retrier(self._port, deadline)
+        retrier = Retrier(self._backend, deadline)
         conflicts = 0
         while True:
             seen = self._seen
@@ -78,7 +81,7 @@ class IdAllocator:
             # The stored number may be the requested one, but someone else may have requested the same.
             self._seen = answer.range(0).first
             conflicts += 1
-            await back_off(self._port, conflicts, self._salt)
+            await back_off(self._backend, conflicts, self._salt)
 
     def _request(self, seen: KeyValue | None, last: int) -> Txn:
         return Txn((unchanged(self._key, seen),), (Put(self._key, b"%d" % last),), (Get(self._key),))
@@ -131,12 +134,12 @@ class AsyncSequence(Named):
 
     what = "sequence"
 
-    def __init__(self, client: HasPrograms, name: str | bytes, *, start: int = 1, block: int = 1) -> None:
+    def __init__(self, client: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> None:
         super().__init__(client, name)
         key = self._key
         check_integer(start, "start")
         self._block_size = _check_size(block, "block")
-        self._allocator = ForPort(client, lambda port: IdAllocator(port, key, start, secrets.token_bytes(4)))
+        self._allocator = PerBackend(client, lambda backend: IdAllocator(backend, key, start, secrets.token_bytes(4)))
         self._current: _Block | None = None
 
     def __repr__(self) -> str:
@@ -153,7 +156,7 @@ class AsyncSequence(Named):
         block = self._shared_block()
         async with block.mutex:
             if not block.unused:
-                block.unused = await self._allocator().reserve(self._block_size, deadline)
+                block.unused = await run_async(self._allocator().reserve(self._block_size, deadline))
             found, block.unused = block.unused[0], block.unused[1:]
             return found
 
@@ -167,14 +170,14 @@ class AsyncSequence(Named):
         async with block.mutex:
             # The unused ids are given up: the next call would return them after larger ones.
             block.unused = range(0)
-            return await self._allocator().reserve(count, deadline)
+            return await run_async(self._allocator().reserve(count, deadline))
 
     async def last(self, *, timeout: Timeout = DEFAULT) -> int:
         """The last id that anyone reserved; ``start - 1`` if there is none.
 
         Raises: As `next`.
         """
-        return await self._allocator().last(self._deadline(timeout))
+        return await run_async(self._allocator().last(self._deadline(timeout)))
 
     __contains__ = None  # `in` would fall back to iterating, and consume the items
 

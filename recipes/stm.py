@@ -21,13 +21,16 @@ from dataclasses import dataclass
 from typing import Final, Generic, Literal, NamedTuple, TypeVar
 
 from coord import ops
-from coord.callables import async_call, async_check_function
+from coord._core.backend import Backend
+from coord._core.callables import async_call, async_check_function
+from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.durations import Timeout
+from coord._core.keys import to_bytes
+from coord._core.model import DEFAULT, KeyValue, TxnResult
 from coord.errors import CallTimeout, Compacted, OutcomeUnknown, RequestRefused, TxnConflict, Unavailable, UsageError
-from coord.keys import to_bytes
-from coord.model import DEFAULT, KeyValue, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, unchanged
-from coord.port import Port
-from coord.recipes._common import HasPrograms, Retrier, Timeout, client_deadline
+from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.retry import Retrier
 
 T = TypeVar("T")
 T2 = TypeVar("T2")
@@ -78,7 +81,7 @@ class Attempt:
     """The reads and writes of one run of the function.
 
     Args:
-        port: The port for all reads.
+        backend: The backend for all reads.
         level: The isolation level.
         deadline: When reads give up, None for never.
         known: Keys that were read before the function runs.
@@ -86,9 +89,9 @@ class Attempt:
     """
 
     def __init__(
-        self, port: Port, level: IsolationLevel, deadline: float | None, known: KeyStates, revision: int
+        self, backend: Backend, level: IsolationLevel, deadline: float | None, known: KeyStates, revision: int
     ) -> None:
-        self._patience = Retrier(port, deadline)
+        self._patience = Retrier(backend, deadline)
         self._level = level
         self._known = known
         self._revision = revision  # of the first read
@@ -187,7 +190,7 @@ class TransactionRunner(Generic[T]):
     """Runs a function until it is committed.
 
     Attributes:
-        port: The port for all requests.
+        backend: The backend for all requests.
         body: The function. It may run many times.
         level: The isolation level.
         attempts: How often it runs at most.
@@ -195,7 +198,7 @@ class TransactionRunner(Generic[T]):
         chance: Returns a random number from 0 to 1.
     """
 
-    port: Port
+    backend: Backend
     body: Callable[[Attempt], Awaitable[T]]
     level: IsolationLevel
     attempts: int
@@ -216,7 +219,7 @@ class TransactionRunner(Generic[T]):
         changed: tuple[bytes, ...] = ()
         number = 0
         for number in range(1, self.attempts + 1):
-            attempt = Attempt(self.port, self.level, deadline, known, revision)
+            attempt = Attempt(self.backend, self.level, deadline, known, revision)
             try:
                 try:
                     result = await self.body(attempt)
@@ -242,13 +245,13 @@ class TransactionRunner(Generic[T]):
         if not keys:
             return {}, 0
         request = Txn(then=_read_operations(keys))
-        found = await self._check_size(Retrier(self.port, deadline).txn(request), len(keys))
+        found = await self._check_size(Retrier(self.backend, deadline).txn(request), len(keys))
         return {key: found.range(position).first for position, key in enumerate(keys)}, found.header.revision
 
     async def _commit(self, attempt: Attempt, deadline: float | None) -> TxnResult:
         request = attempt.request
         size = max(len(request.compares), len(request.then))
-        retrier = Retrier(self.port, deadline)
+        retrier = Retrier(self.backend, deadline)
         if not attempt.verifiable_keys:
             return await self._check_size(self._commit_once(request, retrier), size)
         answer, unknown = await self._check_size(retrier.resolve(request), size)
@@ -260,7 +263,7 @@ class TransactionRunner(Generic[T]):
         """Retry while the request cannot have reached the server. If it may have, a lost answer is an error."""
         while True:
             try:
-                return await self.port.txn(request, deadline=retrier.attempt())
+                return await self.backend.txn(request, deadline=retrier.attempt())
             except (Unavailable, CallTimeout) as trouble:
                 await retrier.pause(trouble)
 
@@ -275,10 +278,10 @@ class TransactionRunner(Generic[T]):
 
     async def _pause(self, number: int, deadline: float | None) -> bool:
         """Wait after a conflict; returns False if there is no time left."""
-        until = self.port.now() + self.chance() * min(LONGEST_PAUSE, FIRST_PAUSE * 2 ** (number - 1))
+        until = self.backend.now() + self.chance() * min(LONGEST_PAUSE, FIRST_PAUSE * 2 ** (number - 1))
         if deadline is not None and until >= deadline:
             return False
-        await self.port.sleep(until=until)
+        await self.backend.sleep(until=until)
         return True
 
 
@@ -302,7 +305,7 @@ class AsyncTransaction:
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError, UsageError.
         """
-        return await self._attempt.get(to_bytes(key))
+        return await run_async(self._attempt.get(to_bytes(key)))
 
     def put(self, key: str | bytes, value: str | bytes = b"", *, lease: int = 0, keep_lease: bool = False) -> None:
         """Write a key with the commit.
@@ -325,7 +328,7 @@ _random: Final = random.Random()
 
 
 async def async_stm(
-    client: HasPrograms,
+    client: RecipeClient,
     fn: Callable[[AsyncTransaction], Awaitable[T]],
     *,
     isolation: Isolation = "serializable_snapshot",
@@ -367,9 +370,10 @@ async def async_stm(
     if isinstance(prefetch, (str, bytes)):
         raise UsageError("prefetch is a list of keys")
 
+    @async_as_coroutine
     async def body(attempt: Attempt) -> T:
         return await async_call(fn, AsyncTransaction(attempt))
 
     keys = tuple(dict.fromkeys(to_bytes(key) for key in prefetch))
-    runner = TransactionRunner(client.port, body, isolation_level(isolation), attempts, keys, _random.random)
-    return await runner.execute(client_deadline(client, timeout))
+    runner = TransactionRunner(client._backend, body, isolation_level(isolation), attempts, keys, _random.random)
+    return await run_async(runner.execute(client_deadline(client, timeout)))

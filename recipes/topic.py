@@ -24,6 +24,11 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Final, Self
 
+from coord._core.backend import Backend, Watching, WatchTarget
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout, seconds, waits
+from coord._core.keys import prefix_end, to_bytes
+from coord._core.model import DEFAULT, Default, KeyValue
 from coord.errors import (
     TRANSIENT,
     CallTimeout,
@@ -36,12 +41,10 @@ from coord.errors import (
     Unavailable,
     UsageError,
 )
-from coord.keys import prefix_end, to_bytes
-from coord.model import DEFAULT, Default, KeyValue
 from coord.ops import Attribute, Compare, Delete, Get, Order, Put, Relation, Target, Txn, missing, unchanged
-from coord.port import Port, Watching, WatchTarget
-from coord.recipes._common import HasPrograms, Retrier, Seconds, Timeout, call_deadline, client_deadline, seconds, waits
-from coord.recipes._keys import quoted
+from coord.recipes._base.client import RecipeClient, call_deadline, client_deadline
+from coord.recipes._base.keys import quoted
+from coord.recipes._base.retry import Retrier
 
 logger = logging.getLogger("coord.topics")
 
@@ -162,7 +165,7 @@ class Publisher:
         self._was_trimmed = False
         self._oldest = 0.0  # when the oldest message was published; 0 if unknown
 
-    async def publish(self, port: Port, value: bytes, deadline: float | None) -> int:
+    async def publish(self, backend: Backend, value: bytes, deadline: float | None) -> int:
         """Publish a message, and return its revision.
 
         Raises:
@@ -170,16 +173,16 @@ class Publisher:
             CallTimeout, RequestRefused, HistoryLost, ClosedError: If it was not published.
         """
         try:
-            return await self._publish(port, value, deadline)
+            return await self._publish(backend, value, deadline)
         except HistoryLost:
             self._known_revision = 0  # the revisions of another cluster may be smaller
             raise
 
-    async def _publish(self, port: Port, value: bytes, deadline: float | None) -> int:
+    async def _publish(self, backend: Backend, value: bytes, deadline: float | None) -> int:
         key = self._keys.new_message_key(self._wall())
         count = self._keep is not None and self._published % self._count_every == 0
         self._published += 1
-        retrier = Retrier(port, deadline)
+        retrier = Retrier(backend, deadline)
         while True:
             known_revision = self._known_revision
             result, unknown = await retrier.resolve(self._request(key, value, known_revision, count))
@@ -266,14 +269,14 @@ class Reader:
     """Reads the messages of one topic in order. Only one thread or task may use it at a time.
 
     Args:
-        port: Sends the requests.
+        backend: Sends the requests.
         keys: Keys of the topic.
         start: First revision to read; 0 for all messages that are kept, None for those that are published from now on.
         page_size: How many messages to read at once.
     """
 
-    def __init__(self, port: Port, keys: TopicKeys, start: int | None, *, page_size: int = PAGE_SIZE) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, keys: TopicKeys, start: int | None, *, page_size: int = PAGE_SIZE) -> None:
+        self._backend = backend
         self._keys = keys
         self._next_revision = start  # first revision that was neither read nor watched
         self._page_size = page_size
@@ -294,7 +297,7 @@ class Reader:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
         if self._next_revision is None:
-            current = await Retrier(self._port, deadline).read(Get(self._keys.trimmed, keys_only=True))
+            current = await Retrier(self._backend, deadline).read(Get(self._keys.trimmed, keys_only=True))
             self._watch_after(current.header.revision)
 
     async def next(self, deadline: float | None, *, wait: bool = True) -> Message:
@@ -324,13 +327,13 @@ class Reader:
             await self._read_page(deadline)
             return
         try:
-            batch = await watch.next(deadline=deadline if wait else self._port.now())
+            batch = await watch.next(deadline=deadline if wait else self._backend.now())
         except Compacted:
             self._stop_watching()  # The messages are still there, and are read next.
             return
         except Unavailable as trouble:
             self._stop_watching()
-            await Retrier(self._port, deadline).pause(trouble)
+            await Retrier(self._backend, deadline).pause(trouble)
             return
         self._add([event.item for event in batch.events if event.created])
         self._next_revision = batch.revision + 1
@@ -346,9 +349,9 @@ class Reader:
             target=Target.CREATE,
             min_create_revision=start,
         )
-        retrier = Retrier(self._port, deadline)
+        retrier = Retrier(self._backend, deadline)
         try:
-            found = await self._port.txn(Txn(then=(Get(keys.trimmed), get_page)), deadline=retrier.attempt())
+            found = await self._backend.txn(Txn(then=(Get(keys.trimmed), get_page)), deadline=retrier.attempt())
         except TRANSIENT as trouble:
             await retrier.pause(trouble)
             return  # `next` tries again, unless the reader was closed meanwhile.
@@ -374,7 +377,7 @@ class Reader:
 
     def _watch_after(self, revision: int) -> None:
         target = WatchTarget(self._keys.start, self._keys.end, deletes=False)
-        self._watch = self._port.watch([target], from_revision=revision + 1)
+        self._watch = self._backend.watch([target], from_revision=revision + 1)
         self._next_revision = revision + 1
         if self.closed:
             self._stop_watching()
@@ -406,10 +409,10 @@ class AsyncSubscription:
     after the gap.
     """
 
-    def __init__(self, client: HasPrograms, keys: TopicKeys, start: int | None) -> None:
+    def __init__(self, client: RecipeClient, keys: TopicKeys, start: int | None) -> None:
         self._client = client
         self._keys = keys
-        self._reader = Reader(client.port, keys, start)
+        self._reader = Reader(client._backend, keys, start)
 
     def __repr__(self) -> str:
         state = "closed" if self._reader.closed else f"position={self.position}"
@@ -438,8 +441,8 @@ class AsyncSubscription:
         """
         if self._reader.closed:
             raise ClosedError("the subscription was closed")
-        deadline = call_deadline(self._client.port, None if isinstance(timeout, Default) else timeout)
-        return await self._reader.next(deadline, wait=waits(timeout))
+        deadline = call_deadline(self._client._backend, None if isinstance(timeout, Default) else timeout)
+        return await run_async(self._reader.next(deadline, wait=waits(timeout)))
 
     __contains__ = None  # `in` would fall back to iterating, and consume the items
 
@@ -455,7 +458,7 @@ class AsyncSubscription:
             raise
 
     async def __aenter__(self) -> Self:
-        await self._reader.start(client_deadline(self._client, DEFAULT))
+        await run_async(self._reader.start(client_deadline(self._client, DEFAULT)))
         return self
 
     async def __aexit__(
@@ -499,7 +502,7 @@ class AsyncTopic:
     """
 
     def __init__(
-        self, client: HasPrograms, name: str, *, keep: int | None = DEFAULT_KEEP, keep_for: Seconds | None = None
+        self, client: RecipeClient, name: str, *, keep: int | None = DEFAULT_KEEP, keep_for: Duration | None = None
     ) -> None:
         if keep is not None and (isinstance(keep, bool) or not isinstance(keep, int) or keep < 1):
             raise UsageError(f"keep must be a number of messages from 1 on, or None for all, not {keep!r}")
@@ -527,7 +530,7 @@ class AsyncTopic:
             RequestRefused, HistoryLost, ClosedError.
         """
         deadline = client_deadline(self._client, timeout)
-        return await self._publisher.publish(self._client.port, to_bytes(value), deadline)
+        return await run_async(self._publisher.publish(self._client._backend, to_bytes(value), deadline))
 
     def subscribe(self, *, from_revision: int | None = None) -> AsyncSubscription:
         """Subscribe to the messages from a revision on, including those that are published later.

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 import pytest
 from hypothesis import settings
 
-from tests.misfortune import Misfortune
-from tests.servers import CLUSTER, ETCD, KINDS, ServerMissing, ServerProcess, newest_etcd
-from tests.troubled import TroubledCluster
+from tests.support.cluster_runs import Misfortune
+from tests.support.faulty_cluster import FaultyCluster
+from tests.support.servers import CLUSTER, ETCD, KINDS, ServerMissing, ServerProcess, newest_etcd
 
 _prefixes = itertools.count()
 
@@ -28,7 +28,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help=f"comma list of servers that server tests run against: {', '.join(KINDS)}, {ETCD} (the newest release that"
         f" is here), {CLUSTER} (three bundled ones, killed and restarted all the time); default bundled,{ETCD}",
     )
-    parser.addoption("--recipes", default="", help="recipes of tests/matrix, by commas or blanks (default: all)")
+    parser.addoption("--recipes", default="", help="recipes of tests/e2e/matrix, by commas or blanks (default: all)")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -69,7 +69,7 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
 def make_server(kind: str, **options: object) -> ServerProcess:
     """A prepared server; a test whose kind of server is missing is skipped, and fails in CI."""
     if kind == CLUSTER:
-        return TroubledCluster(**options)  # type: ignore[arg-type]  # as below
+        return FaultyCluster(**options)  # type: ignore[arg-type]  # as below
     try:
         return ServerProcess(kind, **options)  # type: ignore[arg-type]  # the options are checked there
     except ServerMissing as missing:
@@ -89,7 +89,7 @@ def server(server_kind: str) -> Iterator[ServerProcess]:
     """One server of the kind for the whole session; tests keep to their own `prefix` and never compact it."""
     with make_server(server_kind) as process:
         yield process.start()
-        if isinstance(process, TroubledCluster):
+        if isinstance(process, FaultyCluster):
             process.agree()
 
 
@@ -118,7 +118,7 @@ def fresh_server(server_kind: str) -> Iterator[Callable[..., ServerProcess]]:
 def _forget_default_client() -> Iterator[None]:
     """Keep the settings of one test from the next, and from the processes that it starts."""
     yield
-    if (sync := sys.modules.get("coord.sync")) and (sync._default is not None or sync.configured):
+    if (sync := sys.modules.get("coord._client.default.blocking")) and (sync._default is not None or sync.configured):
         if sync._default is not None:
             sync._default.close()
         vars(sync)["_default"] = None

@@ -184,7 +184,7 @@ def own_server() -> Iterator[None]:
         try:
             yield
         finally:
-            from coord.local import LocalServer
+            from coord._client.local_server import LocalServer
 
             LocalServer().stop()
 

@@ -122,7 +122,7 @@ install_debian_etcd() {
 }
 
 # With -S, Python does not look at the packages that pip is installing meanwhile.
-build_etcd() { .venv/bin/python -S -m tests.golang "$1"; }
+build_etcd() { .venv/bin/python -S -m tests.support.golang "$1"; }
 
 # Current releases are built with Go, half a minute each for the first time.
 install_etcd() {

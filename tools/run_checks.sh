@@ -48,48 +48,46 @@ check_types() {
 
 check_style() { pytest tests/style; }
 
-not_unit=(--ignore=tests/{conformance,installations,integrations,matrix,process,sim,typing})
+not_unit=(--ignore=tests/{conformance,e2e,simulation,typing})
 
 check_unit() { pytest -n "$jobs" tests "${not_unit[@]}" --servers=bundled -m "not real_etcd"; }
 
 check_conformance() { pytest -n "$waiting" tests/conformance --servers=bundled -m "not real_etcd"; }
 
 # The process tests of the main promises: one owner after a kill or a fork, durable writes, the local server.
-core=(tests/process/test_{durability,exit,forks,frozen_holder,local_server}.py)
+core=(tests/e2e/server/test_durability.py tests/e2e/client/test_{exit,fork_recipes,frozen_holder,local_server}.py)
 
 check_core() {
-    pytest -n "$waiting" "${core[@]}" tests/matrix -m "not slow" --servers=bundled \
+    pytest -n "$waiting" "${core[@]}" tests/e2e/matrix -m "not slow" --servers=bundled \
         --recipes=lock,election,queue,registry,config
 }
 
 # --- make test-all
 
 # What `make test` leaves out because it needs a program of etcd.
-check_etcd() { pytest -n "$waiting" tests/conformance tests/process/test_certificate_chains.py -m real_etcd; }
+check_etcd() { pytest -n "$waiting" tests/conformance tests/e2e/server/test_certificate_chains.py -m real_etcd; }
 
-check_process() { pytest -n "$waiting" tests/process "${core[@]/#/--ignore=}" -m "not slow" --servers=bundled; }
+check_process() { pytest -n "$waiting" tests/e2e/{cli,client,server,load} "${core[@]/#/--ignore=}" -m "not slow" --servers=bundled; }
 
-check_installations() { pytest -n "$jobs" tests/installations; }
+check_installations() { pytest -n "$jobs" tests/e2e/installations; }
 
 # The integrations with the oldest allowed version of each framework.
 check_oldest() {
     "$bin/python" -m tools.oldest_frameworks >"$logs/oldest.txt" &&
         "$bin/uv" venv --quiet --allow-existing --python "$bin/python" .venv-oldest &&
         "$bin/uv" pip install --quiet --python .venv-oldest --constraint "$logs/oldest.txt" --editable '.[test]' &&
-        bin="$PWD/.venv-oldest/bin" pytest -n "$waiting" tests/unit/integrations tests/integrations \
+        bin="$PWD/.venv-oldest/bin" pytest -n "$waiting" tests/integrations tests/e2e/integrations \
             -m "not slow" -k "unit or test_works" -W ignore::DeprecationWarning
 }
 
 # Frameworks with coord's integrations, whose processes and server are killed.
-check_integrations() { pytest -n "$waiting" tests/integrations -m "not slow"; }
+check_integrations() { pytest -n "$waiting" tests/e2e/integrations -m "not slow"; }
 
 # These saturate the processors, and would starve the other slow tests.
-load=(tests/process/load tests/process/test_registry_scale.py)
-
-check_load() { pytest -n "$jobs" "${load[@]}" -m slow --servers=bundled; }
+check_load() { pytest -n "$jobs" tests/e2e/load -m slow --servers=bundled; }
 
 check_slow() {
-    pytest -n "$waiting" tests/process tests/integrations "${load[@]/#/--ignore=}" -m slow --servers=bundled
+    pytest -n "$waiting" tests/e2e/{cli,client,server,integrations} -m slow --servers=bundled
 }
 
 check_releases() { pytest -n "$waiting" tests/conformance --servers="${OLDER:-etcd36,etcd35,etcd34}"; }
@@ -97,18 +95,18 @@ check_releases() { pytest -n "$waiting" tests/conformance --servers="${OLDER:-et
 # Recipes on three members, one of which is killed and restarted all the time.
 check_cluster() { pytest -n "$jobs" --servers=cluster tests/conformance/test_{lock,election,queue,registry,config}.py; }
 
-check_matrix() { pytest -n "$waiting" tests/matrix --recipes="${RECIPES:-}"; }
+check_matrix() { pytest -n "$waiting" tests/e2e/matrix --recipes="${RECIPES:-}"; }
 
 # Recipes on simulated servers, in simulated time.
-check_sim() { pytest -n "$jobs" tests/sim; }
+check_sim() { pytest -n "$jobs" tests/simulation; }
 
-# More schedules than tests/sim has, for whoever changes a recipe or the consensus.
+# More schedules than tests/simulation/recipes has, for whoever changes a recipe or the consensus.
 check_schedules() {
     local failed=0 scenario
-    for scenario in $("$bin/python" -c 'from tests.simulator.runner import SCENARIOS; print(*SCENARIOS)'); do
-        "$bin/python" -m tests.simulator "$scenario" --schedules "${SCHEDULES:-2000}" --jobs "$jobs" || failed=1
+    for scenario in $("$bin/python" -c 'from tests.simulation.recipes.simulator.runner import SCENARIOS; print(*SCENARIOS)'); do
+        "$bin/python" -m tests.simulation.recipes "$scenario" --schedules "${SCHEDULES:-2000}" --jobs "$jobs" || failed=1
     done
-    "$bin/python" -m tests.raft_simulator --schedules "${SCHEDULES:-2000}" --jobs "$jobs" || failed=1
+    "$bin/python" -m tests.simulation.raft --schedules "${SCHEDULES:-2000}" --jobs "$jobs" || failed=1
     return "$failed"
 }
 
@@ -149,15 +147,15 @@ other_python() {
         cp pyproject.toml "$venv/installed"
     fi
     echo "Python $1:"
-    bin="$PWD/$venv/bin" pytest -n "$jobs" tests/unit
+    bin="$PWD/$venv/bin" pytest -n "$jobs" tests "${not_unit[@]}" --servers=bundled -m "not real_etcd"
 }
 
 # --- make etcd-tests
 
 # etcd-tests would build them, too. As a check of its own, this can run in the background.
-check_etcd-build() { "$bin/python" -m tests.etcd_suites --build; }
+check_etcd-build() { "$bin/python" -m tests.e2e.etcd_suites --build; }
 
-check_etcd-tests() { "$bin/python" -m tests.etcd_suites --jobs "$jobs" --unsteady "$logs/unsteady"; }
+check_etcd-tests() { "$bin/python" -m tests.e2e.etcd_suites --jobs "$jobs" --unsteady "$logs/unsteady"; }
 
 # --- the table
 

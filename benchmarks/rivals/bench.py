@@ -17,7 +17,7 @@ import coord
 from benchmarks import places
 from benchmarks.locks import BareCycles, lock_cycles
 from benchmarks.report import Line, alternate, ratios
-from tests.servers import running
+from tests.support.servers import running
 
 NAME = "rivals"
 CYCLES = 150

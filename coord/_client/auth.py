@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from coord.client.calls import Call
-from coord.client.retry import Timeout
-from coord.model import DEFAULT, Access, AuthStatus, Permission
+from coord._client.calls import Call
+from coord._core.durations import Timeout
+from coord._core.model import DEFAULT, Access, AuthStatus, Permission
+from coord._wire import methods, users
 from coord.ops import span
-from coord.wire import methods, users
 
 if TYPE_CHECKING:
-    from coord.client.client import AsyncClient
+    from coord._client.client import AsyncClient
 
 
 def _change(method: methods.Method, **fields: Any) -> Call[None]:

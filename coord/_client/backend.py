@@ -1,8 +1,8 @@
-"""The port of a client: what recipes do everything through, see `coord.port`.
+"""The backend of a client: what recipes do everything through, see `coord._core.backend`.
 
-`PortBase` turns the keeper, the watch stream and the connection of a client into a port. It is written with ``await``
-and used by both clients. `BlockingPort` never suspends, so that `coord.program.run_blocking` can run a recipe in the
-thread of its caller. `AsyncPort` waits on the event loop.
+`BackendBase` turns the keeper, the watch stream and the connection of a client into a backend. It is written with
+``await`` and used by both clients. `BlockingBackend` never suspends, so that `coord._core.coroutines.run_blocking` can
+run a recipe in the thread of its caller. `AsyncBackend` waits on the event loop.
 """
 
 from __future__ import annotations
@@ -14,17 +14,21 @@ import weakref
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, Protocol, TypeVar, overload
 
-from coord import clock
-from coord.client import calls
-from coord.client.blocking.connection import Connection
-from coord.client.calls import Call
-from coord.client.connection import AsyncConnection
-from coord.client.declarations import Declaration, Stage
-from coord.client.keeper import Keeper, Ledger, Outcome, Ticket
-from coord.client.keeper_thread import CLOSE_SECONDS, KeeperThread, Revive
-from coord.client.lease_session import Session
-from coord.client.watch_machine import Inbox, WatchSpec, batch_size
-from coord.client.watch_stream import AsyncHub, BlockingHub
+from coord._client import calls
+from coord._client._blocking.connection.connection import Connection
+from coord._client.calls import Call
+from coord._client.connection.connection import AsyncConnection
+from coord._client.keepalive.declarations import Declaration, Stage
+from coord._client.keepalive.keeper import Keeper, Ledger, Outcome, Ticket
+from coord._client.keepalive.session import Session
+from coord._client.keepalive.thread import CLOSE_SECONDS, KeeperThread, Revive
+from coord._client.watch.machine import Inbox, WatchSpec, batch_size
+from coord._client.watch.stream import AsyncHub, BlockingHub
+from coord._core import clock
+from coord._core.backend import Session as AnySession
+from coord._core.backend import WatchTarget
+from coord._core.model import Joined, LeaseInfo, RangeResult, TxnResult, WatchBatch
+from coord._core.waiting import AsyncMailbox, Listen, Mailbox, OneShotEvent, Post, shielded
 from coord.errors import (
     TRANSIENT,
     CallTimeout,
@@ -36,11 +40,7 @@ from coord.errors import (
     Unavailable,
     warn_caller,
 )
-from coord.model import Joined, LeaseInfo, RangeResult, TxnResult, WatchBatch
 from coord.ops import Get, Join, Txn
-from coord.port import Session as AnySession
-from coord.port import WatchTarget
-from coord.waiting import AsyncMailbox, Listen, Mailbox, OneShotEvent, Post, shielded
 
 T = TypeVar("T")
 
@@ -84,11 +84,11 @@ class HasKeeper(Protocol):
         ...
 
 
-class PortBase:
-    """See `coord.port.Port`. Subclasses define how to wait and how to ask the server."""
+class BackendBase:
+    """See `coord._core.backend.Backend`. Subclasses define how to wait and how to ask the server."""
 
     timeout: float | None = 5.0
-    """See `coord.port.Port.timeout`."""
+    """See `coord._core.backend.Backend.timeout`."""
 
     _hub: Hub
     _keeper: HasKeeper
@@ -102,7 +102,7 @@ class PortBase:
         raise AssertionError("defined by the subclass")
 
     async def range(self, request: Get, *, deadline: float | None) -> RangeResult:
-        """See `coord.port.Port.range`."""
+        """See `coord._core.backend.Backend.range`."""
         raise AssertionError("defined by the subclass")
 
     async def _commit(self, request: Any, *, deadline: float | None) -> Any:
@@ -110,11 +110,11 @@ class PortBase:
         raise AssertionError("defined by the subclass")
 
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
-        """See `coord.port.Port.grant`."""
+        """See `coord._core.backend.Backend.grant`."""
         raise AssertionError("defined by the subclass")
 
     async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
-        """See `coord.port.Port.time_to_live`."""
+        """See `coord._core.backend.Backend.time_to_live`."""
         raise AssertionError("defined by the subclass")
 
     async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
@@ -134,16 +134,16 @@ class PortBase:
         """
         raise AssertionError("defined by the subclass")
 
-    # --- the port
+    # --- the backend
 
     @property
     def healthy(self) -> bool:
-        """See `coord.port.Port.healthy`."""
+        """See `coord._core.backend.Backend.healthy`."""
         return True
 
     @property
     def history_lost_at(self) -> float:
-        """See `coord.port.Port.history_lost_at`."""
+        """See `coord._core.backend.Backend.history_lost_at`."""
         return -math.inf
 
     @property
@@ -152,14 +152,14 @@ class PortBase:
         return self._keeper.keeper
 
     now = staticmethod(clock.now)
-    """See `coord.port.Port.now`."""
+    """See `coord._core.backend.Backend.now`."""
 
     def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """See `coord.port.Port.on_close`."""
+        """See `coord._core.backend.Backend.on_close`."""
         return self._closing.listen(callback)
 
     async def txn(self, request: Txn, *, deadline: float | None) -> TxnResult:
-        """See `coord.port.Port.txn`."""
+        """See `coord._core.backend.Backend.txn`."""
         result: TxnResult = await self._commit(request, deadline=deadline)
         return result
 
@@ -174,11 +174,11 @@ class PortBase:
         return got
 
     async def sleep(self, *, until: float, session: AnySession | None = None) -> None:
-        """See `coord.port.Port.sleep`."""
+        """See `coord._core.backend.Backend.sleep`."""
         await self._wait(_nothing, _never, until=until, session=session)
 
     async def session(self, ttl: float, *, deadline: float | None) -> Session:
-        """See `coord.port.Port.session`."""
+        """See `coord._core.backend.Backend.session`."""
         keeper = self._keeper.keeper
         live = keeper.live(ttl)
         if live is not None:
@@ -203,8 +203,8 @@ class PortBase:
         return got
 
     def ticket(self, session: AnySession, name: bytes, *, again: bool = False, holder: object = None) -> Ticket:
-        """See `coord.port.Port.ticket`."""
-        assert isinstance(session, Session)  # sessions come from this port alone
+        """See `coord._core.backend.Backend.ticket`."""
+        assert isinstance(session, Session)  # sessions come from this backend alone
         return self._keeper.keeper.ledger.new_ticket(session, name, again=again, holder=holder)
 
     @overload
@@ -214,7 +214,7 @@ class PortBase:
     async def claim(self, ticket: Any, request: Join, *, deadline: float | None) -> Joined: ...
 
     async def claim(self, ticket: Any, request: Txn | Join, *, deadline: float | None) -> Any:
-        """See `coord.port.Port.claim`."""
+        """See `coord._core.backend.Backend.claim`."""
         ledger: Ledger = ticket.ledger
         session: Session = ticket.session
         # An answer that comes after the lease may have expired could not be used.
@@ -241,7 +241,7 @@ class PortBase:
         return result
 
     async def withdraw(self, *tickets: Any) -> bool:
-        """See `coord.port.Port.withdraw`."""
+        """See `coord._core.backend.Backend.withdraw`."""
         sent = self.now()
         leaving: dict[bytes, Ticket] = {}
         for ticket in tickets:
@@ -262,21 +262,21 @@ class PortBase:
         return known
 
     def hold(self, ticket: Any, guard: object) -> None:
-        """See `coord.port.Port.hold`."""
+        """See `coord._core.backend.Backend.hold`."""
         ticket.ledger.hold(ticket, guard)
 
     def limit(self, ticket: Any, until: float, over: Callable[[], None]) -> bool:
-        """See `coord.port.Port.limit`."""
+        """See `coord._core.backend.Backend.limit`."""
         ledger: Ledger = ticket.ledger
         return ledger.limit(ticket, until, over)
 
     def spent(self, ticket: Any, *, sent: float) -> None:
-        """See `coord.port.Port.spent`."""
+        """See `coord._core.backend.Backend.spent`."""
         if ticket.ledger.release(ticket, self.now() + CLEANUP_SECONDS):
             ticket.ledger.deleted(ticket, sent)
 
     def watch(self, targets: Sequence[WatchTarget], *, from_revision: int) -> Watching:
-        """See `coord.port.Port.watch`."""
+        """See `coord._core.backend.Backend.watch`."""
         return self.watching(
             [
                 WatchSpec(each.key, each.range_end, from_revision, each.puts, each.deletes, newest=each.newest)
@@ -290,20 +290,20 @@ class PortBase:
 
     @property
     def unattended(self) -> dict[int, object]:
-        """See `coord.port.Port.unattended`."""
+        """See `coord._core.backend.Backend.unattended`."""
         made: dict[int, object] = vars(self).setdefault("_unattended", {})
         return made
 
     def declare(self, key: bytes, value: bytes, *, ttl: float, pace: float = 0.0, owner: object = None) -> Declared:
-        """See `coord.port.Port.declare`."""
+        """See `coord._core.backend.Backend.declare`."""
         return Declared(self, self._keeper.keeper.declare(key, value, ttl, pace, owner))
 
 
 class Watching:
-    """See `coord.port.Watching`."""
+    """See `coord._core.backend.Watching`."""
 
-    def __init__(self, port: PortBase, hub: Hub, specs: Sequence[WatchSpec]) -> None:
-        self._port = port
+    def __init__(self, backend: BackendBase, hub: Hub, specs: Sequence[WatchSpec]) -> None:
+        self._backend = backend
         self._hub = hub
         self._inbox = Inbox()
         self._tokens: list[int] = []
@@ -314,9 +314,9 @@ class Watching:
         self._count = len(specs)
 
     async def next(self, *, deadline: float | None, session: AnySession | None = None) -> WatchBatch:
-        """See `coord.port.Watching.next`."""
+        """See `coord._core.backend.Watching.next`."""
         # _wait returns at once with what it took, so that a cancellation cannot lose a batch.
-        got = await self._port._wait(self._inbox.take, self._inbox.listen, until=deadline, session=session)
+        got = await self._backend._wait(self._inbox.take, self._inbox.listen, until=deadline, session=session)
         if got is None:
             raise _timed_out("no event came in time", self._hub.trouble())
         token, batch = got
@@ -330,13 +330,13 @@ class Watching:
             CallTimeout: If the deadline passed. The client keeps trying.
             CoordError: If the watch ended.
         """
-        got = await self._port._wait(lambda: self._inbox.confirmed(self._count), self._inbox.listen, until=deadline)
+        got = await self._backend._wait(lambda: self._inbox.confirmed(self._count), self._inbox.listen, until=deadline)
         if got is None:
             raise _timed_out("the server did not confirm the watch in time", self._hub.trouble())
         return got
 
     def close(self) -> None:
-        """See `coord.port.Watching.close`."""
+        """See `coord._core.backend.Watching.close`."""
         self._finalizer()
         self._inbox.fail(ClosedError("the watch was closed"))
 
@@ -347,7 +347,7 @@ class Watching:
 
     @property
     def silence(self) -> float | None:
-        """See `coord.port.Watching.silence`."""
+        """See `coord._core.backend.Watching.silence`."""
         try:
             return None if self._inbox.confirmed(self._count) is None else self._hub.lag()
         except CoordError:
@@ -355,10 +355,10 @@ class Watching:
 
 
 class Declared:
-    """See `coord.port.Declared`."""
+    """See `coord._core.backend.Declared`."""
 
-    def __init__(self, port: PortBase, declaration: Declaration) -> None:
-        self._port = port
+    def __init__(self, backend: BackendBase, declaration: Declaration) -> None:
+        self._backend = backend
         self._declaration = declaration
 
     @property
@@ -367,10 +367,10 @@ class Declared:
         return self._declaration.key
 
     async def settled(self, *, deadline: float | None) -> int:
-        """See `coord.port.Declared.settled`."""
-        got = await self._port._wait(self._lease, self._declaration.subscribe, until=deadline)
+        """See `coord._core.backend.Declared.settled`."""
+        got = await self._backend._wait(self._lease, self._declaration.subscribe, until=deadline)
         if got is None:
-            trouble = self._declaration.last_error or self._port.keeper.last_error(self._declaration.ttl)
+            trouble = self._declaration.last_error or self._backend.keeper.last_error(self._declaration.ttl)
             raise _timed_out("the key was not stored in time; the client keeps trying", trouble)
         return got
 
@@ -384,21 +384,21 @@ class Declared:
         return declaration.lease
 
     def update(self, value: bytes) -> None:
-        """See `coord.port.Declared.update`."""
+        """See `coord._core.backend.Declared.update`."""
         self._declaration.update(value)
 
     def drop(self) -> None:
-        """See `coord.port.Declared.drop`."""
+        """See `coord._core.backend.Declared.drop`."""
         self._declaration.withdraw()
 
     async def withdraw(self, farewell: bytes | None = None) -> None:
-        """See `coord.port.Declared.withdraw`."""
+        """See `coord._core.backend.Declared.withdraw`."""
         self._declaration.withdraw(farewell)  # before anything can interrupt; the rest only waits for the keeper
         try:
-            await self._port._wait(
+            await self._backend._wait(
                 lambda: True if self._declaration.stage is Stage.ENDED else None,
                 self._declaration.subscribe,
-                until=self._port.now() + CLEANUP_SECONDS,
+                until=self._backend.now() + CLEANUP_SECONDS,
             )
         except ClosedError:
             return  # closing revokes the lease, and the key goes with it
@@ -426,14 +426,14 @@ def _never(_post: Post) -> Callable[[], None]:
 # --- Over a connection
 
 
-class _ClientPort(PortBase):
-    """Shared by the ports of the blocking and the asyncio client.
+class _ClientBackend(BackendBase):
+    """Shared by the backends of the blocking and the asyncio client.
 
     It owns the watch stream and the keeper of the client. Whoever refers to it (the client, a recipe, a guard) keeps
     the leases alive. If it is collected without `close`, they are given up.
     """
 
-    _stop: OneShotEvent | None = None  # of a blocking port; see `scoped` and `end_waits`
+    _stop: OneShotEvent | None = None  # of a blocking backend; see `scoped` and `end_waits`
 
     def __init__(
         self,
@@ -457,12 +457,12 @@ class _ClientPort(PortBase):
 
     @property
     def healthy(self) -> bool:
-        """See `coord.port.Port.healthy`."""
+        """See `coord._core.backend.Backend.healthy`."""
         return self._history.monitor.health.ok
 
     @property
     def history_lost_at(self) -> float:
-        """See `coord.port.Port.history_lost_at`."""
+        """See `coord._core.backend.Backend.history_lost_at`."""
         return self._history.lost_at
 
     @property
@@ -471,7 +471,7 @@ class _ClientPort(PortBase):
         return self._closing.fired
 
     async def range(self, request: Get, *, deadline: float | None) -> RangeResult:
-        """See `coord.port.Port.range`."""
+        """See `coord._core.backend.Backend.range`."""
         self._check(None)
         return await self._ask(calls.fetch(request, self._namespace), deadline)
 
@@ -481,12 +481,12 @@ class _ClientPort(PortBase):
         return await self._ask(call, deadline)
 
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
-        """See `coord.port.Port.grant`."""
+        """See `coord._core.backend.Backend.grant`."""
         self._check(None)
         return (await self._ask(calls.grant(math.ceil(ttl), 0), deadline)).id
 
     async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
-        """See `coord.port.Port.time_to_live`."""
+        """See `coord._core.backend.Backend.time_to_live`."""
         self._check(None)
         return await self._ask(calls.time_to_live(lease, keys=False), deadline)
 
@@ -544,8 +544,8 @@ class _ClientPort(PortBase):
         raise AssertionError("defined by the subclass")
 
 
-class BlockingPort(_ClientPort):
-    """The port of a blocking client, for any number of threads. Run recipes over it with `run_blocking`."""
+class BlockingBackend(_ClientBackend):
+    """The backend of a blocking client, for any number of threads. Run recipes over it with `run_blocking`."""
 
     _new_mailbox = Mailbox
 
@@ -558,7 +558,7 @@ class BlockingPort(_ClientPort):
         revive: Revive = lambda _seconds: None,
     ) -> None:
         self._connection = connection
-        self._whole: BlockingPort | None = None  # of a scoped port; keeps the leases alive
+        self._whole: BlockingBackend | None = None  # of a scoped backend; keeps the leases alive
         self._stop = OneShotEvent()
         self._watches = BlockingHub(
             connection, namespace=namespace, authenticated=connection.core.settings.user is not None
@@ -580,15 +580,15 @@ class BlockingPort(_ClientPort):
         if self._stop is not None:
             self._stop.fire()
 
-    def scoped(self, stop: OneShotEvent) -> BlockingPort:
-        """The same port for one background program: its waits also end when `stop` rings."""
+    def scoped(self, stop: OneShotEvent) -> BlockingBackend:
+        """The same backend for one background program: its waits also end when `stop` rings."""
         twin = copy.copy(self)
         twin._stop = stop
         twin._whole = self
         return twin
 
     def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """See `coord.port.Port.on_close`."""
+        """See `coord._core.backend.Backend.on_close`."""
         forget = super().on_close(callback)
         if self._stop is None:
             return forget
@@ -629,8 +629,8 @@ def _warn_about_loop() -> None:
         )
 
 
-class AsyncPort(_ClientPort):
-    """The port of an asyncio client, for the event loop in which it is first used."""
+class AsyncBackend(_ClientBackend):
+    """The backend of an asyncio client, for the event loop in which it is first used."""
 
     _new_mailbox = AsyncMailbox
 
@@ -649,7 +649,7 @@ class AsyncPort(_ClientPort):
         super().__init__(connection, self._watches, namespace=namespace, timeout=timeout, revive=revive)
 
     async def close(self) -> None:
-        """Like `BlockingPort.close`. A cancellation is raised at the end."""
+        """Like `BlockingBackend.close`. A cancellation is raised at the end."""
         self._closing.fire()
         self._watches.abandon()
         await shielded(self._close())

@@ -1,7 +1,7 @@
 """Background programs of a client, such as one that follows a configuration or campaigns in an election.
 
-A program is a coroutine function that takes a port: ``async def follow(port): …``. A blocking client runs each in a
-thread (`Handle`, `Programs`), an asyncio client in a task (`AsyncHandle`, `AsyncPrograms`). Closing the client stops
+A program is a coroutine function that takes a backend: ``async def follow(backend): …``. A blocking client runs each in
+a thread (`Handle`, `Programs`), an asyncio client in a task (`AsyncHandle`, `AsyncPrograms`). Closing the client stops
 them. If a program fails, its handle has the error, and the error is logged.
 """
 
@@ -18,15 +18,15 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from coord.client import fork
-from coord.client.history import HealthMonitor
-from coord.client.keeper_thread import before_exit
-from coord.client.port import BlockingPort, PortBase
+from coord._client import fork
+from coord._client.backend import BackendBase, BlockingBackend
+from coord._client.connection.history import HealthMonitor
+from coord._client.keepalive.thread import before_exit
+from coord._core.backend import Backend
+from coord._core.coroutines import run_blocking
+from coord._core.model import Health
+from coord._core.waiting import OneShotEvent, join
 from coord.errors import CallTimeout, ClosedError, ForkedError
-from coord.model import Health
-from coord.port import Port
-from coord.program import run_blocking
-from coord.waiting import OneShotEvent, join
 
 logger = logging.getLogger("coord.background")
 
@@ -34,14 +34,14 @@ logger = logging.getLogger("coord.background")
 STOP_SECONDS: Final = 2.0
 """Time that programs have for their cleanup when they are stopped or the client is closed."""
 
-Program = Callable[[Port], Coroutine[Any, Any, None]]
+Program = Callable[[Backend], Coroutine[Any, Any, None]]
 
 
 class Handle:
     """A background program of a blocking client. It starts at once, in a thread.
 
     Args:
-        port: The port of the client.
+        backend: The backend of the client.
         program: The program.
         name: For the log and the name of the thread.
 
@@ -52,12 +52,12 @@ class Handle:
 
     outlasts_close = False
 
-    def __init__(self, port: BlockingPort, program: Program, name: str) -> None:
+    def __init__(self, backend: BlockingBackend, program: Program, name: str) -> None:
         self.name = name
         self._stop = OneShotEvent()
         self._error: BaseException | None = None
         self._generation = fork.generation
-        scoped = port.scoped(self._stop)
+        scoped = backend.scoped(self._stop)
         self._thread = threading.Thread(target=self._run, args=(program, scoped), name=f"coord-{name}", daemon=True)
         self._thread.start()
 
@@ -103,11 +103,11 @@ class Handle:
         if self._error is not None:
             raise self._error
 
-    def _run(self, program: Program, port: Port) -> None:
+    def _run(self, program: Program, backend: Backend) -> None:
         try:
-            run_blocking(program(port))
+            run_blocking(program(backend))
         except ClosedError as error:
-            if not self._stop.fired and not _is_closed(port):
+            if not self._stop.fired and not _is_closed(backend):
                 self._failed(error)
         except BaseException as error:  # noqa: BLE001 - the handle reports every error
             self._failed(error)
@@ -123,8 +123,8 @@ class Programs:
     There is no lock, since a signal handler that closes the client may interrupt the thread that starts a program.
     """
 
-    def __init__(self, port: BlockingPort) -> None:
-        self._port = port
+    def __init__(self, backend: BlockingBackend) -> None:
+        self._backend = backend
         self._handles: dict[Handle, None] = {}
         self._closed = False
         before_exit[self] = Programs._finish_work
@@ -137,7 +137,7 @@ class Programs:
         """
         if self._closed:
             raise ClosedError("the client was closed")
-        handle = Handle(self._port, program, name)
+        handle = Handle(self._backend, program, name)
         self._add(handle)
         return handle
 
@@ -150,7 +150,7 @@ class Programs:
             handle.end()  # `close` was called meanwhile and may have missed it
 
     def close(self) -> None:
-        """Stop all programs and wait for a limited time. The port is closed later, so that they can clean up."""
+        """Stop all programs and wait for a limited time. The backend is closed later, so that they can clean up."""
         self._closed = True
         handles = tuple(self._handles)
         for handle in handles:
@@ -172,7 +172,7 @@ class Programs:
             if not handle.stop(timeout=max(0.0, deadline - time.monotonic())):
                 if _process_is_exiting():
                     _log_overdue(handle)  # otherwise `close` has logged it
-                self._port.end_waits()
+                self._backend.end_waits()
                 handle.stop(timeout=None)
 
 
@@ -180,7 +180,7 @@ class AsyncHandle:
     """A background program of an asyncio client. It starts at once, in a task.
 
     Args:
-        port: The port of the client.
+        backend: The backend of the client.
         program: The program.
         name: For the log and the name of the task.
 
@@ -190,13 +190,13 @@ class AsyncHandle:
 
     outlasts_close = False
 
-    def __init__(self, port: Port, program: Program, name: str) -> None:
+    def __init__(self, backend: Backend, program: Program, name: str) -> None:
         self.name = name
-        self._port = port
+        self._backend = backend
         self._error: BaseException | None = None
         self._generation = fork.generation
         self._stopping = False
-        self._task = asyncio.create_task(self._run(program, port), name=f"coord-{name}")
+        self._task = asyncio.create_task(self._run(program, backend), name=f"coord-{name}")
 
     def __repr__(self) -> str:
         return f"<Background {self.name!r} {_state(self.running, self._error)}>"
@@ -246,15 +246,15 @@ class AsyncHandle:
         self._stopping = True
         self._task.cancel()
 
-    async def _run(self, program: Program, port: Port) -> None:
+    async def _run(self, program: Program, backend: Backend) -> None:
         try:
-            await program(port)
+            await program(backend)
         except asyncio.CancelledError:
             if not self._stopping:
                 logger.warning("the background program %r was cancelled, but not by its client", self.name)
             raise
         except ClosedError as error:
-            if not self._stopping and not _is_closed(port):
+            if not self._stopping and not _is_closed(backend):
                 self._failed(error)
         except Exception as error:  # noqa: BLE001 - the handle reports every error
             self._failed(error)
@@ -267,8 +267,8 @@ class AsyncHandle:
 class AsyncPrograms:
     """The background programs of one asyncio client."""
 
-    def __init__(self, port: PortBase) -> None:
-        self._port = port
+    def __init__(self, backend: BackendBase) -> None:
+        self._backend = backend
         self._handles: list[AsyncHandle] = []
         self._closed = False
 
@@ -281,12 +281,12 @@ class AsyncPrograms:
         if self._closed:
             raise ClosedError("the client was closed")
         self._handles = [each for each in self._handles if each.running]
-        handle = AsyncHandle(self._port, program, name)
+        handle = AsyncHandle(self._backend, program, name)
         self._handles.append(handle)
         return handle
 
     async def close(self) -> None:
-        """Cancel all programs and wait for a limited time. The port is closed later, so that they can clean up."""
+        """Cancel all programs and wait for a limited time. The backend is closed later, so that they can clean up."""
         self._closed = True
         # A program that closes its own client is not cancelled, since that would interrupt the close. The next time it
         # waits, it gets ClosedError.
@@ -315,11 +315,11 @@ def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]
     events: deque[Health] = deque()
     remove = monitor.listen(lambda: events.append(monitor.health))
 
-    async def listen(port: Port) -> None:
-        assert isinstance(port, PortBase)
+    async def listen(backend: Backend) -> None:
+        assert isinstance(backend, BackendBase)
         try:
             while True:
-                event = await port.wait(lambda: events.popleft() if events else None, monitor.listen)
+                event = await backend.wait(lambda: events.popleft() if events else None, monitor.listen)
                 try:
                     answer = callback(event)
                     if inspect.isawaitable(answer):
@@ -332,9 +332,9 @@ def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]
     return listen
 
 
-def _is_closed(port: Port) -> bool:
+def _is_closed(backend: Backend) -> bool:
     """Whether the client was closed. Then a program ends with ClosedError, and that is no failure."""
-    return isinstance(port, PortBase) and port.closed
+    return isinstance(backend, BackendBase) and backend.closed
 
 
 def _log_failure(name: str, error: BaseException) -> None:

@@ -1,6 +1,6 @@
 """Descriptions of all calls: the method, the request message, how to read the response, and whether to repeat it.
 
-Each function returns a `Call`, which `coord.client.connection` sends. This module does no I/O.
+Each function returns a `Call`, which `coord._client.connection.connection` sends. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -9,8 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar, overload
 
-from coord.errors import CallTimeout, Compacted, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable, UsageError
-from coord.model import (
+from coord._core.model import (
     Alarm,
     DeleteResult,
     Joined,
@@ -24,10 +23,11 @@ from coord.model import (
     ServerStatus,
     TxnResult,
 )
+from coord._wire import convert, methods
+from coord._wire.methods import Method
+from coord._wire.statuses import LEASE_NOT_FOUND
+from coord.errors import CallTimeout, Compacted, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable, UsageError
 from coord.ops import Delete, Get, Join, Op, Put, Txn
-from coord.statuses import LEASE_NOT_FOUND
-from coord.wire import convert, methods
-from coord.wire.methods import Method
 
 T = TypeVar("T")
 

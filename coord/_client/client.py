@@ -1,7 +1,7 @@
 """The client: `AsyncClient` for asyncio. `Client`, for threads, is generated from it.
 
 A client has the calls of etcd, here and in the objects behind `lease`, `auth` and `maintenance`, and all recipes, which
-it inherits from `coord.recipes.AsyncRecipes`. Calls use its connection. Recipes use its `port`, which also has the
+it inherits from `coord.recipes.AsyncRecipes`. Calls use its connection. Recipes use its `backend`, which also has the
 watches and the keeper of its leases.
 """
 
@@ -14,40 +14,50 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from coord import connection_url, ops
-from coord.builder import TxnBuilder
-from coord.client import address, calls, retry
-from coord.client.address import Credentials, Endpoint, Password, Tls
-from coord.client.auth import AsyncAuth
-from coord.client.background import AsyncHandle, AsyncPrograms, Program, health_listener
-from coord.client.calls import Call
-from coord.client.connection import AsyncConnection
-from coord.client.endpoints import Core, Settings
-from coord.client.history import History
-from coord.client.lease_session import Session
-from coord.client.leases import AsyncLeases, whole_seconds
-from coord.client.maintenance import AsyncMaintenance
-from coord.client.port import AsyncPort
-from coord.client.probe import start_probe
-from coord.client.retry import Timeout
-from coord.client.watch import AsyncWatch, OnCompacted, watch_spec
-from coord.clock import now
+from coord import ops
+from coord._api.aio_methods import AsyncRecipes
+from coord._client import calls
+from coord._client import server_address as connection_url
+from coord._client.auth import AsyncAuth
+from coord._client.backend import AsyncBackend
+from coord._client.background import AsyncHandle, AsyncPrograms, Program, health_listener
+from coord._client.calls import Call
+from coord._client.connection import address, retry
+from coord._client.connection.address import Credentials, Endpoint, Password, Tls
+from coord._client.connection.connection import AsyncConnection
+from coord._client.connection.endpoints import Core, Settings
+from coord._client.connection.history import History
+from coord._client.connection.probe import start_probe
+from coord._client.keepalive.session import Session
+from coord._client.leases import AsyncLeases, whole_seconds
+from coord._client.maintenance import AsyncMaintenance
+from coord._client.watch.watch import AsyncWatch, OnCompacted, watch_spec
+from coord._core.builder import TxnBuilder
+from coord._core.clock import now
+from coord._core.coroutines import run_async
+from coord._core.durations import CALL_SECONDS, Timeout, timeout_seconds
+from coord._core.keys import to_bytes
+from coord._core.model import (
+    DEFAULT,
+    DeleteResult,
+    Health,
+    KeyValue,
+    Member,
+    PutResult,
+    RangeResult,
+    ServerStatus,
+    TxnResult,
+)
+from coord._core.waiting import async_in_thread
+from coord._wire import methods
+from coord._wire.methods import Method
 from coord.errors import CoordError, NoLeader, UsageError
-from coord.keys import to_bytes
-from coord.model import DEFAULT, DeleteResult, Health, KeyValue, Member, PutResult, RangeResult, ServerStatus, TxnResult
 from coord.ops import Get, Order, Target, span
-from coord.recipes import AsyncRecipes
-from coord.waiting import async_in_thread
-from coord.wire import methods
-from coord.wire.methods import Method
 
 T = TypeVar("T")
 
 SESSION_TTL: Final = 10.0
 """Default time to live of a session in seconds. The leases of a client that crashed expire after that."""
-
-CALL_SECONDS: Final = 5.0
-"""Default timeout of a call in seconds."""
 
 PAGE_SIZE: Final = 1000
 """Default number of keys that `scan` reads at once. Usually that is well below a megabyte and 10 ms for the server."""
@@ -64,7 +74,7 @@ class ClientBase:
 
     def __init__(self, *, namespace: str | bytes, timeout: Timeout) -> None:
         self._namespace = to_bytes(namespace)
-        self._timeout = retry.seconds(timeout, CALL_SECONDS)
+        self._timeout = timeout_seconds(timeout, CALL_SECONDS)
         self._history = History()
 
     def __repr__(self) -> str:
@@ -124,7 +134,7 @@ class ClientBase:
 
         If it is None or 0, that applies to each call.
         """
-        seconds = retry.seconds(timeout, self._timeout)
+        seconds = timeout_seconds(timeout, self._timeout)
         if not seconds:
             return lambda: seconds
         end = now() + seconds
@@ -163,8 +173,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
     makes one attempt, which may take a second.
 
     Args:
-        url: The URL of the cluster, see `coord.connection_url`; several in a list or separated by commas. None uses the
-            environment, or else the local server. With endpoints from the environment, ``ETCDCTL_USER``,
+        url: The URL of the cluster, see `coord._client.server_address`; several in a list or separated by commas. None
+            uses the environment, or else the local server. With endpoints from the environment, ``ETCDCTL_USER``,
             ``ETCDCTL_CACERT`` and etcdctl's other variables are the defaults of `user`, `password` and `tls`.
         namespace: A prefix for all keys, including those of recipes. Results have the keys without it. If `url` is
             None, the default is ``COORD_NAMESPACE``.
@@ -179,7 +189,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         NotConfigured: If no endpoint is given and a local server is not allowed here.
     """
 
-    _port: AsyncPort | None = None
+    _created_backend: AsyncBackend | None = None
     _programs: AsyncPrograms | None = None
 
     def __init__(
@@ -225,7 +235,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
                 await self._programs.close()
         finally:
             try:
-                await self._made_port().close()
+                await self._ensure_backend().close()
             finally:
                 try:
                     await self._connection.close()
@@ -441,7 +451,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             deletes=deletes,
             progress=progress,
         )
-        return AsyncWatch(self.port, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
+        return AsyncWatch(self._backend, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
 
     async def session(self, ttl: float | timedelta = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
         """A lease that is kept alive until the client closes. Callers with the same `ttl` share it.
@@ -452,39 +462,42 @@ class AsyncClient(ClientBase, AsyncRecipes):
             UsageError: If `ttl` is invalid.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        port = self.port
-        wanted = retry.seconds(timeout, self._timeout)
-        deadline = None if wanted is None else port.now() + wanted
-        return await port.session(whole_seconds(ttl), deadline=deadline)
+        backend = self._backend
+        wanted = timeout_seconds(timeout, self._timeout)
+        deadline = None if wanted is None else backend.now() + wanted
+        return await run_async(backend.session(whole_seconds(ttl), deadline=deadline))
 
     @property
-    def port(self) -> AsyncPort:
-        """The interface that recipes use; see `coord.port.Port`.
+    def _backend(self) -> AsyncBackend:
+        """The interface that recipes use; see `coord._core.backend.Backend`.
 
         Raises:
             ForkedError: If the embedded server runs in the parent process.
         """
         if self._place.embedded is not None:
             self._place.check_process()
-        return self._port or self._made_port()
+        return self._created_backend or self._ensure_backend()
 
-    def _made_port(self) -> AsyncPort:
-        if self._port is not None:
-            return self._port
-        made = AsyncPort(self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive)
+    def _ensure_backend(self) -> AsyncBackend:
+        if self._created_backend is not None:
+            return self._created_backend
+        made = AsyncBackend(
+            self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive
+        )
         # Two threads may come here at the same time, or a thread and a signal handler that interrupted it and must not
-        # wait for a lock. `setdefault` is atomic. With two ports there would be two keepers, one of them never closed.
-        port: AsyncPort = vars(self).setdefault("_port", made)
-        return port
+        # wait for a lock. `setdefault` is atomic. With two backends there would be two keepers, one of them never
+        # closed.
+        backend: AsyncBackend = vars(self).setdefault("_created_backend", made)
+        return backend
 
-    def background(self, program: Program, *, name: str) -> AsyncHandle:
-        """Run a program, a coroutine function that takes the port, in the background until the client is closed.
+    def _background(self, program: Program, *, name: str) -> AsyncHandle:
+        """Run a program, a coroutine function that takes the backend, in the background until the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
         """
-        port = self.port  # each time, since it raises ForkedError in some forked children
-        programs = self._programs or vars(self).setdefault("_programs", AsyncPrograms(port))
+        backend = self._backend  # each time, since it raises ForkedError in some forked children
+        programs = self._programs or vars(self).setdefault("_programs", AsyncPrograms(backend))
         return programs.start(program, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:
@@ -499,7 +512,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             ClosedError: If the client was closed.
         """
-        return self.background(health_listener(self._history.monitor, callback), name="listener").end
+        return self._background(health_listener(self._history.monitor, callback), name="listener").end
 
     # --- the cluster
 
@@ -549,10 +562,10 @@ class AsyncClient(ClientBase, AsyncRecipes):
     # --- any method of etcd
 
     async def run(self, call: Call[T], timeout: Timeout = DEFAULT, *, endpoint: Endpoint | None = None) -> T:
-        """Make a call of `coord.client.calls`.
+        """Make a call of `coord._client.calls`.
 
         Raises:
-            CoordError: See `coord.client.connection.AsyncConnection.unary`.
+            CoordError: See `coord._client.connection.connection.AsyncConnection.unary`.
         """
         self._place.check_process()
         deadline, once = self._limits(timeout)

@@ -28,7 +28,7 @@ generation = 0
 """Number of forks between the first process and this one."""
 
 reset_lock = threading.RLock()
-"""Held by a thread of a child while it resets an inherited object, since others may use that for the first time too.
+"""Guard by a thread of a child while it resets an inherited object, since others may use that for the first time too.
 
 It is re-entrant, because a signal handler in the same thread may do so as well.
 """

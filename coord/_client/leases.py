@@ -6,13 +6,13 @@ import math
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from coord.client import calls
-from coord.client.retry import Timeout
+from coord._client import calls
+from coord._core.durations import Timeout
+from coord._core.model import DEFAULT, LONGEST_TTL, LeaseGrant, LeaseInfo
 from coord.errors import UsageError
-from coord.model import DEFAULT, LONGEST_TTL, LeaseGrant, LeaseInfo
 
 if TYPE_CHECKING:
-    from coord.client.client import AsyncClient
+    from coord._client.client import AsyncClient
 
 Ttl = float | timedelta
 

@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from coord.client import calls
-from coord.client.retry import Timeout
-from coord.model import DEFAULT, Alarm, KeyspaceHash, Member
-from coord.waiting import async_in_thread
-from coord.wire import convert, methods
+from coord._client import calls
+from coord._core.durations import Timeout
+from coord._core.model import DEFAULT, Alarm, KeyspaceHash, Member
+from coord._core.waiting import async_in_thread
+from coord._wire import convert, methods
 
 if TYPE_CHECKING:
-    from coord.client.client import AsyncClient
+    from coord._client.client import AsyncClient
 
 
 class _PartialFile:

@@ -19,9 +19,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from coord.client import address
+from coord._client.connection import address
+from coord._client.local_server import START_TIMEOUT, LocalServer, check_allowed, warn_local_server
 from coord.errors import ForkedError, UsageError
-from coord.local import START_TIMEOUT, LocalServer, check_allowed, warn_local_server
 
 if TYPE_CHECKING:
     from coord.server.embedded import EmbeddedServer

@@ -1,18 +1,18 @@
 """The interface between recipes and clients.
 
-The algorithm of a recipe is a program: an ``async def`` that awaits only the methods of a `Port`. There are three
-ports: of the blocking client (its methods never suspend), of the asyncio client, and of the simulator, which has a
-virtual clock. All pass the same tests, see tests/port_contract.py.
+The algorithm of a recipe is a program: an ``async def`` that awaits only the methods of a `Backend`. There are three
+backends: of the blocking client (its methods never suspend), of the asyncio client, and of the simulator, which has a
+virtual clock. All pass the same tests, see tests/support/backend_contract.py.
 
 **Waiting.** Each waiting method ends as soon as one of these happens: its event; its deadline (`CallTimeout`); the loss
 of the given session (`LeaseLost`); closing of the client (`ClosedError`); an interrupt or a cancellation. So a program
 never has to wait for two things at once and needs no concurrency.
 
-**Deadlines** are instants of `Port.now`. None means no limit. If the deadline has passed, no request is sent.
+**Deadlines** are instants of `Backend.now`. None means no limit. If the deadline has passed, no request is sent.
 
-**Cleaning up.** A program that created a `Ticket` must call `Port.withdraw` in ``except BaseException``, unless it has
-passed the ticket to a guard with `Port.hold`. `withdraw` cannot be interrupted and takes a limited time. If the server
-does not answer, the keeper continues until the key is deleted.
+**Cleaning up.** A program that created a `Ticket` must call `Backend.withdraw` in ``except BaseException``, unless it
+has passed the ticket to a guard with `Backend.hold`. `withdraw` cannot be interrupted and takes a limited time. If the
+server does not answer, the keeper continues until the key is deleted.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, overload
 
-from coord.model import Joined, KeyValue, LeaseInfo, LeaseState, RangeResult, TxnResult, WatchBatch
+from coord._core.model import Joined, KeyValue, LeaseInfo, LeaseState, RangeResult, TxnResult, WatchBatch
 from coord.ops import Get, Join, Txn
 
 
@@ -48,8 +48,8 @@ class WatchTarget:
 class Session(Protocol):
     """A lease that the keeper of the client renews.
 
-    All methods may be called from any thread. Once the session is LOST, it stays LOST; the next call of `Port.session`
-    creates another one.
+    All methods may be called from any thread. Once the session is LOST, it stays LOST; the next call of
+    `Backend.session` creates another one.
     """
 
     @property
@@ -162,15 +162,15 @@ class Declared(Protocol):
         ...
 
     async def withdraw(self, farewell: bytes | None = None) -> None:
-        """Delete the key and stop maintaining it. Like `Port.withdraw` this cannot be interrupted.
+        """Delete the key and stop maintaining it. Like `Backend.withdraw` this cannot be interrupted.
 
         If `farewell` is given, it is put as the last value of the key before the deletion, for watchers to see.
         """
         ...
 
 
-class Port(Protocol):
-    """All operations that the programs of recipes may use. A port belongs to one client."""
+class Backend(Protocol):
+    """All operations that the programs of recipes may use. A backend belongs to one client."""
 
     @property
     def timeout(self) -> float | None:
@@ -178,12 +178,12 @@ class Port(Protocol):
         ...
 
     def now(self) -> float:
-        """Seconds on the clock that leases are measured with: `coord.clock.now`, or a virtual one."""
+        """Seconds on the clock that leases are measured with: `coord._core.clock.now`, or a virtual one."""
         ...
 
     @property
     def healthy(self) -> bool:
-        """False while the servers do not answer, see `coord.model.Health`. Reading it makes no request."""
+        """False while the servers do not answer, see `coord._core.model.Health`. Reading it makes no request."""
         ...
 
     @property
@@ -192,7 +192,7 @@ class Port(Protocol):
         ...
 
     def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` when the client is closed, or when the background program that uses this port is stopped.
+        """Call `callback` when the client is closed, or when the background program that uses this backend is stopped.
 
         It is called at once if that has happened already. It must not block.
 

@@ -1,33 +1,58 @@
-"""Runs the program of a recipe without an event loop.
+"""Runs backend coroutines from blocking code and from asyncio.
 
-A program is an ``async def`` that awaits only the methods of a `coord.port.Port`. Those of the blocking port never
-suspend, so a single ``send(None)`` runs the program to its end in the calling thread. Tracebacks are normal, and Ctrl-C
-interrupts the program like any other code.
+The algorithm of a recipe is a backend coroutine: an ``async def`` that awaits only the methods of a
+`coord._core.backend.Backend`. Those of the blocking backend never suspend, so a single ``send(None)`` runs the
+coroutine to completion in the calling thread. Tracebacks are normal, and Ctrl-C interrupts it like any other code.
+
+Public classes are written for asyncio, and tools/generate derives the blocking ones by removing ``async`` and
+``await``. The two pairs of functions here are how such a class calls a backend coroutine, and how it provides one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
-from typing import Any, TypeVar
+import functools
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, ParamSpec, TypeVar
 
 from coord.errors import CertificateError
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def run_blocking(program: Coroutine[Any, Any, T]) -> T:
-    """Run `program` in the calling thread and return its result.
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a backend coroutine in the calling thread and return its result.
 
     Raises:
-        RuntimeError: If the program awaited something else than the methods of a blocking port.
+        RuntimeError: If it awaited anything but the methods of a blocking backend.
     """
     try:
-        awaited = program.send(None)
+        awaited = coroutine.send(None)
     except StopIteration as end:
         result: T = end.value
         return result
     except CertificateError as error:
         # The message says what to configure. A long traceback of coord's internals would only hide it.
         raise error.with_traceback(None) from None
-    program.close()
-    raise RuntimeError(f"a program without an event loop awaited {awaited!r}; it may only await methods of its port")
+    coroutine.close()
+    raise RuntimeError(f"a coroutine without an event loop awaited {awaited!r}; it may only await its backend")
+
+
+def run_async(coroutine: Awaitable[T]) -> Awaitable[T]:
+    """Mark the call of a backend coroutine. It becomes `run_blocking` in blocking code."""
+    return coroutine
+
+
+def as_coroutine(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Wrap a blocking function, so that a backend coroutine can await it."""
+
+    @functools.wraps(function)
+    async def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+        return function(*args, **kwargs)
+
+    return wrapper
+
+
+def async_as_coroutine(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Mark a function that a backend coroutine awaits. It becomes `as_coroutine` in blocking code."""
+    return function

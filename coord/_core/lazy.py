@@ -4,28 +4,31 @@ from __future__ import annotations
 
 import importlib
 import sys
+from collections.abc import Callable
 from typing import Any
 
-from coord.exports import ORIGINS
+from coord._api.exports import ORIGINS
 
 
 def load_attribute(module: str, name: str) -> Any:
-    """Implement a module's ``__getattr__``: import one of its exported names, or one of its submodules.
+    """Import one of the exported names of a public module, or one of its public submodules.
 
     Raises:
         AttributeError: If the name is neither.
     """
-    origins = ORIGINS.get(module, {})
-    if name == "__all__" and origins:
+    origins = ORIGINS[module]
+    if name == "__all__":
         return list(origins)
     if name in origins:
-        origin, _, attribute = origins[name].partition(":")
-        imported = importlib.import_module(origin)
-        return vars(sys.modules[module]).setdefault(name, getattr(imported, attribute) if attribute else imported)
-    if not name.startswith("_"):
-        try:
-            return importlib.import_module(f"{module}.{name}")
-        except ModuleNotFoundError as error:
-            if error.name != f"{module}.{name}":
-                raise
+        origin, attribute = origins[name]
+        if origin == "coord":
+            return importlib.import_module(f"coord.{attribute}")
+        return vars(sys.modules[module]).setdefault(name, getattr(importlib.import_module(origin), attribute))
+    if module == "coord" and name in ("aio", "integrations", "testing"):
+        return importlib.import_module(f"coord.{name}")
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+
+def lazy_attributes(module: str) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
+    """Return ``__getattr__`` and ``__dir__`` for a public module."""
+    return (lambda name: load_attribute(module, name)), (lambda: list(ORIGINS[module]))

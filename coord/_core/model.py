@@ -156,7 +156,7 @@ class EventKind(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class WatchEvent:
     """One change of one key.
 
     Attributes:
@@ -187,7 +187,7 @@ class WatchBatch:
     """
 
     revision: int
-    events: Sequence[Event] = ()
+    events: Sequence[WatchEvent] = ()
     resync: bool = False
     items: Sequence[KeyValue] = ()
 

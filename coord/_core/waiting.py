@@ -1,7 +1,7 @@
 """Waiting in threads and in asyncio tasks: a mailbox, an event, locks, and calls of user functions.
 
 Most functions exist twice, such as `async_acquire_lock` for tasks and `acquire_lock` for threads. The asyncio classes
-of recipes and client use the first. The blocking classes, which tools/generate_blocking.py makes from them, use the
+of recipes and client use the first. The blocking classes, which tools/generate makes from them, use the
 second.
 
 No wait sleeps longer than `MAX_SLEEP` without looking at the clock. While the machine is suspended, timers stand still
@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
-from coord import clock
+from coord._core import clock
 
 P = ParamSpec("P")
 T = TypeVar("T")

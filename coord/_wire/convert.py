@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from coord.errors import ServerBug
-from coord.keys import namespaced
-from coord.model import (
+from coord._core.keys import namespaced
+from coord._core.model import (
     Alarm,
     DeleteResult,
     Header,
@@ -25,8 +24,9 @@ from coord.model import (
     ServerStatus,
     TxnResult,
 )
+from coord._wire import mvcc_pb2, rpc_pb2
+from coord.errors import ServerBug
 from coord.ops import Attribute, Compare, Delete, Get, Join, Op, Put, Txn
-from coord.wire import mvcc_pb2, rpc_pb2
 
 Result = PutResult | DeleteResult | RangeResult | TxnResult
 

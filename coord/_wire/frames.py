@@ -9,7 +9,7 @@ import struct
 from collections.abc import Sequence
 from urllib.parse import quote
 
-from coord.wire import hpack
+from coord._wire import hpack
 
 DATA = 0
 HEADERS = 1

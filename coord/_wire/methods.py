@@ -11,7 +11,7 @@ from __future__ import annotations
 import enum
 from typing import Any, NamedTuple
 
-from coord.wire import election_pb2, lock_pb2, rpc_pb2
+from coord._wire import election_pb2, lock_pb2, rpc_pb2
 
 MessageType = Any  # type checkers do not know the constructors of the generated classes
 

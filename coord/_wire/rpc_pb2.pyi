@@ -1,5 +1,5 @@
-from coord.wire import auth_pb2 as _auth_pb2
-from coord.wire import mvcc_pb2 as _mvcc_pb2
+from coord._wire import auth_pb2 as _auth_pb2
+from coord._wire import mvcc_pb2 as _mvcc_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor

@@ -1,7 +1,8 @@
 """Translates gRPC statuses to errors.
 
 For each status the tables below say which error the user gets, whether the request may have taken effect although it
-failed, and whether it may be repeated. How often and how long a call is repeated is decided in `coord.client.retry`.
+failed, and whether it may be repeated. How often and how long a call is repeated is decided in
+`coord._client.connection.retry`.
 
 The message of a status is looked up before its code, because etcd sends the same message with different codes. For
 example, the lock service sends UNKNOWN, and the code for requests to a learner changed between 3.5 and 3.6.
@@ -11,9 +12,10 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from coord import errors, statuses
+from coord import errors
+from coord._wire import statuses
+from coord._wire.statuses import Refused, Status
 from coord.errors import RequestError
-from coord.statuses import Refused, Status
 
 
 class Row(NamedTuple):

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from coord.model import Access, AuthStatus, Permission
-from coord.wire import auth_pb2, rpc_pb2
-from coord.wire.convert import header
+from coord._core.model import Access, AuthStatus, Permission
+from coord._wire import auth_pb2, rpc_pb2
+from coord._wire.convert import header
 
 
 def auth_status(message: rpc_pb2.AuthStatusResponse) -> AuthStatus:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from coord.model import Event, EventKind, Header
-from coord.wire import convert, mvcc_pb2, rpc_pb2
+from coord._core.model import EventKind, Header, WatchEvent
+from coord._wire import convert, mvcc_pb2, rpc_pb2
 
 _DELETE = mvcc_pb2.Event.DELETE
 _NO_PUT = rpc_pb2.WatchCreateRequest.NOPUT
@@ -33,7 +33,7 @@ class WatchReply:
     canceled: bool = False
     compact_revision: int = 0
     reason: str = ""
-    events: Sequence[Event] = ()
+    events: Sequence[WatchEvent] = ()
 
 
 def create_request(
@@ -82,7 +82,7 @@ def read_reply(message: rpc_pb2.WatchResponse, namespace: bytes = b"") -> WatchR
     )
 
 
-def _read_event(event: mvcc_pb2.Event, namespace: bytes) -> Event:
+def _read_event(event: mvcc_pb2.Event, namespace: bytes) -> WatchEvent:
     kind = EventKind.DELETE if event.type == _DELETE else EventKind.PUT
     previous = convert.key_value(event.prev_kv, namespace) if event.HasField("prev_kv") else None
-    return Event(kind, convert.key_value(event.kv, namespace), previous)
+    return WatchEvent(kind, convert.key_value(event.kv, namespace), previous)

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from coord._core.model import Member
+from coord._core.waiting import Mailbox
+from coord._wire.statuses import LEARNER_NOT_READY
 from coord.cli import output
 from coord.cli.options import options_of
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown, RequestRefused, Unavailable, UsageError
-from coord.model import Member
 from coord.server.trial_cluster import TrialCluster
-from coord.statuses import LEARNER_NOT_READY
-from coord.waiting import Mailbox
 
 if TYPE_CHECKING:
     from coord import Client

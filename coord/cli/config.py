@@ -13,12 +13,13 @@ from typing import Annotated, Any
 
 import typer
 
+from coord._core.coroutines import run_blocking
 from coord.cli import output
 from coord.cli.options import options_of
-from coord.program import run_blocking
-from coord.recipes._common import client_deadline
-from coord.recipes._config_model import UNTYPED
-from coord.recipes._config_sources import (
+from coord.recipes._base.client import client_deadline
+from coord.recipes.config.config import DEFAULT_KEEP
+from coord.recipes.config.schema import UNTYPED
+from coord.recipes.config.sources import (
     Layers,
     abort_rollout,
     change_rollout,
@@ -28,8 +29,7 @@ from coord.recipes._config_sources import (
     promote_rollout,
     start_rollout,
 )
-from coord.recipes._config_update import AppliedChange, Snapshot, Update, find_entry, read_history, read_snapshot
-from coord.recipes.config import DEFAULT_KEEP
+from coord.recipes.config.update import AppliedChange, Snapshot, Update, find_entry, read_history, read_snapshot
 
 app = typer.Typer(help="Read and change a configuration, and show its history.", no_args_is_help=True)
 
@@ -49,7 +49,7 @@ def get(
     options = options_of(context)
     with options.connect() as client:
         snapshot = run_blocking(
-            read_snapshot(client.port, key_ranges_of(prefix), client_deadline(client, options.timeout))
+            read_snapshot(client._backend, key_ranges_of(prefix), client_deadline(client, options.timeout))
         )
     if field is not None and field not in snapshot.texts:
         output.problem(f"coord config: {field!r} is not stored below {prefix}")
@@ -90,7 +90,7 @@ def history(context: typer.Context, prefix: Prefix) -> None:
     options = options_of(context)
     with options.connect() as client:
         entries = run_blocking(
-            read_history(client.port, key_ranges_of(prefix), client_deadline(client, options.timeout))
+            read_history(client._backend, key_ranges_of(prefix), client_deadline(client, options.timeout))
         )
     if options.json:
         output.as_json(
@@ -134,10 +134,10 @@ def diff(
     keys = key_ranges_of(prefix)
     with options.connect() as client:
         deadline = client_deadline(client, options.timeout)
-        entries = run_blocking(read_history(client.port, keys, deadline))
+        entries = run_blocking(read_history(client._backend, keys, deadline))
         old = find_entry(entries, before).texts
         new = (
-            run_blocking(read_snapshot(client.port, keys, deadline)).texts
+            run_blocking(read_snapshot(client._backend, keys, deadline)).texts
             if after is None
             else find_entry(entries, after).texts
         )
@@ -152,7 +152,7 @@ def rollback(
     options = options_of(context)
     with options.connect() as client:
         entries = run_blocking(
-            read_history(client.port, key_ranges_of(prefix), client_deadline(client, options.timeout))
+            read_history(client._backend, key_ranges_of(prefix), client_deadline(client, options.timeout))
         )
     target = find_entry(entries, revision).texts
     _change(context, prefix, lambda _: target, keep, author)
@@ -213,7 +213,7 @@ def _change(
     author = author or f"{_user()} on {os.uname().nodename}"
     with options.connect() as client:
         deadline = client_deadline(client, options.timeout)
-        update = Update(client.port, key_ranges_of(prefix), new_metadata(author), keep, deadline)
+        update = Update(client._backend, key_ranges_of(prefix), new_metadata(author), keep, deadline)
         applied: AppliedChange = run_blocking(update.apply(checked))
     if options.json:
         output.as_json({"revision": applied.revision, "changed": list(changed_fields(applied.before, applied.after))})

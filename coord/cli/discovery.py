@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
+from coord._client.connection.address import parse
 from coord.cli import output
 from coord.cli.options import Options, options_of
-from coord.client.address import parse
 from coord.errors import UsageError
 from coord.server.settings.config import DEFAULT_CLIENT_URL, Discovery
 

@@ -6,15 +6,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coord._core.model import KeyValue
 from coord.cli import output
 from coord.cli.lock import LOST, NOT_ACQUIRED
 from coord.cli.options import Options, options_of
 from coord.cli.processes import exit_on_signals
 from coord.errors import LeadershipLost, LockTimeout
-from coord.model import KeyValue
 
 if TYPE_CHECKING:
-    from coord.recipes.blocking.election import Election
+    from coord.recipes._blocking.election import Election
     from coord.recipes.election import Leader
 
 

@@ -13,10 +13,10 @@ import typer
 from coord.cli import launch, processes
 from coord.cli.options import options_of
 from coord.errors import CoordError
-from coord.recipes._config_sources import key_ranges_of, this_process, visible_texts
+from coord.recipes.config.sources import key_ranges_of, this_process, visible_texts
 
 if TYPE_CHECKING:
-    from coord.recipes.blocking.cache import KeyCache
+    from coord.recipes._blocking.cache import KeyCache
 
 
 def add(app: typer.Typer) -> None:

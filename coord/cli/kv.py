@@ -10,9 +10,9 @@ import typer
 from typer.core import TyperCommand
 
 from coord import ops
+from coord._core.model import EventKind, RangeResult, WatchEvent
 from coord.cli import output
 from coord.cli.options import options_of
-from coord.model import Event, EventKind, RangeResult
 
 Key = Annotated[str, typer.Argument(help="The key.", show_default=False)]
 End = Annotated[str | None, typer.Argument(help="End of the range (exclusive).", show_default=False)]
@@ -174,7 +174,7 @@ def watch(
             if batch.resync:
                 output.problem("coord: some events were compacted; this is the present state")
                 for item in batch.items:
-                    _show_event(Event(EventKind.PUT, item))
+                    _show_event(WatchEvent(EventKind.PUT, item))
             for event in batch.events:
                 _show_event(event)
 
@@ -185,7 +185,7 @@ def _read_stdin() -> bytes:
     return sys.stdin.buffer.read()
 
 
-def _show_event(event: Event) -> None:
+def _show_event(event: WatchEvent) -> None:
     output.line(event.kind.name)
     if event.previous is not None:
         output.pair(event.previous)

@@ -6,9 +6,9 @@ import time
 
 import typer
 
+from coord._client.local_server import LocalServer
 from coord.cli import output
 from coord.cli.options import options_of
-from coord.local import LocalServer
 
 app = typer.Typer(help="Show or stop the local server of this user.", no_args_is_help=True)
 

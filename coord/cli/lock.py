@@ -14,7 +14,7 @@ from coord.cli.options import Options, options_of
 from coord.errors import LockLost, LockTimeout
 
 if TYPE_CHECKING:
-    from coord.recipes._guard import Held
+    from coord.recipes._base.guard import Guard
 
 WITH_VALUE = frozenset(("--ttl", "--timeout"))
 OPTIONS = WITH_VALUE | {"--no-wait", "-h", "--help"}
@@ -82,7 +82,7 @@ def _locked(options: Options, name: str, command: Sequence[str], ttl: float, tim
             return LOST
 
 
-def _hold(options: Options, guard: Held) -> None:
+def _hold(options: Options, guard: Guard) -> None:
     if options.json:
         output.as_json({"key": output.b64(guard.key), "rev": guard.fence, "lease": guard.lease})
     else:
@@ -91,7 +91,7 @@ def _hold(options: Options, guard: Held) -> None:
     guard.check()
 
 
-def _run(guard: Held, command: Sequence[str], ttl: float) -> int:
+def _run(guard: Guard, command: Sequence[str], ttl: float) -> int:
     """Run a command while the lock is held, and return its exit code.
 
     Raises:

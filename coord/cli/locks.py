@@ -11,8 +11,8 @@ from coord.cli import output
 from coord.cli.options import options_of
 
 if TYPE_CHECKING:
-    from coord.recipes.lock import Contender
-    from coord.recipes.lock_graph import LockGraph, Wait
+    from coord.recipes.locks.graph import LockGraph, Wait
+    from coord.recipes.locks.lock import Contender
 
 
 def add(app: typer.Typer) -> None:
@@ -25,7 +25,7 @@ def locks(
     prefix: Annotated[str, typer.Argument(help="Prefix of the names; all locks by default.")] = "",
 ) -> None:
     """List the holders and waiters of locks, and deadlocks."""
-    from coord.recipes.lock_graph import who
+    from coord.recipes.locks.graph import who
 
     options = options_of(context)
     with options.connect() as client:
@@ -81,6 +81,6 @@ def _contender(each: Contender) -> dict[str, Any]:
 
 
 def _wait(wait: Wait) -> dict[str, Any]:
-    from coord.recipes.lock_graph import who
+    from coord.recipes.locks.graph import who
 
     return {"name": wait.name, "waiter": who(wait.waiter), "for": sorted({who(each) for each in wait.blockers})}

@@ -16,6 +16,8 @@ from typing import Annotated
 
 import typer
 
+from coord._client.connection.address import Credentials
+from coord._client.local_server import default_directory
 from coord.cli import (
     cluster,
     config,
@@ -36,9 +38,7 @@ from coord.cli import (
 )
 from coord.cli.options import GLOBAL_WITH_VALUE, SKIP_VERIFY, Format, Options
 from coord.cli.output import error_message, problem
-from coord.client.address import Credentials
 from coord.errors import CoordError, LocalServerNotice, UsageError
-from coord.local import default_directory
 from coord.server.settings.config import parse_duration
 
 app = typer.Typer(

@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coord import ops
+from coord._client.connection.address import Credentials
+from coord._core.keys import as_text, to_bytes
+from coord._core.model import EventKind
+from coord._core.waiting import Mailbox
 from coord.cli import output, processes
 from coord.cli.kv import MAX_INT64
 from coord.cli.options import options_of
-from coord.client.address import Credentials
 from coord.errors import TRANSIENT, Compacted, HistoryLost, SpaceExceeded, TxnConflict, UsageError
-from coord.keys import as_text, to_bytes
-from coord.model import EventKind
-from coord.waiting import Mailbox
 
 if TYPE_CHECKING:
     from coord import Client
@@ -63,11 +63,11 @@ def mirror(
         work = Mirror(source, copy, to_bytes(prefix), to_bytes(target), rev, max_txn_ops)
         threading.Thread(target=work.report, daemon=True).start()
         while True:
-            started = copy.port.now()
+            started = copy._backend.now()
             try:
                 work.run()
             except (*TRANSIENT, TxnConflict, SpaceExceeded, HistoryLost) as error:
-                if isinstance(error, HistoryLost) and copy.port.history_lost_at < started:
+                if isinstance(error, HistoryLost) and copy._backend.history_lost_at < started:
                     raise  # The source has lost data, and the destination may have the only copy.
                 output.problem(f"coord mirror: trying again: {output.error_message(error)}")
                 Mailbox().wait(RETRY_SECONDS)

@@ -11,8 +11,8 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
+from coord._core.model import EventKind, Header, KeyValue, WatchBatch, WatchEvent
 from coord.errors import CallTimeout, CoordError
-from coord.model import Event, EventKind, Header, KeyValue, WatchBatch
 
 
 def line(text: str) -> None:
@@ -94,7 +94,7 @@ def key_value(item: KeyValue) -> dict[str, Any]:
     return document
 
 
-def event(change: Event) -> dict[str, Any]:
+def event(change: WatchEvent) -> dict[str, Any]:
     """Return an event in the JSON format of etcdctl."""
     document: dict[str, Any] = {}
     if change.kind is EventKind.DELETE:

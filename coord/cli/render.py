@@ -16,19 +16,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from coord._core.waiting import Mailbox
 from coord.cli import output, processes
 from coord.cli.env import fields
 from coord.cli.options import options_of
 from coord.errors import CoordError, UsageError
-from coord.recipes._config_sources import key_ranges_of
-from coord.waiting import Mailbox
+from coord.recipes.config.sources import key_ranges_of
 
 if TYPE_CHECKING:
     from jinja2 import Template
 
     from coord import Client
-    from coord.recipes.blocking.cache import KeyCache
-    from coord.recipes.register import Instance
+    from coord.recipes._blocking.cache import KeyCache
+    from coord.recipes.registry.register import Instance
 
 RETRY_SECONDS = 10.0
 """After a failure, the files are updated again at the next change, or after this time."""
@@ -127,7 +127,7 @@ class Store:
         view = self._follow("", lambda: self._client.discover(""))
         found = defaultdict(list)
         for instance in sorted(view.instances, key=lambda each: each.key):  # by age they would change places
-            if instance.takes_calls:
+            if instance.available:
                 found[instance.service].append(instance)
         missing = self._instances.keys() - found.keys()
         for service in sorted(missing - self._missing):

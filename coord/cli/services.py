@@ -7,10 +7,10 @@ from typing import Annotated, Any
 
 import typer
 
+from coord._core.waiting import Mailbox
 from coord.cli import output, processes
 from coord.cli.options import options_of
-from coord.recipes._layouts import Layout
-from coord.waiting import Mailbox
+from coord.recipes.registry.layouts import Layout
 
 
 def add(app: typer.Typer) -> None:

@@ -8,11 +8,11 @@ from typing import Annotated, Any
 
 import typer
 
+from coord._core.model import ServerStatus
 from coord.cli import output
 from coord.cli.cluster import NO_LEADER
 from coord.cli.options import options_of
 from coord.errors import CoordError
-from coord.model import ServerStatus
 
 
 def add(app: typer.Typer) -> None:

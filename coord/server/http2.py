@@ -29,8 +29,8 @@ from itertools import takewhile
 from time import perf_counter
 from typing import Any, ClassVar, Protocol
 
-from coord.wire import frames
-from coord.wire.frames import (
+from coord._wire import frames
+from coord._wire.frames import (
     ACK,
     DATA,
     DEFAULT_WINDOW,
@@ -43,7 +43,7 @@ from coord.wire.frames import (
     PREFIX_BYTES,
     WINDOW_MAX,
 )
-from coord.wire.hpack import LIST_BYTES, BadHeaders, Decoder, Header
+from coord._wire.hpack import LIST_BYTES, BadHeaders, Decoder, Header
 
 STREAM_WINDOW = 1 << 20
 """Receive window of one stream."""

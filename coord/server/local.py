@@ -1,6 +1,7 @@
 """The local server that all processes of a user share: ``python -m coord.server.local DIRECTORY``.
 
-`coord.local` starts it and documents the protocol between them. The server holds a lock on ``data.lock`` until it ends,
+`coord._client.local_server` starts it and documents the protocol between them.
+The server holds a lock on ``data.lock`` until it exits,
 so there is only one for each directory. It stops after `COORD_LOCAL_IDLE` seconds without connections and leases (300
 by default, 0 for never).
 """

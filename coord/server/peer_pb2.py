@@ -12,36 +12,36 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
-from coord.wire import rpc_pb2 as coord_dot_wire_dot_rpc__pb2
+from coord._wire import rpc_pb2 as coord_dot___wire_dot_rpc__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x63oord/server/peer.proto\x12\ncoord.peer\x1a\x14\x63oord/wire/rpc.proto\"@\n\x05\x45ntry\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0c\n\x04kind\x18\x03 \x01(\r\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\"(\n\x04\x43onf\x12\x0e\n\x06voters\x18\x01 \x03(\x04\x12\x10\n\x08learners\x18\x02 \x03(\x04\"C\n\x04Mark\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x1e\n\x04\x63onf\x18\x03 \x01(\x0b\x32\x10.coord.peer.Conf\"\xe9\x01\n\x07Message\x12\x0c\n\x04kind\x18\x01 \x01(\r\x12\n\n\x02to\x18\x02 \x01(\x04\x12\x0e\n\x06sender\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08log_term\x18\x05 \x01(\x04\x12\r\n\x05index\x18\x06 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x07 \x01(\x04\x12\x0e\n\x06reject\x18\x08 \x01(\x08\x12\x0c\n\x04hint\x18\t \x01(\x04\x12\"\n\x07\x65ntries\x18\n \x03(\x0b\x32\x11.coord.peer.Entry\x12\"\n\x08snapshot\x18\x0b \x01(\x0b\x32\x10.coord.peer.Mark\x12\x0f\n\x07\x63ontext\x18\x0c \x01(\x0c\"A\n\x0cStateRequest\x12\x10\n\x08snapshot\x18\x01 \x01(\x0c\x12\r\n\x05parts\x18\x02 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\r\"\x9d\x01\n\rStateResponse\x12\x0e\n\x06\x62ucket\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\x0c\x12\x0e\n\x06values\x18\x03 \x03(\x0c\x12\r\n\x05index\x18\x04 \x01(\x04\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x10\n\x08snapshot\x18\x06 \x01(\x0c\x12\x0e\n\x06number\x18\x07 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x08 \x01(\r\x12\r\n\x05total\x18\t \x01(\x04\"\x1e\n\x0cRenewRequest\x12\x0e\n\x06leases\x18\x01 \x03(\x03\"\x1d\n\rRenewResponse\x12\x0c\n\x04ttls\x18\x01 \x03(\x03\"\x10\n\x0eMembersRequest\"R\n\x0fMembersResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\x04\x12+\n\x07members\x18\x02 \x03(\x0b\x32\x1a.coord.etcdserverpb.Member\".\n\x0bHashRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\r\n\x05index\x18\x02 \x01(\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17\x63oord/server/peer.proto\x12\ncoord.peer\x1a\x15\x63oord/_wire/rpc.proto\"@\n\x05\x45ntry\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\r\n\x05index\x18\x02 \x01(\x04\x12\x0c\n\x04kind\x18\x03 \x01(\r\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\"(\n\x04\x43onf\x12\x0e\n\x06voters\x18\x01 \x03(\x04\x12\x10\n\x08learners\x18\x02 \x03(\x04\"C\n\x04Mark\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\x1e\n\x04\x63onf\x18\x03 \x01(\x0b\x32\x10.coord.peer.Conf\"\xe9\x01\n\x07Message\x12\x0c\n\x04kind\x18\x01 \x01(\r\x12\n\n\x02to\x18\x02 \x01(\x04\x12\x0e\n\x06sender\x18\x03 \x01(\x04\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x10\n\x08log_term\x18\x05 \x01(\x04\x12\r\n\x05index\x18\x06 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x07 \x01(\x04\x12\x0e\n\x06reject\x18\x08 \x01(\x08\x12\x0c\n\x04hint\x18\t \x01(\x04\x12\"\n\x07\x65ntries\x18\n \x03(\x0b\x32\x11.coord.peer.Entry\x12\"\n\x08snapshot\x18\x0b \x01(\x0b\x32\x10.coord.peer.Mark\x12\x0f\n\x07\x63ontext\x18\x0c \x01(\x0c\"A\n\x0cStateRequest\x12\x10\n\x08snapshot\x18\x01 \x01(\x0c\x12\r\n\x05parts\x18\x02 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x03 \x01(\r\"\x9d\x01\n\rStateResponse\x12\x0e\n\x06\x62ucket\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\x0c\x12\x0e\n\x06values\x18\x03 \x03(\x0c\x12\r\n\x05index\x18\x04 \x01(\x04\x12\x0c\n\x04term\x18\x05 \x01(\x04\x12\x10\n\x08snapshot\x18\x06 \x01(\x0c\x12\x0e\n\x06number\x18\x07 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x08 \x01(\r\x12\r\n\x05total\x18\t \x01(\x04\"\x1e\n\x0cRenewRequest\x12\x0e\n\x06leases\x18\x01 \x03(\x03\"\x1d\n\rRenewResponse\x12\x0c\n\x04ttls\x18\x01 \x03(\x03\"\x10\n\x0eMembersRequest\"R\n\x0fMembersResponse\x12\x12\n\ncluster_id\x18\x01 \x01(\x04\x12+\n\x07members\x18\x02 \x03(\x0b\x32\x1a.coord.etcdserverpb.Member\".\n\x0bHashRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\r\n\x05index\x18\x02 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'coord.server.peer_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   DESCRIPTOR._options = None
-  _globals['_ENTRY']._serialized_start=61
-  _globals['_ENTRY']._serialized_end=125
-  _globals['_CONF']._serialized_start=127
-  _globals['_CONF']._serialized_end=167
-  _globals['_MARK']._serialized_start=169
-  _globals['_MARK']._serialized_end=236
-  _globals['_MESSAGE']._serialized_start=239
-  _globals['_MESSAGE']._serialized_end=472
-  _globals['_STATEREQUEST']._serialized_start=474
-  _globals['_STATEREQUEST']._serialized_end=539
-  _globals['_STATERESPONSE']._serialized_start=542
-  _globals['_STATERESPONSE']._serialized_end=699
-  _globals['_RENEWREQUEST']._serialized_start=701
-  _globals['_RENEWREQUEST']._serialized_end=731
-  _globals['_RENEWRESPONSE']._serialized_start=733
-  _globals['_RENEWRESPONSE']._serialized_end=762
-  _globals['_MEMBERSREQUEST']._serialized_start=764
-  _globals['_MEMBERSREQUEST']._serialized_end=780
-  _globals['_MEMBERSRESPONSE']._serialized_start=782
-  _globals['_MEMBERSRESPONSE']._serialized_end=864
-  _globals['_HASHREQUEST']._serialized_start=866
-  _globals['_HASHREQUEST']._serialized_end=912
+  _globals['_ENTRY']._serialized_start=62
+  _globals['_ENTRY']._serialized_end=126
+  _globals['_CONF']._serialized_start=128
+  _globals['_CONF']._serialized_end=168
+  _globals['_MARK']._serialized_start=170
+  _globals['_MARK']._serialized_end=237
+  _globals['_MESSAGE']._serialized_start=240
+  _globals['_MESSAGE']._serialized_end=473
+  _globals['_STATEREQUEST']._serialized_start=475
+  _globals['_STATEREQUEST']._serialized_end=540
+  _globals['_STATERESPONSE']._serialized_start=543
+  _globals['_STATERESPONSE']._serialized_end=700
+  _globals['_RENEWREQUEST']._serialized_start=702
+  _globals['_RENEWREQUEST']._serialized_end=732
+  _globals['_RENEWRESPONSE']._serialized_start=734
+  _globals['_RENEWRESPONSE']._serialized_end=763
+  _globals['_MEMBERSREQUEST']._serialized_start=765
+  _globals['_MEMBERSREQUEST']._serialized_end=781
+  _globals['_MEMBERSRESPONSE']._serialized_start=783
+  _globals['_MEMBERSRESPONSE']._serialized_end=865
+  _globals['_HASHREQUEST']._serialized_start=867
+  _globals['_HASHREQUEST']._serialized_end=913
 # @@protoc_insertion_point(module_scope)

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from coord import statuses
+from coord._wire import statuses
 from coord.errors import CoordError
 from coord.server.api.auth import AuthApi, Authenticator
 from coord.server.api.cluster import ClusterApi

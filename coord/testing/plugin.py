@@ -22,17 +22,17 @@ import pytest
 if TYPE_CHECKING:  # imported late, since every run of pytest loads this file
     from coord import Client
     from coord.server.trial_cluster import TrialCluster
-    from coord.testing.server import TroubledServer
+    from coord.testing.server import FaultyServer
 
 _FAST = ("--heartbeat-interval=50", "--election-timeout=500")
 
 
 @pytest.fixture
-def coord_server() -> Iterator[TroubledServer]:
-    """A new server that can simulate failures; see `coord.testing.server.TroubledServer`."""
-    from coord.testing.server import TroubledServer
+def coord_server() -> Iterator[FaultyServer]:
+    """A new server that can simulate failures; see `coord.testing.server.FaultyServer`."""
+    from coord.testing.server import FaultyServer
 
-    with TroubledServer() as server:
+    with FaultyServer() as server:
         yield server
 
 
@@ -47,10 +47,10 @@ def coord_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TrialClu
 
 
 @pytest.fixture
-def coord_client(coord_server: TroubledServer) -> Iterator[Client]:
+def coord_client(coord_server: FaultyServer) -> Iterator[Client]:
     """A client of `coord_server`. It is the default client during the test."""
     from coord import connect, use_as_default
-    from coord.aio_client import discard_ended_loops
+    from coord._client.default.aio import discard_ended_loops
 
     with connect(coord_server.url) as client, use_as_default(client):
         yield client

@@ -1,4 +1,4 @@
-"""A server for tests, which can simulate failures: see `TroubledServer`."""
+"""A server for tests, which can simulate failures: see `FaultyServer`."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from types import TracebackType
 from typing import Any, Final, NoReturn, Self
 
 from coord import Client, connect
+from coord._wire import methods, rpc_pb2
+from coord._wire.statuses import AUTH_FAILED, INVALID_AUTH_TOKEN, UNAVAILABLE, Refused, Status
 from coord.errors import UsageError
 from coord.server.embedded import EmbeddedServer, private_directory
 from coord.server.machine.txn import is_readonly
 from coord.server.transport.handler_table import Context, Row, Table
-from coord.statuses import AUTH_FAILED, INVALID_AUTH_TOKEN, UNAVAILABLE, Refused, Status
 from coord.testing.proxy import Link, Proxy
-from coord.wire import methods, rpc_pb2
 
 
-class TroubledServer:
+class FaultyServer:
     """A bundled server in this process, behind a proxy that can simulate network failures. A context manager.
 
     Its data is in a temporary directory, which is deleted by `close`. So the data and the URL stay the same when the
@@ -37,7 +37,7 @@ class TroubledServer:
         UsageError: If a setting is invalid.
 
     Example:
-        >>> with TroubledServer() as server, connect(server.url) as client:
+        >>> with FaultyServer() as server, connect(server.url) as client:
         ...     held = client.lock("stock", ttl=2).acquire()
         ...     server.expire(held.lease)
         ...     held.lost.wait(5)
@@ -132,7 +132,7 @@ class TroubledServer:
             UsageError: If the server was created without `user`.
         """
         if self._authentication is None:
-            raise UsageError("this server has no authentication; create it with TroubledServer(user=…, password=…)")
+            raise UsageError("this server has no authentication; create it with FaultyServer(user=…, password=…)")
         self._authentication.drop()
 
     def restart(self) -> None:

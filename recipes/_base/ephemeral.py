@@ -9,19 +9,17 @@ from __future__ import annotations
 
 import os
 import threading
-import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Generator
-from functools import partial
-from operator import attrgetter
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, ClassVar, Generic, ParamSpec, Protocol, Self, TypeVar
 
+from coord._core.backend import Declared
+from coord._core.coroutines import run_blocking
+from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.model import DEFAULT
 from coord.errors import CallTimeout, ClosedError, ForkedError
-from coord.model import DEFAULT
-from coord.port import Declared
-from coord.program import run_blocking
-from coord.recipes._common import HasPrograms, Seconds, Timeout, client_deadline, lifetime
+from coord.recipes._base.client import RecipeClient, client_deadline
 
 
 class Entry(Protocol):
@@ -51,11 +49,11 @@ class KeptEntryBase(Generic[V]):
     _owns = True
     """The keeper deletes the key when this object is garbage-collected."""
 
-    def __init__(self, client: HasPrograms, value: V, ttl: Seconds) -> None:
+    def __init__(self, client: RecipeClient, value: V, ttl: Duration) -> None:
         self._client = client
-        self._port = client.port
+        self._backend = client._backend
         self._value = value
-        self._ttl = lifetime(ttl)
+        self._ttl = ttl_seconds(ttl)
         self._closed = False
         self._pid = os.getpid()
         self._updating = threading.Lock()
@@ -125,7 +123,7 @@ class KeptEntryBase(Generic[V]):
         elif declared is not None:
             declared.update(value.encode())
         else:
-            self._declared = self._port.declare(
+            self._declared = self._backend.declare(
                 value.key, value.encode(), ttl=self._ttl, pace=self._pace, owner=self if self._owns else None
             )
 
@@ -148,20 +146,6 @@ class KeptEntryBase(Generic[V]):
             await self._declared.withdraw(None if last is None else last.encode())
 
 
-class _Entering(property):
-    """`KeptEntry.__enter__`, implemented without any Python instructions.
-
-    A signal handler can raise when a function written in Python begins. In `__enter__` this meant that the block was
-    not entered, so `__exit__` was not called, while the client kept the entry stored. This property returns a
-    `partial` of `dict.pop` instead: the object is removed from the client's `unattended` entries and returned in one
-    step.
-    """
-
-    def __call__(self, kept: KeptEntry[Any]) -> object:
-        """For `contextlib.ExitStack`, which gets the method from the class."""
-        return kept._taken_over()
-
-
 class KeptEntry(KeptEntryBase[V]):
     """For blocking code. Leaving the ``with`` block deletes the key; without a block it stays until `close`.
 
@@ -169,17 +153,14 @@ class KeptEntry(KeptEntryBase[V]):
     raises. Once the entry is stored, the client refers to the object until a ``with`` block is entered or it is closed.
     """
 
-    def __init__(self, client: HasPrograms, value: V, ttl: Seconds, timeout: Timeout) -> None:
+    def __init__(self, client: RecipeClient, value: V, ttl: Duration, timeout: Timeout) -> None:
         super().__init__(client, value, ttl)
         self._timeout = timeout
-        self._taken_over = partial(self._port.unattended.pop, id(self), weakref.proxy(self))
 
-    if TYPE_CHECKING:
-
-        def __enter__(self) -> Self: ...
-
-    else:
-        __enter__ = _Entering(attrgetter("_taken_over"))
+    def __enter__(self) -> Self:
+        self.open()
+        self._backend.unattended.pop(id(self), None)
+        return self
 
     def settle(self, *, timeout: Timeout = DEFAULT) -> Self:
         """Wait until the entry is stored with a valid lease.
@@ -192,10 +173,10 @@ class KeptEntry(KeptEntryBase[V]):
         """
         run_blocking(self._settled(timeout))
         if not self._closed:
-            self._port.unattended[id(self)] = self
+            self._backend.unattended[id(self)] = self
         return self
 
-    def keep(self) -> Self:
+    def open(self) -> Self:
         """Wait until the entry is stored. If that fails, the key is deleted again.
 
         Raises:
@@ -209,7 +190,7 @@ class KeptEntry(KeptEntryBase[V]):
             raise
 
     def _end(self) -> None:
-        self._port.unattended.pop(id(self), None)
+        self._backend.unattended.pop(id(self), None)
         run_blocking(self._withdraw())
 
     def __exit__(
@@ -223,21 +204,17 @@ class AsyncKeptEntry(KeptEntryBase[V]):
 
     _owns = False  # it stays stored from the moment it is made, even if it is never awaited
 
-    def __init__(self, client: HasPrograms, value: V, ttl: Seconds, timeout: Timeout) -> None:
+    def __init__(self, client: RecipeClient, value: V, ttl: Duration, timeout: Timeout) -> None:
         super().__init__(client, value, ttl)
         self._timeout = timeout
-
-    def keep(self) -> Self:
-        """Nothing has to be done: awaiting or entering the object waits until the entry is stored."""
-        return self
 
     async def settle(self, *, timeout: Timeout = DEFAULT) -> Self:
         """Wait until the entry is stored; see `KeptEntry.settle`."""
         await self._settled(timeout)
         return self
 
-    async def _begin(self) -> Self:
-        """Wait until the entry is stored, else delete it again; see `KeptEntry.keep`."""
+    async def open(self) -> Self:
+        """Wait until the entry is stored, else delete it again; see `KeptEntry.open`."""
         try:
             return await self.settle(timeout=self._timeout)
         except BaseException:
@@ -248,10 +225,10 @@ class AsyncKeptEntry(KeptEntryBase[V]):
         await self._withdraw()
 
     def __await__(self) -> Generator[Any, None, Self]:
-        return self._begin().__await__()
+        return self.open().__await__()
 
     async def __aenter__(self) -> Self:
-        return await self._begin()
+        return await self.open()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

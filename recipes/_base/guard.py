@@ -4,7 +4,7 @@ A guard knows from the local clock alone whether ownership is proven at this mom
 check, the **fencing token**: `txn` only commits if the owned key still has the create revision with which it was
 acquired. So the store itself refuses a holder that was suspended or cut off for so long that somebody else took over.
 
-`GuardBase` has everything that does not wait. `Held` is for threads, `AsyncHeld` for tasks: they differ in how the
+`GuardBase` has everything that does not wait. `Guard` is for threads, `AsyncGuard` for tasks: they differ in how the
 holder is told of a loss.
 """
 
@@ -22,16 +22,17 @@ from types import FrameType, TracebackType
 from typing import Any, ClassVar, Final, Self
 
 from coord import events
-from coord.builder import TxnBuilder
+from coord._core.backend import Backend, Session
+from coord._core.builder import TxnBuilder
+from coord._core.coroutines import run_blocking
+from coord._core.durations import Duration, Timeout, seconds
+from coord._core.model import DEFAULT, LeaseState, TxnResult
+from coord._core.waiting import Mailbox
 from coord.errors import LeaseLost, LockLost, NotOwner
-from coord.model import DEFAULT, LeaseState, TxnResult
 from coord.ops import Attribute, Compare, Relation, Txn
-from coord.port import Port, Session
-from coord.program import run_blocking
-from coord.recipes._common import Seconds, Timeout, call_deadline, seconds
-from coord.recipes._generators import enclosing_generator, is_advancing
-from coord.recipes._wait_queue import Ownership
-from coord.waiting import Mailbox
+from coord.recipes._base.client import call_deadline
+from coord.recipes._base.generators import enclosing_generator, is_advancing
+from coord.recipes._base.wait_queue import Ownership
 
 logger = logging.getLogger("coord.lock")
 
@@ -53,8 +54,8 @@ class GuardBase:
         "_released",
         "_tell_end",
         "_told",
+        "backend",
         "name",
-        "port",
     )
 
     kind: ClassVar[str] = "Lock"
@@ -62,8 +63,10 @@ class GuardBase:
     _release_ends_block: ClassVar[bool] = False  # in asyncio, if another task releases it
     _why_dropped: ClassVar[str] = "its guard was dropped: call release(), or use a with block"
 
-    def __init__(self, port: Port, name: str, ownership: Ownership, on_lost: Callable[[Any], object] | None) -> None:
-        self.port = port
+    def __init__(
+        self, backend: Backend, name: str, ownership: Ownership, on_lost: Callable[[Any], object] | None
+    ) -> None:
+        self.backend = backend
         self.name = name
         self._ownership = ownership
         self._on_lost = on_lost
@@ -149,7 +152,7 @@ class GuardBase:
             raise NotOwner(f"{self.kind.lower()} {self.name!r} was released by this guard already", name=self.name)
         raise self.loss()
 
-    def require(self, safe: Seconds) -> float:
+    def require(self, safe: Duration) -> float:
         """Check that ownership is proven for at least `safe` more seconds; returns the seconds left.
 
         Raises:
@@ -232,7 +235,7 @@ class GuardBase:
 
         Otherwise nobody would learn of a revoked lease whose lock is released before the keeper's next renewal.
         """
-        return await self.port.withdraw(self._ownership.ticket)
+        return await self.backend.withdraw(self._ownership.ticket)
 
 
 def _dropped(
@@ -281,8 +284,8 @@ class OwnedTxn(TxnBuilder):
         """Commit it; see `Fenced.commit`."""
         guard = self._guard
         guard.check()
-        port = guard.port
-        result = await port.txn(self.op, deadline=call_deadline(port, timeout))
+        backend = guard.backend
+        result = await backend.txn(self.op, deadline=call_deadline(backend, timeout))
         if not result.succeeded:
             guard.key_is_gone()
             raise guard.loss()
@@ -356,7 +359,7 @@ class Lost:
             mailbox.post()
 
 
-class Held(GuardBase):
+class Guard(GuardBase):
     """A guard for threads. Leaving its block releases it, and raises if it was lost meanwhile.
 
     Any thread may use it. If it is garbage-collected, the lock is released a little later.
@@ -365,10 +368,10 @@ class Held(GuardBase):
     __slots__ = ("_lost",)
 
     def __init__(
-        self, port: Port, name: str, ownership: Ownership, on_lost: Callable[[Any], object] | None = None
+        self, backend: Backend, name: str, ownership: Ownership, on_lost: Callable[[Any], object] | None = None
     ) -> None:
         self._lost = Lost(ownership.ticket.session)
-        super().__init__(port, name, ownership, on_lost)
+        super().__init__(backend, name, ownership, on_lost)
 
     @property
     def lost(self) -> Lost:
@@ -428,9 +431,9 @@ class Held(GuardBase):
 
 
 @contextmanager
-def lost_on_close(port: Port, guard: Held) -> Iterator[None]:
+def lost_on_close(backend: Backend, guard: Guard) -> Iterator[None]:
     """Set `guard.lost` when the client is closed, so that the function that works under the guard ends."""
-    forget = port.on_close(guard.lost.set)
+    forget = backend.on_close(guard.lost.set)
     try:
         yield
     finally:
@@ -474,13 +477,13 @@ class AsyncLost:
         self._event.set()
 
 
-class AsyncHeld(GuardBase):
+class AsyncGuard(GuardBase):
     """A guard for asyncio. If ownership is lost, its block is cancelled and then raises `LockLost`."""
 
     __slots__ = ("_answering", "_block", "_cancelled", "_earlier_cancellations", "_generator", "_loop", "_lost")
 
     def __init__(
-        self, port: Port, name: str, ownership: Ownership, on_lost: Callable[[Any], object] | None = None
+        self, backend: Backend, name: str, ownership: Ownership, on_lost: Callable[[Any], object] | None = None
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._lost = AsyncLost(ownership.ticket.session)
@@ -489,7 +492,7 @@ class AsyncHeld(GuardBase):
         self._earlier_cancellations = 0  # of that task, when it entered the block
         self._cancelled = False  # by the guard
         self._answering: asyncio.Future[Any] | None = None  # an on_lost that is a coroutine, while it runs
-        super().__init__(port, name, ownership, on_lost)
+        super().__init__(backend, name, ownership, on_lost)
 
     @property
     def lost(self) -> AsyncLost:
@@ -497,15 +500,15 @@ class AsyncHeld(GuardBase):
         return self._lost
 
     def txn(self) -> AsyncFenced:
-        """Begin a transaction like `Held.txn`: ``await held.txn().put("k", "v").commit()``."""
+        """Begin a transaction like `Guard.txn`: ``await held.txn().put("k", "v").commit()``."""
         return AsyncFenced(self)
 
     async def put(self, key: str | bytes, value: str | bytes = b"", *, timeout: Timeout = DEFAULT) -> TxnResult:
-        """Write one key if ownership lasts; see `Held.put`."""
+        """Write one key if ownership lasts; see `Guard.put`."""
         return await self.txn().put(key, value).commit(timeout=timeout)
 
     async def release(self) -> bool:
-        """Release it; see `Held.release`."""
+        """Release it; see `Guard.release`."""
         return await self._release()
 
     async def __aenter__(self) -> Self:
@@ -590,6 +593,6 @@ class AsyncHeld(GuardBase):
 
 
 @contextmanager
-def async_lost_on_close(_port: Port, _guard: AsyncHeld) -> Iterator[None]:
+def async_lost_on_close(_backend: Backend, _guard: AsyncGuard) -> Iterator[None]:
     """Do nothing: in asyncio the function is cancelled when the client is closed."""
     yield

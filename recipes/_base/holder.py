@@ -11,12 +11,13 @@ from contextlib import closing
 from functools import partial
 from typing import Final
 
+from coord._core.backend import Backend, WatchTarget
+from coord._core.keys import prefix_end
+from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseInfo
 from coord.errors import CallTimeout, Compacted
-from coord.keys import prefix_end
-from coord.model import DEFAULT, EventKind, KeyValue, LeaseInfo
 from coord.ops import Get, Order, Target
-from coord.port import Port, WatchTarget
-from coord.recipes._common import Retrier, call_deadline
+from coord.recipes._base.client import call_deadline
+from coord.recipes._base.retry import Retrier
 
 POLL_SECONDS: Final = 0.2
 """Interval between reads of the holder's lease. Renewals cause no watch events."""
@@ -25,13 +26,13 @@ STALL_SECONDS: Final = 1.0
 """A server that was suspended for longer than this extends all leases, which looks like a renewal."""
 
 
-async def confirm_holder(port: Port, queue: bytes, ttl: float) -> bool:
+async def confirm_holder(backend: Backend, queue: bytes, ttl: float) -> bool:
     """Wait until the first process in a queue proves to be alive, or reports success.
 
     That takes up to half its TTL plus two seconds.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         queue: Name of the wait queue.
         ttl: TTL of the caller's own session.
 
@@ -43,24 +44,27 @@ async def confirm_holder(port: Port, queue: bytes, ttl: float) -> bool:
         RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
     """
     first = Get(queue + b"/", prefix_end(queue + b"/"), limit=1, order=Order.ASCEND, target=Target.CREATE)
-    before = await _retrier(port).read(first)
+    before = await _retrier(backend).read(first)
     holder = before.first
     if holder is None:
         return False
-    if holder.version > 1 or holder.lease == (await port.session(ttl, deadline=call_deadline(port, DEFAULT))).lease:
+    if (
+        holder.version > 1
+        or holder.lease == (await backend.session(ttl, deadline=call_deadline(backend, DEFAULT))).lease
+    ):
         return True
-    with closing(port.watch([WatchTarget(holder.key)], from_revision=before.header.revision + 1)) as watch:
-        lease = _LeaseObserver(port, holder)
+    with closing(backend.watch([WatchTarget(holder.key)], from_revision=before.header.revision + 1)) as watch:
+        lease = _LeaseObserver(backend, holder)
         while not await lease.renewed():
             try:
-                batch = await watch.next(deadline=port.now() + POLL_SECONDS)
+                batch = await watch.next(deadline=backend.now() + POLL_SECONDS)
             except CallTimeout:
                 continue
             except Compacted:
                 return False
             return batch.events[0].kind is EventKind.PUT
     # A restart or a leader election renews all leases on behalf of their holders, and starts a new term.
-    after = await _retrier(port).read(first)
+    after = await _retrier(backend).read(first)
     return not lease.stalled and after.header.term == before.header.term and after.first == holder
 
 
@@ -71,17 +75,17 @@ class _LeaseObserver:
         stalled: The server was unresponsive, so it may have moved the expiry time itself.
     """
 
-    def __init__(self, port: Port, holder: KeyValue) -> None:
-        self._port = port
-        self._read = partial(port.time_to_live, holder.lease)
+    def __init__(self, backend: Backend, holder: KeyValue) -> None:
+        self._backend = backend
+        self._read = partial(backend.time_to_live, holder.lease)
         self._expires_by = float("inf")  # unless it is renewed
-        self._last_response = port.now()
+        self._last_response = backend.now()
         self.stalled = False
 
     async def renewed(self) -> bool:
-        sent = self._port.now()
-        info: LeaseInfo = await _retrier(self._port).repeat(self._read)
-        received = self._port.now()
+        sent = self._backend.now()
+        info: LeaseInfo = await _retrier(self._backend).repeat(self._read)
+        received = self._backend.now()
         self.stalled |= received - self._last_response > STALL_SECONDS
         self._last_response = received
         # The server rounds down to whole seconds, and reports 0 for a lease that has expired but is not revoked yet.
@@ -89,5 +93,5 @@ class _LeaseObserver:
         return info.exists and sent + (info.remaining or -1) > self._expires_by
 
 
-def _retrier(port: Port) -> Retrier:
-    return Retrier(port, call_deadline(port, DEFAULT))
+def _retrier(backend: Backend) -> Retrier:
+    return Retrier(backend, call_deadline(backend, DEFAULT))

@@ -11,9 +11,9 @@ import re
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
+from coord._core.model import KeyValue
 from coord.errors import UsageError
-from coord.model import KeyValue
-from coord.recipes._names import check_stable
+from coord.recipes._base.names import check_stable
 
 ROOT: Final = b"coord/"
 """Prefix of the keys of all recipes, except for those that are shared with other clients."""

@@ -24,6 +24,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar
 
+from coord._core.backend import Backend, Watching, WatchTarget
+from coord._core.coroutines import run_async, run_blocking
+from coord._core.durations import Timeout
+from coord._core.model import KeyValue, WatchEvent
+from coord._core.waiting import AsyncMailbox
 from coord.errors import (
     TRANSIENT,
     CallTimeout,
@@ -34,12 +39,10 @@ from coord.errors import (
     HistoryLost,
     UsageError,
 )
-from coord.model import Event, KeyValue
 from coord.ops import Get
-from coord.port import Port, Watching, WatchTarget
-from coord.program import run_blocking
-from coord.recipes._common import ATTEMPT_SECONDS, PARSE_ERRORS, Background, HasPrograms, Timeout, client_deadline
-from coord.waiting import AsyncMailbox
+from coord.recipes._base.client import Background, RecipeClient, client_deadline
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.retry import ATTEMPT_SECONDS
 
 T = TypeVar("T")
 C = TypeVar("C")  # a change
@@ -136,7 +139,7 @@ class Mirror(Protocol[C]):
         """Take over the whole range as of `revision`; returns the changes since the last known state."""
         ...
 
-    def apply(self, events: Iterable[Event], revision: int) -> list[C]:
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[C]:
         """Apply the events of one revision; returns the changes."""
         ...
 
@@ -145,7 +148,7 @@ class RangeFollower(Generic[C]):
     """Reads a range of keys, watches it from there, and keeps a mirror up to date. Used by one task at a time.
 
     Args:
-        port: Port for reads and watches.
+        backend: Backend for reads and watches.
         start: First key of the range.
         end: End of the range, exclusive.
         mirror: The copy to keep up to date.
@@ -155,8 +158,8 @@ class RangeFollower(Generic[C]):
     _reports_every_revision: ClassVar[bool] = False
     """`next` also returns, with no changes, after a write that changes nothing visible."""
 
-    def __init__(self, port: Port, start: bytes, end: bytes, mirror: Mirror[C], what: str) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, start: bytes, end: bytes, mirror: Mirror[C], what: str) -> None:
+        self._backend = backend
         self._start = start
         self._end = end
         self._what = what
@@ -167,16 +170,16 @@ class RangeFollower(Generic[C]):
         self._began = False  # the first state was returned
         self.mirror = mirror
 
-    def move(self, port: Port) -> None:
-        """Use another port of the same client from now on. Only possible while nothing is awaited."""
-        self._port = port
+    def move(self, backend: Backend) -> None:
+        """Use another backend of the same client from now on. Only possible while nothing is awaited."""
+        self._backend = backend
 
     @property
     def age(self) -> float:
         """Seconds since the last sign of life of the watch, or since the last read if there is none."""
         watch = self._watch  # read once: this is called from any thread
         silence = None if watch is None else watch.silence
-        return self._port.now() - self._read_at if silence is None else silence
+        return self._backend.now() - self._read_at if silence is None else silence
 
     async def next(self, deadline: float | None) -> list[C]:
         """Wait for the next changes. The first call returns the existing entries, possibly none.
@@ -206,14 +209,14 @@ class RangeFollower(Generic[C]):
 
     async def _step(self, deadline: float | None) -> list[C]:
         if not self._since:
-            attempt = self._port.now() + ATTEMPT_SECONDS
+            attempt = self._backend.now() + ATTEMPT_SECONDS
             return await self.read(attempt if deadline is None else min(attempt, deadline))
         watch = self._watch  # read once: `close` may be called from another thread
         if watch is None:
-            # `read` does not open it: a watch keeps the port that it was opened with. It needs the port of the
+            # `read` does not open it: a watch keeps the backend that it was opened with. It needs the backend of the
             # background program, which is woken when the program is stopped, and that one is set later by `move`.
             target = WatchTarget(self._start, self._end, newest=self._newest)
-            watch = self._port.watch([target], from_revision=self._since)
+            watch = self._backend.watch([target], from_revision=self._since)
             self._watch = watch
         try:
             batch = await watch.next(deadline=deadline)
@@ -229,18 +232,18 @@ class RangeFollower(Generic[C]):
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         self.close()
-        found = await self._port.range(Get(self._start, self._end), deadline=deadline)
+        found = await self._backend.range(Get(self._start, self._end), deadline=deadline)
         revision = found.header.revision
-        self._read_at = self._port.now()
+        self._read_at = self._backend.now()
         self._since = revision + 1
         self._newest = found.newest
         return self.mirror.replace(found.items, revision)
 
     async def _pause(self, deadline: float | None, error: CoordError) -> None:
-        until = self._port.now() + PAUSE_SECONDS
+        until = self._backend.now() + PAUSE_SECONDS
         if deadline is not None and until >= deadline:
             raise CallTimeout("no change was seen in time") from error
-        await self._port.sleep(until=until)
+        await self._backend.sleep(until=until)
 
     def close(self) -> None:
         """End the watch. The next call of `next` reads the range again."""
@@ -263,8 +266,8 @@ class StateFollower(Protocol[C, S_co]):
         """Seconds since the server last confirmed the state."""
         ...
 
-    def move(self, port: Port) -> None:
-        """Use another port of the same client from now on."""
+    def move(self, backend: Backend) -> None:
+        """Use another backend of the same client from now on."""
         ...
 
     async def next(self, deadline: float | None) -> list[C]:
@@ -292,7 +295,7 @@ class FollowTask(Generic[C, S]):
         self.closed = False
         self.failure: Exception | None = None
 
-    async def run(self, port: Port) -> None:
+    async def run(self, backend: Backend) -> None:
         """Follow until the program is stopped. The first read was already made.
 
         Raises:
@@ -301,7 +304,7 @@ class FollowTask(Generic[C, S]):
         """
         try:
             with closing(self.follower) as follower:
-                follower.move(port)
+                follower.move(backend)
                 if self.closed:
                     raise ClosedError("the view was closed while it was being opened")
                 while True:  # not `while not self.closed`: some followers have to clean up when they are stopped
@@ -373,7 +376,7 @@ class LiveViewBase(Generic[C, S]):
     _ends_when_dropped: ClassVar[bool] = False
     """Stop following when the view is garbage-collected. Only works if the follower does not refer to the view."""
 
-    def __init__(self, client: HasPrograms, timeout: Timeout) -> None:
+    def __init__(self, client: RecipeClient, timeout: Timeout) -> None:
         self._client = client
         self._timeout = timeout
         self._opening = threading.Lock()  # only ever tried, never waited for
@@ -413,7 +416,7 @@ class LiveViewBase(Generic[C, S]):
         Raises:
             ClosedError, CoordError: As for `age`.
         """
-        return self.age > STALE_SECONDS or not self._client.port.healthy
+        return self.age > STALE_SECONDS or not self._client._backend.healthy
 
     def _seen(self) -> S:
         """The newest state.
@@ -452,7 +455,7 @@ class LiveViewBase(Generic[C, S]):
 
     def _left(self, until: float | None) -> float | None:
         """Seconds until that instant; None if there is no limit."""
-        return None if until is None else max(0.0, until - self._client.port.now())
+        return None if until is None else max(0.0, until - self._client._backend.now())
 
     async def _open(self) -> None:
         """Read the range within the caller's timeout, then follow it in the background.
@@ -468,7 +471,7 @@ class LiveViewBase(Generic[C, S]):
                 raise UsageError(f"{self._label}: open already")
             following = FollowTask(self._follow())
             await self._begin(following.follower, client_deadline(self._client, self._timeout))
-            self._running = self._client.background(following.run, name=f"follow {self._label}")
+            self._running = self._client._background(following.run, name=f"follow {self._label}")
             if self._ends_when_dropped:
                 weakref.finalize(self, self._running.abandon).atexit = False
             self._following = following
@@ -577,7 +580,7 @@ class AsyncLiveView(AsyncOpenable[C, S]):
         if self._following is None:
             with closing(self._follow()) as follower:
                 while True:
-                    for change in await follower.next(None):
+                    for change in await run_async(follower.next(None)):
                         yield change
         following = self._followed()
         state: S | None = None

@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
+from coord._core.keys import to_bytes
 from coord.errors import UsageError
-from coord.keys import to_bytes
 
 _MEMORY_ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]{6,16}[>,;]")
 

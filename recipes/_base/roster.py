@@ -20,7 +20,7 @@ from types import MappingProxyType
 from typing import Generic, Protocol, TypeVar
 from weakref import WeakSet
 
-from coord.model import Event, EventKind, KeyValue
+from coord._core.model import EventKind, KeyValue, WatchEvent
 
 V = TypeVar("V")
 C = TypeVar("C")
@@ -130,7 +130,7 @@ class RangeMirror(ABC, Generic[V, C]):
         deleted = dict.fromkeys(self._known.keys() - stored.keys())
         return self._changes(self._update({**deleted, **stored}, revision), revision)
 
-    def apply(self, events: Iterable[Event], revision: int) -> list[C]:
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[C]:
         """Apply the events of one revision; returns what changed."""
         stored = {event.item.key: self._parse(event.item) if event.kind is EventKind.PUT else None for event in events}
         return self._changes(self._update(stored, revision), revision)

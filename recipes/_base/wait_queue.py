@@ -28,7 +28,11 @@ from functools import lru_cache, partial
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 from weakref import WeakKeyDictionary
 
-from coord.callables import check_callback
+from coord._core.backend import Backend, Session, Ticket, WatchTarget
+from coord._core.callables import check_callback
+from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
+from coord._core.keys import prefix_end
+from coord._core.model import DEFAULT, Default, Joined, KeyValue, RangeResult, TxnResult
 from coord.errors import (
     CallTimeout,
     ClosedError,
@@ -40,13 +44,12 @@ from coord.errors import (
     LockTimeout,
     UsageError,
 )
-from coord.keys import prefix_end
-from coord.model import DEFAULT, Default, Joined, KeyValue, RangeResult, TxnResult
 from coord.ops import Get, Join, Order, Target, Txn
-from coord.port import Port, Session, Ticket, WatchTarget
-from coord.recipes._common import PARSE_ERRORS, HasPort, Retrier, Seconds, Timeout, call_deadline, lifetime, seconds
-from coord.recipes._keys import RESERVED, ROOT, both_of, is_contender, permits_of, readers_of, writers_of
-from coord.recipes._names import encode_name
+from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.keys import RESERVED, ROOT, both_of, is_contender, permits_of, readers_of, writers_of
+from coord.recipes._base.names import encode_name
+from coord.recipes._base.retry import Retrier
 
 logger = logging.getLogger("coord.lock")
 G = TypeVar("G")
@@ -54,7 +57,7 @@ G = TypeVar("G")
 UNRELATED_KEYS: Final = 100
 """More keys than this under the name of a lock that are no contenders get a warning: everybody who waits reads them."""
 
-_warned: Final[WeakKeyDictionary[Port, set[bytes]]] = WeakKeyDictionary()
+_warned: Final[WeakKeyDictionary[Backend, set[bytes]]] = WeakKeyDictionary()
 """The names about which each client was warned."""
 
 _RECOVERABLE: Final = frozenset(("expired", "unreachable", "revoked"))
@@ -114,7 +117,7 @@ class QueueRules(NamedTuple):
         start: Start of the range with the keys that go first if they were created earlier.
         end: End of that range.
         is_rival: Tells these keys from other data in the range.
-        reuse_keys: Whether keys may be used again, see `coord.port.Port.ticket`.
+        reuse_keys: Whether keys may be used again, see `coord._core.backend.Backend.ticket`.
     """
 
     name: bytes
@@ -162,7 +165,7 @@ def permit_rules(name: bytes) -> QueueRules:
 class WaitQueue:
     """A queue, given the client and the rules."""
 
-    _port: Port
+    _backend: Backend
     _rules: QueueRules
 
     async def take(self, value: bytes, options: AcquireOptions, own: Callable[[Ownership], G]) -> G:
@@ -181,7 +184,7 @@ class WaitQueue:
         """
         attempt = partial(self.take_with, value=value, options=options, own=own)
         try:
-            return await with_session(self._port, options, attempt)
+            return await with_session(self._backend, options, attempt)
         except CallTimeout as error:
             raise self._not_acquired(error) from error
 
@@ -195,19 +198,19 @@ class WaitQueue:
             CallTimeout: If the server did not answer before the deadline.
             LockTimeout, LeaseLost, HistoryLost, RequestRefused, ClosedError: As `take`.
         """
-        retrier = Retrier(self._port, options.deadline, session)
-        waiter, joined = Waiter(), self._port.now()
-        ticket = self._port.ticket(session, self._rules.own, again=self._rules.reuse_keys, holder=waiter)
+        retrier = Retrier(self._backend, options.deadline, session)
+        waiter, joined = Waiter(), self._backend.now()
+        ticket = self._backend.ticket(session, self._rules.own, again=self._rules.reuse_keys, holder=waiter)
         try:
             fence, first = await self._join(ticket, value, retrier)
             while not first:
                 first = await self._advance(ticket, fence, options, retrier)
             session.check()
-            owner = own(Ownership(ticket, fence, self._port.now() - joined))
-            self._port.hold(ticket, owner)
+            owner = own(Ownership(ticket, fence, self._backend.now() - joined))
+            self._backend.hold(ticket, owner)
             return owner
         except BaseException:
-            await self._port.withdraw(ticket)
+            await self._backend.withdraw(ticket)
             raise
 
     async def _join(self, ticket: Ticket, value: bytes, retrier: Retrier) -> tuple[int, bool]:
@@ -217,7 +220,7 @@ class WaitQueue:
         one did.
         """
         request = Join(ticket.key, value, ticket.session.lease, self._rules.start, self._rules.end)
-        joined: Joined = await retrier.repeat(partial(self._port.claim, ticket, request))
+        joined: Joined = await retrier.repeat(partial(self._backend.claim, ticket, request))
         if not joined.fence:  # only possible if the server breaks atomicity
             raise PlaceLost
         return joined
@@ -276,7 +279,7 @@ class WaitQueue:
         self, targets: Sequence[WatchTarget], keys: Collection[bytes], from_revision: int, retrier: Retrier
     ) -> None:
         """Wait until one of the keys changes."""
-        watch = self._port.watch(targets, from_revision=from_revision)
+        watch = self._backend.watch(targets, from_revision=from_revision)
         try:
             while True:
                 batch = await watch.next(deadline=retrier.deadline, session=retrier.session)
@@ -294,11 +297,11 @@ class WaitQueue:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         request = Get(self._rules.start, self._rules.end, limit=limit, order=Order.ASCEND, target=Target.CREATE)
-        return self._rivals((await self._port.range(request, deadline=deadline)).items)
+        return self._rivals((await self._backend.range(request, deadline=deadline)).items)
 
     def _rivals(self, items: Sequence[KeyValue]) -> list[KeyValue]:
         found = [item for item in items if self._rules.is_rival(item)]
-        warned = _warned.setdefault(self._port, set())
+        warned = _warned.setdefault(self._backend, set())
         if len(items) - len(found) > UNRELATED_KEYS and self._rules.name not in warned:
             warned.add(self._rules.name)
             others = {item.key for item in items} - {item.key for item in found}
@@ -311,7 +314,7 @@ class WaitQueue:
         return lock_timeout(f"{name!r} was not acquired in time", name, late)
 
 
-async def with_session(port: Port, options: AcquireOptions, attempt: Callable[[Session], Awaitable[G]]) -> G:
+async def with_session(backend: Backend, options: AcquireOptions, attempt: Callable[[Session], Awaitable[G]]) -> G:
     """Call `attempt` with a session, and again with a new one if its place or its lease is lost.
 
     Raises:
@@ -320,11 +323,11 @@ async def with_session(port: Port, options: AcquireOptions, attempt: Callable[[S
         ForkedError: If the client belongs to the parent process.
         CallTimeout, RequestRefused, ClosedError: If there is no session in time.
     """
-    history_lost_at = port.history_lost_at
+    history_lost_at = backend.history_lost_at
     while True:
-        session = await port.session(options.ttl, deadline=options.deadline)
+        session = await backend.session(options.ttl, deadline=options.deadline)
         # A new store reports the old lease as expired, and only the response to the next grant reveals the loss.
-        if port.history_lost_at != history_lost_at:
+        if backend.history_lost_at != history_lost_at:
             raise HistoryLost("the cluster was replaced or restored from a backup while this call was waiting")
         try:
             return await attempt(session)
@@ -468,10 +471,10 @@ class Contended:
 
     def __init__(
         self,
-        client: HasPort,
+        client: HasBackend,
         name: str | bytes,
         *,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Any], object] | None = None,
     ) -> None:
@@ -481,7 +484,7 @@ class Contended:
             raise UsageError(f"the name of {self.what} is {name!r}: {RESERVED}")
         self.name = self._key.decode("utf-8", "backslashreplace")
         self._client = client
-        self._ttl = lifetime(ttl)
+        self._ttl = ttl_seconds(ttl)
         self._timeout = timeout
         if not isinstance(timeout, Default) and timeout is not None:
             seconds(timeout, "timeout")
@@ -499,14 +502,16 @@ class Contended:
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} ttl={self._ttl:g}>"
 
-    def _queue(self, port: Port) -> WaitQueue:
+    def _queue(self, backend: Backend) -> WaitQueue:
         """The queue for it."""
-        return WaitQueue(port, election_rules(self._key))
+        return WaitQueue(backend, election_rules(self._key))
 
     def _options(self, timeout: Timeout) -> AcquireOptions:
         chosen = self._timeout if isinstance(timeout, Default) else timeout
         if isinstance(chosen, Default) or chosen is None:
             return AcquireOptions(self._ttl, None)
-        port, limit = self._client.port, seconds(chosen, "timeout")
+        backend, limit = self._client._backend, seconds(chosen, "timeout")
         # 0 means not to wait for others. The requests themselves may take as long as any call.
-        return AcquireOptions(self._ttl, port.now() + limit if limit else call_deadline(port, DEFAULT), wait=limit > 0)
+        return AcquireOptions(
+            self._ttl, backend.now() + limit if limit else call_deadline(backend, DEFAULT), wait=limit > 0
+        )

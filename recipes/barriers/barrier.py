@@ -15,12 +15,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
+from coord._core.backend import Backend, WatchTarget
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
+from coord._core.model import DEFAULT, Default, EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, UsageError
-from coord.model import DEFAULT, Default, Event, EventKind, KeyValue
 from coord.ops import Get, Put, Txn, unchanged
-from coord.port import Port, WatchTarget
-from coord.recipes._common import HasPrograms, Named, Retrier, Seconds, Timeout, call_deadline, lifetime, seconds
-from coord.recipes._keys import barrier_of, looks_like_place
+from coord.recipes._base.client import Named, RecipeClient, call_deadline
+from coord.recipes._base.keys import barrier_of, looks_like_place
+from coord.recipes._base.retry import Retrier
 
 CLOSED: Final = b"closed"
 OPEN: Final = b"open"
@@ -44,7 +47,7 @@ class WaitLimit(NamedTuple):
     wait: bool = True
 
 
-def wait_limit(port: Port, timeout: Timeout) -> WaitLimit:
+def wait_limit(backend: Backend, timeout: Timeout) -> WaitLimit:
     """The limit that a user's `timeout` means. By default and with None there is no limit, and 0 does not wait.
 
     With 0 the requests themselves may still take as long as those of any other call.
@@ -55,7 +58,7 @@ def wait_limit(port: Port, timeout: Timeout) -> WaitLimit:
     if isinstance(timeout, Default) or timeout is None:
         return WaitLimit(None)
     number = seconds(timeout, "timeout")
-    return WaitLimit(port.now() + number if number else call_deadline(port, DEFAULT), wait=number > 0)
+    return WaitLimit(backend.now() + number if number else call_deadline(backend, DEFAULT), wait=number > 0)
 
 
 class BarrierBase(Named):
@@ -64,7 +67,7 @@ class BarrierBase(Named):
     _timeout: Timeout = DEFAULT  # of calls that wait for others
 
     def _limit(self, timeout: Timeout) -> WaitLimit:
-        return wait_limit(self._client.port, self._timeout if isinstance(timeout, Default) else timeout)
+        return wait_limit(self._client._backend, self._timeout if isinstance(timeout, Default) else timeout)
 
     def _timed_out(self) -> CallTimeout:
         return CallTimeout(f"timed out waiting at {self.what} {self.name!r}", name=self.name)
@@ -74,13 +77,13 @@ class MeetingBase(BarrierBase):
     """Shared by the barriers at which a number of parties meet."""
 
     def __init__(
-        self, client: HasPrograms, name: str | bytes, parties: int, *, ttl: Seconds = 10, timeout: Timeout = DEFAULT
+        self, client: RecipeClient, name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Timeout = DEFAULT
     ) -> None:
         super().__init__(client, name)
         if isinstance(parties, bool) or not isinstance(parties, int) or not 1 <= parties <= MAX_PARTIES:
             raise UsageError(f"parties must be an integer from 1 to {MAX_PARTIES}, not {parties!r}")
         self._parties = parties
-        self._ttl = lifetime(ttl)
+        self._ttl = ttl_seconds(ttl)
         self._timeout = timeout
         self._limit(timeout)  # raises if it is invalid
 
@@ -103,7 +106,9 @@ def places_below(prefix: bytes, items: Iterable[KeyValue]) -> list[KeyValue]:
     return [item for item in items if looks_like_place(item.key.removeprefix(prefix))]
 
 
-async def wait_for_key(port: Port, key: bytes, condition: Callable[[KeyValue | None], bool], limit: WaitLimit) -> None:
+async def wait_for_key(
+    backend: Backend, key: bytes, condition: Callable[[KeyValue | None], bool], limit: WaitLimit
+) -> None:
     """Return once a key fulfils the condition, even if only for a moment.
 
     The key is watched from the revision at which it was read, so no change is missed.
@@ -113,10 +118,10 @@ async def wait_for_key(port: Port, key: bytes, condition: Callable[[KeyValue | N
         RequestRefused, HistoryLost, ClosedError: If a request fails for good.
     """
 
-    def fulfils(event: Event) -> bool:
+    def fulfils(event: WatchEvent) -> bool:
         return condition(event.item if event.kind is EventKind.PUT else None)
 
-    retrier = Retrier(port, limit.deadline)
+    retrier = Retrier(backend, limit.deadline)
     while True:
         seen = await retrier.read(Get(key))
         if condition(seen.first):
@@ -130,7 +135,7 @@ async def wait_for_key(port: Port, key: bytes, condition: Callable[[KeyValue | N
 # --- The algorithm
 
 
-async def set_state(port: Port, name: bytes, state: bytes, deadline: float | None) -> None:
+async def set_state(backend: Backend, name: bytes, state: bytes, deadline: float | None) -> None:
     """Close or open the barrier.
 
     The comparison can fail although the state is not the wanted one: because of a change by somebody else, or of an
@@ -140,7 +145,7 @@ async def set_state(port: Port, name: bytes, state: bytes, deadline: float | Non
         CallTimeout: If there was no answer in time. The change may have been made.
         RequestRefused, HistoryLost, ClosedError: If a request fails for good.
     """
-    key, retrier = barrier_of(name), Retrier(port, deadline)
+    key, retrier = barrier_of(name), Retrier(backend, deadline)
     found = (await retrier.read(Get(key))).first
     while True:
         answer = await retrier.txn(Txn((unchanged(key, found),), (Put(key, state),), (Get(key),)))
@@ -190,7 +195,7 @@ class AsyncBarrier(BarrierBase):
             CallTimeout: If there was no answer in time. The barrier may have been closed.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        await set_state(self._client.port, self._key, CLOSED, self._deadline(timeout))
+        await run_async(set_state(self._client._backend, self._key, CLOSED, self._deadline(timeout)))
 
     async def open(self, *, timeout: Timeout = DEFAULT) -> None:
         """Open the barrier, so that everybody continues.
@@ -199,7 +204,7 @@ class AsyncBarrier(BarrierBase):
             CallTimeout: If there was no answer in time. The barrier may have been opened.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        await set_state(self._client.port, self._key, OPEN, self._deadline(timeout))
+        await run_async(set_state(self._client._backend, self._key, OPEN, self._deadline(timeout)))
 
     async def wait(self, *, timeout: Timeout = DEFAULT) -> None:
         """Wait until the barrier is open, even if only for a moment.
@@ -212,7 +217,7 @@ class AsyncBarrier(BarrierBase):
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
         try:
-            await wait_for_key(self._client.port, barrier_of(self._key), is_open, self._limit(timeout))
+            await run_async(wait_for_key(self._client._backend, barrier_of(self._key), is_open, self._limit(timeout)))
         except CallTimeout as late:
             raise self._timed_out() from late.__cause__
 
@@ -222,5 +227,7 @@ class AsyncBarrier(BarrierBase):
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        stored = await self._client.port.range(Get(barrier_of(self._key)), deadline=self._deadline(timeout))
+        stored = await run_async(
+            self._client._backend.range(Get(barrier_of(self._key)), deadline=self._deadline(timeout))
+        )
         return not is_open(stored.first)

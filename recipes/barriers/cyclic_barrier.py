@@ -21,16 +21,19 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
-from coord.callables import async_call, async_check_callback
+from coord._core.backend import Backend, Ticket, WatchTarget
+from coord._core.callables import async_call, async_check_callback
+from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.durations import CALL_SECONDS, Duration, Timeout
+from coord._core.keys import as_text, prefix_end
+from coord._core.model import DEFAULT, EventKind, KeyValue, TxnResult, WatchEvent
 from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown, UsageError
-from coord.keys import as_text, prefix_end
-from coord.model import DEFAULT, Event, EventKind, KeyValue, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missing, unchanged
-from coord.port import Port, Ticket, WatchTarget
-from coord.recipes._common import CALL_SECONDS, HasPrograms, Retrier, Seconds, Timeout
-from coord.recipes._keys import cyclic_of, cyclic_round_of
-from coord.recipes._wait_queue import Waiter
-from coord.recipes.barrier import MeetingBase, WaitLimit, places_below, would_wait
+from coord.recipes._base.client import RecipeClient
+from coord.recipes._base.keys import cyclic_of, cyclic_round_of
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import Waiter
+from coord.recipes.barriers.barrier import MeetingBase, WaitLimit, places_below, would_wait
 
 LEAVE_SECONDS: Final = 1.0
 """How long a call that timed out tries to learn whether its round was met."""
@@ -158,13 +161,13 @@ class StoredCyclicBarrier:
     """One cyclic barrier, as it is stored.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         name: Name of the barrier.
         parties: How many parties meet.
     """
 
-    def __init__(self, port: Port, name: bytes, parties: int) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, name: bytes, parties: int) -> None:
+        self._backend = backend
         self._name = name
         self._parties = parties
         self._place = cyclic_of(name)
@@ -189,19 +192,19 @@ class StoredCyclicBarrier:
             LeaseLost: If the party's key was deleted. It is then unknown whether the others met this party.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        session = await self._port.session(ttl, deadline=limit.deadline)
-        ticket = self._port.ticket(session, self._place)
+        session = await self._backend.session(ttl, deadline=limit.deadline)
+        ticket = self._backend.ticket(session, self._place)
         call = Waiter()
-        self._port.hold(ticket, call)
+        self._backend.hold(ticket, call)
         try:
             return await self._meet(ticket, limit, action)
         except CallTimeout as late:
             return await self._give_up(ticket, late)
         finally:
-            await self._port.withdraw(ticket)
+            await self._backend.withdraw(ticket)
 
     async def _meet(self, ticket: Ticket, limit: WaitLimit, action: Action | None) -> int:
-        retrier = Retrier(self._port, limit.deadline, ticket.session)
+        retrier = Retrier(self._backend, limit.deadline, ticket.session)
         seen = await self._create_key(ticket, retrier)
         own = self._own_arrival(seen, ticket)
         while own.state in (b"", b"waits"):
@@ -216,7 +219,7 @@ class StoredCyclicBarrier:
                     action = None
                     # All others have arrived. The time that the action took must not end this call.
                     if retrier.deadline is not None:
-                        retrier.deadline = max(retrier.deadline, self._port.now() + CALL_SECONDS)
+                        retrier.deadline = max(retrier.deadline, self._backend.now() + CALL_SECONDS)
                 seen = await self.end_round(seen, seen.round.next(self._parties), b"met", retrier)
             else:
                 result = await self._wait_for_result(own, seen, retrier)
@@ -334,7 +337,7 @@ class StoredCyclicBarrier:
         Returns None if a key was deleted that is not in `finished`, or if changes were compacted.
         """
 
-        def result(event: Event) -> Arrival | bool:
+        def result(event: WatchEvent) -> Arrival | bool:
             if event.kind is EventKind.DELETE:
                 return event.item.key not in finished
             arrival = parse_arrival(event.item)
@@ -355,7 +358,7 @@ class StoredCyclicBarrier:
             OutcomeUnknown: If it is unknown whether the round was met.
             BarrierBroken, LeaseLost, RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        retrier = Retrier(self._port, self._port.now() + LEAVE_SECONDS, ticket.session)
+        retrier = Retrier(self._backend, self._backend.now() + LEAVE_SECONDS, ticket.session)
         try:
             seen = await self._read(retrier)
             while True:
@@ -367,12 +370,12 @@ class StoredCyclicBarrier:
                 if own.state == b"waits":
                     seen = await self.end_round(seen, seen.round.as_broken(), b"broken", retrier)
                     continue
-                sent = self._port.now()
+                sent = self._backend.now()
                 # Without the key, an earlier request of this call cannot count the party any more.
                 delete = Txn((unchanged(own.item.key, own.item),), (Delete(own.item.key),), (self._all_keys,))
                 answer = await retrier.txn(delete)
                 if answer.succeeded:
-                    self._port.spent(ticket, sent=sent)
+                    self._backend.spent(ticket, sent=sent)
                     break
                 seen = self._state(answer)
         except CallTimeout as end:
@@ -391,7 +394,7 @@ class StoredCyclicBarrier:
             UsageError: If something else uses the barrier's key.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        retrier = Retrier(self._port, deadline)
+        retrier = Retrier(self._backend, deadline)
         seen = await self._read(retrier)
         current = seen.round.number if number is None else number
         while seen.round.number == current:
@@ -405,7 +408,7 @@ class StoredCyclicBarrier:
             UsageError: If something else uses the barrier's key.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        retrier = Retrier(self._port, deadline)
+        retrier = Retrier(self._backend, deadline)
         seen = await self._read(retrier)
         while not seen.round.broken:
             seen = await self.end_round(seen, seen.round.as_broken(), b"broken", retrier)
@@ -417,7 +420,7 @@ class StoredCyclicBarrier:
             UsageError: If something else uses the barrier's key.
             CallTimeout, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        return await self._read(Retrier(self._port, deadline))
+        return await self._read(Retrier(self._backend, deadline))
 
 
 # --- The cyclic barrier
@@ -455,12 +458,12 @@ class AsyncCyclicBarrier(MeetingBase):
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         name: str | bytes,
         parties: int,
         *,
         action: Callable[[], Awaitable[object] | object] | None = None,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> None:
         super().__init__(client, name, parties, ttl=ttl, timeout=timeout)
@@ -469,8 +472,8 @@ class AsyncCyclicBarrier(MeetingBase):
 
     @property
     def _stored(self) -> StoredCyclicBarrier:
-        # The port may change: the default asyncio client has one for each event loop.
-        return StoredCyclicBarrier(self._client.port, self._key, self._parties)
+        # The backend may change: the default asyncio client has one for each event loop.
+        return StoredCyclicBarrier(self._client._backend, self._key, self._parties)
 
     async def wait(self, *, timeout: Timeout = DEFAULT) -> int:
         """Wait for the other parties. Returns how many of them had arrived before, 0 for the first.
@@ -489,10 +492,11 @@ class AsyncCyclicBarrier(MeetingBase):
         """
         action = None if self._action is None else self._call_action
         try:
-            return await self._stored.meet(self._ttl, self._limit(timeout), action)
+            return await run_async(self._stored.meet(self._ttl, self._limit(timeout), action))
         except CallTimeout as late:
             raise self._timed_out() from late
 
+    @async_as_coroutine
     async def _call_action(self) -> None:
         if self._action is not None:
             await async_call(self._action)
@@ -509,7 +513,7 @@ class AsyncCyclicBarrier(MeetingBase):
             CallTimeout: If there was no answer in time. The barrier may have been reset.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        await self._stored.reset(self._deadline(timeout), None if broken is None else broken.round)
+        await run_async(self._stored.reset(self._deadline(timeout), None if broken is None else broken.round))
 
     async def abort(self, *, timeout: Timeout = DEFAULT) -> None:
         """Break the barrier until it is reset. Parties that wait or arrive get `BarrierBroken`.
@@ -518,7 +522,7 @@ class AsyncCyclicBarrier(MeetingBase):
             CallTimeout: If there was no answer in time. The barrier may be broken.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        await self._stored.abort(self._deadline(timeout))
+        await run_async(self._stored.abort(self._deadline(timeout)))
 
     async def broken(self, *, timeout: Timeout = DEFAULT) -> bool:
         """True if the barrier is broken.
@@ -526,7 +530,7 @@ class AsyncCyclicBarrier(MeetingBase):
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        state = await self._stored.state(self._deadline(timeout))
+        state = await run_async(self._stored.state(self._deadline(timeout)))
         return state.round.broken or state.incomplete
 
     async def n_waiting(self, *, timeout: Timeout = DEFAULT) -> int:
@@ -535,4 +539,4 @@ class AsyncCyclicBarrier(MeetingBase):
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        return len((await self._stored.state(self._deadline(timeout))).waiting)
+        return len((await run_async(self._stored.state(self._deadline(timeout)))).waiting)

@@ -20,15 +20,18 @@ from collections.abc import Sequence
 from types import TracebackType
 from typing import Final, Self
 
+from coord._core.backend import Backend, Ticket, WatchTarget
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout
+from coord._core.keys import as_text, prefix_end
+from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, LeaseLost, NotOwner, UsageError
-from coord.keys import as_text, prefix_end
-from coord.model import DEFAULT, Event, EventKind, KeyValue
 from coord.ops import Attribute, Compare, Get, Order, Put, Relation, Target, Txn, missing, unchanged
-from coord.port import Port, Ticket, WatchTarget
-from coord.recipes._common import HasPrograms, Retrier, Seconds, Timeout
-from coord.recipes._keys import double_of
-from coord.recipes._wait_queue import create_revision
-from coord.recipes.barrier import MeetingBase, WaitLimit, places_below, would_wait
+from coord.recipes._base.client import RecipeClient
+from coord.recipes._base.keys import double_of
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import create_revision
+from coord.recipes.barriers.barrier import MeetingBase, WaitLimit, places_below, would_wait
 
 _WAITING: Final = b"waits for "
 _ADMITTED: Final = b"in with "
@@ -56,13 +59,13 @@ class StoredDoubleBarrier:
     """The stored state of one double barrier.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         name: Name of the barrier.
         parties: Number of members in a group.
     """
 
-    def __init__(self, port: Port, name: bytes, parties: int) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, name: bytes, parties: int) -> None:
+        self._backend = backend
         self._name = name
         self._parties = parties
         self._place = double_of(name)
@@ -78,10 +81,10 @@ class StoredDoubleBarrier:
             LeaseLost: If the member's key was deleted.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        session = await self._port.session(ttl, deadline=limit.deadline)
-        retrier = Retrier(self._port, limit.deadline, session)
-        member = Member(self._port.ticket(session, self._place))
-        self._port.hold(member.ticket, member)
+        session = await self._backend.session(ttl, deadline=limit.deadline)
+        retrier = Retrier(self._backend, limit.deadline, session)
+        member = Member(self._backend.ticket(session, self._place))
+        self._backend.hold(member.ticket, member)
         try:
             await self._register(member.ticket, retrier)
             while not member.group:
@@ -89,7 +92,7 @@ class StoredDoubleBarrier:
             session.check()
             return member
         except BaseException:
-            await self._port.withdraw(member.ticket)
+            await self._backend.withdraw(member.ticket)
             raise
 
     async def _register(self, ticket: Ticket, retrier: Retrier) -> None:
@@ -142,7 +145,7 @@ class StoredDoubleBarrier:
                 )
 
     async def _wait_for_admission(self, ticket: Ticket, from_revision: int, retrier: Retrier) -> bytes:
-        def group(event: Event) -> bytes:
+        def group(event: WatchEvent) -> bytes:
             if event.kind is EventKind.DELETE:
                 raise self._key_lost(ticket)
             return event.item.value if event.item.value.startswith(_ADMITTED) else b""
@@ -165,8 +168,8 @@ class StoredDoubleBarrier:
         try:
             member.ticket.session.check()
         finally:
-            await self._port.withdraw(member.ticket)
-        retrier = Retrier(self._port, limit.deadline)
+            await self._backend.withdraw(member.ticket)
+        retrier = Retrier(self._backend, limit.deadline)
         while True:
             seen = await retrier.read(Get(self._start, self._end))
             others = {item.key for item in seen.items if item.value == member.group} - {member.ticket.key}
@@ -180,7 +183,7 @@ class StoredDoubleBarrier:
     async def _wait_until_gone(self, keys: set[bytes], from_revision: int, retrier: Retrier) -> bool:
         """Wait until all keys are deleted. False if changes were compacted, and the keys must be read again."""
 
-        def all_gone(event: Event) -> bool:
+        def all_gone(event: WatchEvent) -> bool:
             keys.discard(event.item.key)
             return not keys
 
@@ -217,7 +220,7 @@ class AsyncDoubleBarrier(MeetingBase):
     what = "double barrier"
 
     def __init__(
-        self, client: HasPrograms, name: str | bytes, parties: int, *, ttl: Seconds = 10, timeout: Timeout = DEFAULT
+        self, client: RecipeClient, name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Timeout = DEFAULT
     ) -> None:
         super().__init__(client, name, parties, ttl=ttl, timeout=timeout)
         self._member: Member | None = None
@@ -225,8 +228,8 @@ class AsyncDoubleBarrier(MeetingBase):
 
     @property
     def _stored(self) -> StoredDoubleBarrier:
-        # The port may change: the default asyncio client has one for each event loop.
-        return StoredDoubleBarrier(self._client.port, self._key, self._parties)
+        # The backend may change: the default asyncio client has one for each event loop.
+        return StoredDoubleBarrier(self._client._backend, self._key, self._parties)
 
     async def enter(self, *, timeout: Timeout = DEFAULT) -> None:
         """Wait until there are enough members, and begin together with them.
@@ -244,7 +247,7 @@ class AsyncDoubleBarrier(MeetingBase):
         try:
             if busy or self._member is not None:
                 raise UsageError(f"{self!r} was entered already; each member needs an object of its own")
-            self._member = await self._stored.enter(self._ttl, self._limit(timeout))
+            self._member = await run_async(self._stored.enter(self._ttl, self._limit(timeout)))
         except CallTimeout as late:
             raise self._timed_out() from late.__cause__
         finally:
@@ -268,7 +271,7 @@ class AsyncDoubleBarrier(MeetingBase):
         if member is None:
             raise NotOwner(f"{self!r} was not entered")
         try:
-            await self._stored.leave(member, limit)
+            await run_async(self._stored.leave(member, limit))
         except CallTimeout as late:
             raise self._timed_out() from late.__cause__
 
@@ -284,4 +287,4 @@ class AsyncDoubleBarrier(MeetingBase):
             return
         member, self._member = self._member, None
         if member is not None:
-            await self._client.port.withdraw(member.ticket)
+            await run_async(self._client._backend.withdraw(member.ticket))

@@ -13,15 +13,18 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from coord._core.backend import Backend, Session, Ticket
+from coord._core.coroutines import run_async
+from coord._core.durations import Timeout
+from coord._core.keys import as_text
+from coord._core.model import DEFAULT, KeyValue
 from coord.errors import CallTimeout, LeaseLost, LeaseNotFound, OutcomeUnknown, Unavailable, UsageError
-from coord.keys import as_text
-from coord.model import DEFAULT, KeyValue
 from coord.ops import Get, Put, Txn, unchanged
-from coord.port import Port, Session, Ticket
-from coord.recipes._common import HasPrograms, Retrier, Timeout
-from coord.recipes._keys import latch_calls_of, latch_count_of, latch_done_of
-from coord.recipes._wait_queue import AcquireOptions, Waiter, with_session
-from coord.recipes.barrier import BarrierBase, WaitLimit, wait_for_key
+from coord.recipes._base.client import RecipeClient
+from coord.recipes._base.keys import latch_calls_of, latch_count_of, latch_done_of
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import AcquireOptions, Waiter, with_session
+from coord.recipes.barriers.barrier import BarrierBase, WaitLimit, wait_for_key
 
 MAX_COUNT: Final = 100_000_000
 
@@ -38,13 +41,13 @@ class StoredLatch:
     """The stored state of one latch.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         name: Name of the latch.
         initial: The initial count.
     """
 
-    def __init__(self, port: Port, name: bytes, initial: int) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, name: bytes, initial: int) -> None:
+        self._backend = backend
         self._name = name
         self._initial = initial
         self._count_key = latch_count_of(name)
@@ -60,16 +63,18 @@ class StoredLatch:
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
         options = AcquireOptions(TTL, deadline)
-        return await with_session(self._port, options, lambda session: self._count_down_with(session, steps, deadline))
+        return await with_session(
+            self._backend, options, lambda session: self._count_down_with(session, steps, deadline)
+        )
 
     async def _count_down_with(self, session: Session, steps: int, deadline: float | None) -> int:
-        ticket = self._port.ticket(session, latch_calls_of(self._name))
+        ticket = self._backend.ticket(session, latch_calls_of(self._name))
         call = Waiter()
-        self._port.hold(ticket, call)
+        self._backend.hold(ticket, call)
         try:
-            return await _CountDown(self, ticket, Retrier(self._port, deadline, session)).run(steps)
+            return await _CountDown(self, ticket, Retrier(self._backend, deadline, session)).run(steps)
         finally:
-            await self._port.withdraw(ticket)
+            await self._backend.withdraw(ticket)
 
     async def read(self, ticket: Ticket, retrier: Retrier) -> tuple[KeyValue | None, bool]:
         """The stored count, and whether the ticket's call was counted."""
@@ -107,7 +112,7 @@ class StoredLatch:
             UsageError: If the latch has another initial count.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        return self.parse((await self._port.range(Get(self._count_key), deadline=deadline)).first)
+        return self.parse((await self._backend.range(Get(self._count_key), deadline=deadline)).first)
 
     async def wait_for_zero(self, limit: WaitLimit) -> None:
         """Wait until the count is 0.
@@ -117,9 +122,9 @@ class StoredLatch:
             CallTimeout: If the limit was reached.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        stored = await Retrier(self._port, limit.deadline).read(Get(self._count_key))
+        stored = await Retrier(self._backend, limit.deadline).read(Get(self._count_key))
         if self.parse(stored.first):
-            await wait_for_key(self._port, self._done_key, lambda item: item is not None, limit)
+            await wait_for_key(self._backend, self._done_key, lambda item: item is not None, limit)
 
 
 class _CountDown:
@@ -158,7 +163,9 @@ class _CountDown:
     async def _attempt(self, request: Txn) -> bool:
         before, self._may_have_counted = self._may_have_counted, True
         try:
-            done = (await self._retrier.port.claim(self._ticket, request, deadline=self._retrier.attempt())).succeeded
+            done = (
+                await self._retrier.backend.claim(self._ticket, request, deadline=self._retrier.attempt())
+            ).succeeded
         except OutcomeUnknown as trouble:
             await self._retrier.pause(trouble)
             return False
@@ -208,7 +215,7 @@ class AsyncLatch(BarrierBase):
 
     what = "latch"
 
-    def __init__(self, client: HasPrograms, name: str | bytes, count: int) -> None:
+    def __init__(self, client: RecipeClient, name: str | bytes, count: int) -> None:
         super().__init__(client, name)
         self._initial = _checked(count, "count")
 
@@ -217,8 +224,8 @@ class AsyncLatch(BarrierBase):
 
     @property
     def _stored(self) -> StoredLatch:
-        # The port may change: the default asyncio client has one for each event loop.
-        return StoredLatch(self._client.port, self._key, self._initial)
+        # The backend may change: the default asyncio client has one for each event loop.
+        return StoredLatch(self._client._backend, self._key, self._initial)
 
     async def count_down(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
         """Count down by `n`, but not below 0, and return the new count.
@@ -231,7 +238,7 @@ class AsyncLatch(BarrierBase):
             OutcomeUnknown: If it is unknown whether it was counted down.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        return await self._stored.count_down(_checked(n, "n"), self._deadline(timeout))
+        return await run_async(self._stored.count_down(_checked(n, "n"), self._deadline(timeout)))
 
     async def wait(self, *, timeout: Timeout = DEFAULT) -> None:
         """Wait until the count is 0.
@@ -245,7 +252,7 @@ class AsyncLatch(BarrierBase):
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
         try:
-            await self._stored.wait_for_zero(self._limit(timeout))
+            await run_async(self._stored.wait_for_zero(self._limit(timeout)))
         except CallTimeout as late:
             raise self._timed_out() from late.__cause__
 
@@ -256,4 +263,4 @@ class AsyncLatch(BarrierBase):
             UsageError: If the latch has another initial count.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        return await self._stored.count(self._deadline(timeout))
+        return await run_async(self._stored.count(self._deadline(timeout)))

@@ -1,8 +1,8 @@
 """A typed configuration that is followed live, changed as a whole, and keeps a history.
 
 Each field has a key of its own below the prefix, and each change adds an entry with the complete new state to the
-history, below ``coord/config/<prefix>/``. A change is one transaction, see `coord.recipes._config_update`. Fields that
-are not stored get their values from files, environment and defaults, see `coord.recipes._config_sources`.
+history, below ``coord/config/<prefix>/``. A change is one transaction, see `coord.recipes.config.update`. Fields that
+are not stored get their values from files, environment and defaults, see `coord.recipes.config.sources`.
 
 While a configuration is open, a background program watches its fields and replaces the shown value as a whole. A stored
 state that does not fit the model is reported and not shown.
@@ -16,13 +16,18 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from coord.callables import async_call, async_check_callback
+from coord._core.backend import Backend
+from coord._core.callables import async_call, async_check_callback
+from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.durations import Timeout
+from coord._core.model import DEFAULT, Default
+from coord._core.waiting import AsyncMailbox, async_caller, async_in_thread
 from coord.errors import CallTimeout, ClosedError, ConfigConflict, ConfigInvalid, CoordError, UsageError
-from coord.model import DEFAULT, Default
-from coord.port import Port
-from coord.recipes._common import Background, HasPrograms, Timeout, client_deadline, ended_itself
-from coord.recipes._config_model import UNTYPED, Record, find_field, schema_of
-from coord.recipes._config_sources import (
+from coord.recipes._base.client import Background, RecipeClient, client_deadline
+from coord.recipes._base.failures import ended_itself
+from coord.recipes._base.live_view import AsyncLiveView, FollowTask, StateFile, StateFollower
+from coord.recipes.config.schema import UNTYPED, Record, find_field, schema_of
+from coord.recipes.config.sources import (
     MODEL_ORIGIN,
     ROLLOUT_PATH,
     Change,
@@ -50,7 +55,7 @@ from coord.recipes._config_sources import (
     this_process,
     visible_texts,
 )
-from coord.recipes._config_update import (
+from coord.recipes.config.update import (
     AppliedChange,
     Difference,
     Snapshot,
@@ -63,8 +68,6 @@ from coord.recipes._config_update import (
     requested_values,
     text_differences,
 )
-from coord.recipes._live_view import AsyncLiveView, FollowTask, StateFile, StateFollower
-from coord.waiting import AsyncMailbox, async_caller, async_in_thread
 
 logger = logging.getLogger("coord.config")
 if TYPE_CHECKING:
@@ -123,7 +126,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         prefix: str | bytes,
         model: type[T] = dict,  # type: ignore[assignment]  # the default of T
         *,
@@ -242,7 +245,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
     async def __aenter__(self) -> Self:
         await super().__aenter__()
         if self._file is not None or self._on_change is not None:
-            self._notifier = self._client.background(self._notify, name=f"notify {self._label}")
+            self._notifier = self._client._background(self._notify, name=f"notify {self._label}")
         return self
 
     async def close(self) -> None:
@@ -275,7 +278,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
             logger.warning("%s: the stored key %r is not a field of the model and is ignored", self._label, path)
 
     def _follow(self) -> ConfigFollower[T]:
-        follower: ConfigFollower[T] = ConfigFollower(self._client.port, self._keys, self._layers, self._process)
+        follower: ConfigFollower[T] = ConfigFollower(self._client._backend, self._keys, self._layers, self._process)
         if self._following is not None:  # of the parent process
             follower.config_mirror.seen = self._following.follower.seen
         return follower
@@ -283,13 +286,14 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
     def _differences(self, before: ConfigState[T] | None, after: ConfigState[T]) -> list[Change[T]]:
         return differences(before, after) if after.valid else []
 
+    @async_as_coroutine
     async def _begin(self, follower: StateFollower[Change[T], ConfigState[T]], deadline: float | None) -> None:
         """Read the first state. If that is impossible, or it is invalid, an earlier one is used in its place.
 
         In a forked child that is the one of the parent process, otherwise the one in the last-good-state file.
         """
         try:
-            await super()._begin(follower, deadline)
+            await run_async(super()._begin(follower, deadline))
         except CallTimeout as late:
             if not follower.seen.valid:
                 raise
@@ -311,7 +315,8 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
             return False
         return True
 
-    async def _notify(self, port: Port) -> None:
+    @async_as_coroutine
+    async def _notify(self, backend: Backend) -> None:
         """Save each valid state to the last-good-state file, and call `on_change` for each change."""
         following = self._following
         if following is None:
@@ -328,23 +333,23 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
                 before, state = state, following.follower.seen
                 await async_in_thread(self._save_state, following)
                 pending.add(self._differences(before, state))
-                if pending.change is not None and pending.delay(port.now()) == 0:
-                    await self._call_on_change(pending, pending.change, port)
+                if pending.change is not None and pending.delay(backend.now()) == 0:
+                    await self._call_on_change(pending, pending.change, backend)
                 else:
-                    await news.wait(pending.delay(port.now()))
+                    await news.wait(pending.delay(backend.now()))
         except CoordError:
             return  # the background program that follows reports it
         finally:
             forget()
 
-    async def _call_on_change(self, pending: PendingChange[T], change: Change[T], port: Port) -> None:
+    async def _call_on_change(self, pending: PendingChange[T], change: Change[T], backend: Backend) -> None:
         try:
             if self._on_change is not None:
                 await async_call(self._on_change, change)
         except BaseException as error:
             if not ended_itself(error):
                 raise
-            pending.failed(error, port.now())
+            pending.failed(error, backend.now())
         else:
             pending.succeeded()
 
@@ -451,7 +456,9 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
         try:
-            return await read_history(self._client.port, self._keys, client_deadline(self._client, timeout))
+            return await run_async(
+                read_history(self._client._backend, self._keys, client_deadline(self._client, timeout))
+            )
         except CallTimeout as late:
             raise CallTimeout(f"the history of {self._label} could not be read in time") from late.__cause__
 
@@ -468,14 +475,16 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         old = find_entry(history, before).texts
         if after is not None:
             return text_differences(old, find_entry(history, after).texts)
-        now = await read_snapshot(self._client.port, self._keys, client_deadline(self._client, timeout))
+        now = await run_async(read_snapshot(self._client._backend, self._keys, client_deadline(self._client, timeout)))
         return text_differences(old, now.texts)
 
     async def _apply(self, transform: Transform, deadline: float | None) -> Change[T]:
         """Make a change, and wait until it is shown."""
         metadata = new_metadata(self._author)
         try:
-            applied = await Update(self._client.port, self._keys, metadata, self._keep, deadline).apply(transform)
+            applied = await run_async(
+                Update(self._client._backend, self._keys, metadata, self._keep, deadline).apply(transform)
+            )
         except CallTimeout as late:
             raise CallTimeout(f"{self._label} was not changed in time") from late.__cause__
         await self._wait_until_shown(applied.revision, deadline)

@@ -42,9 +42,9 @@ from typing import (
     get_type_hints,
 )
 
+from coord._core.model import Default
 from coord.errors import ConfigInvalid, UsageError
-from coord.model import Default
-from coord.recipes._frozen import FrozenDict, FrozenList, FrozenSet
+from coord.recipes._base.frozen import FrozenDict, FrozenList, FrozenSet
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter

@@ -29,12 +29,15 @@ from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import quote
 
+from coord._core.backend import Backend
+from coord._core.keys import prefix_end, to_bytes
+from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import ConfigConflict, ConfigInvalid, UsageError
-from coord.keys import prefix_end, to_bytes
-from coord.model import Event, EventKind, KeyValue
-from coord.port import Port
-from coord.recipes._common import PARSE_ERRORS
-from coord.recipes._config_model import (
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.frozen import freeze_fields
+from coord.recipes._base.keys import ROOT, is_reserved
+from coord.recipes._base.live_view import RangeFollower
+from coord.recipes.config.schema import (
     UNTYPED,
     OnUnknownField,
     Record,
@@ -45,9 +48,6 @@ from coord.recipes._config_model import (
     flatten,
     parent_paths,
 )
-from coord.recipes._frozen import freeze_fields
-from coord.recipes._keys import ROOT, is_reserved
-from coord.recipes._live_view import RangeFollower
 
 logger = logging.getLogger("coord.config")
 T = TypeVar("T")
@@ -638,7 +638,7 @@ class ConfigMirror(Generic[T]):
         """Set the complete state at `revision`; returns what changed."""
         return self._update_state({item.key: item for item in items}, revision)
 
-    def apply(self, events: Iterable[Event], revision: int) -> list[Change[T]]:
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[Change[T]]:
         """Apply the events of one revision; returns what changed."""
         items = dict(self.seen.items)
         for event in events:
@@ -698,9 +698,9 @@ class ConfigFollower(RangeFollower[Change[T]]):
 
     _reports_every_revision = True  # a writer waits for its revision, even if it staged values for others only
 
-    def __init__(self, port: Port, keys: KeyRanges, layers: Layers, process: Process) -> None:
+    def __init__(self, backend: Backend, keys: KeyRanges, layers: Layers, process: Process) -> None:
         self.config_mirror: ConfigMirror[T] = ConfigMirror(layers, keys, process)
-        super().__init__(port, keys.prefix, keys.end, self.config_mirror, "a configuration")
+        super().__init__(backend, keys.prefix, keys.end, self.config_mirror, "a configuration")
 
     @property
     def seen(self) -> ConfigState[T]:

@@ -16,12 +16,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from coord._core.backend import Backend
+from coord._core.model import Default, KeyValue, RangeResult, TxnResult
 from coord.errors import TRANSIENT, ConfigInvalid, CoordError, OutcomeUnknown, RevisionNotFound, UsageError
-from coord.model import Default, KeyValue, RangeResult, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
-from coord.port import Port
-from coord.recipes._common import Retrier
-from coord.recipes._config_model import (
+from coord.recipes._base.retry import Retrier
+from coord.recipes.config.schema import (
     UNTYPED,
     Record,
     encode,
@@ -31,7 +31,7 @@ from coord.recipes._config_model import (
     leaf_at,
     parent_paths,
 )
-from coord.recipes._config_sources import (
+from coord.recipes.config.sources import (
     ChangeMetadata,
     Entry,
     KeyRanges,
@@ -150,13 +150,13 @@ Transform = Callable[[Snapshot], Mapping[str, str]]
 """Computes the new texts from a snapshot. It raises an error to cancel the change."""
 
 
-async def read_snapshot(port: Port, keys: KeyRanges, deadline: float | None) -> Snapshot:
+async def read_snapshot(backend: Backend, keys: KeyRanges, deadline: float | None) -> Snapshot:
     """Read the stored configuration.
 
     Raises:
         CallTimeout, RequestRefused, HistoryLost, ClosedError.
     """
-    found = await Retrier(port, deadline).txn(Txn(then=_read_operations(keys)))
+    found = await Retrier(backend, deadline).txn(Txn(then=_read_operations(keys)))
     return _snapshot(keys, found.range(0), found.range(1))
 
 
@@ -169,13 +169,13 @@ def _snapshot(keys: KeyRanges, fields: RangeResult, history: RangeResult) -> Sna
     return Snapshot(fields.header.revision, items, keys.field_texts(fields.items), history.first)
 
 
-async def read_history(port: Port, keys: KeyRanges, deadline: float | None) -> tuple[Entry, ...]:
+async def read_history(backend: Backend, keys: KeyRanges, deadline: float | None) -> tuple[Entry, ...]:
     """Read the history, oldest entry first.
 
     Raises:
         CallTimeout, RequestRefused, HistoryLost, ClosedError.
     """
-    found = await Retrier(port, deadline).read(Get(keys.entry_key(0), keys.history_end))
+    found = await Retrier(backend, deadline).read(Get(keys.entry_key(0), keys.history_end))
     kept = [parse_entry(item) for item in found.items if keys.entry_number(item.key)]
     return tuple(entry for entry in kept if entry is not None)
 
@@ -197,7 +197,7 @@ class Update:
     """A single change of a configuration. The module docstring describes the algorithm.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         keys: Where the configuration is stored.
         metadata: Who makes the change. Its id identifies the change in the history.
         keep: Number of entries that the history keeps.
@@ -205,13 +205,13 @@ class Update:
     """
 
     def __init__(
-        self, port: Port, keys: KeyRanges, metadata: ChangeMetadata, keep: int, deadline: float | None
+        self, backend: Backend, keys: KeyRanges, metadata: ChangeMetadata, keep: int, deadline: float | None
     ) -> None:
         self._keys = keys
         self._metadata = metadata
         self._keep = keep
-        self._port = port
-        self._patience = Retrier(port, deadline)
+        self._backend = backend
+        self._patience = Retrier(backend, deadline)
         self._unknown: CoordError | None = None  # set while an earlier request may have succeeded, or still may
         self._attempts: list[tuple[int, AppliedChange]] = []  # those requests, each with its number in the history
 
@@ -223,7 +223,7 @@ class Update:
             OutcomeUnknown: If the change may have been made.
             RequestRefused, HistoryLost, ClosedError, and any error of `transform`.
         """
-        seen = await read_snapshot(self._port, self._keys, self._patience.deadline)
+        seen = await read_snapshot(self._backend, self._keys, self._patience.deadline)
         while True:
             try:
                 texts = transform(seen)
@@ -251,7 +251,7 @@ class Update:
         change = AppliedChange(seen.texts, texts, 0)
         while True:
             try:
-                answer = await self._port.txn(request, deadline=self._patience.attempt())
+                answer = await self._backend.txn(request, deadline=self._patience.attempt())
             except TRANSIENT as error:
                 trouble: CoordError = error
             except CoordError as error:

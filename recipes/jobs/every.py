@@ -26,28 +26,22 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from coord.callables import async_call, async_check_function, parameters
+from coord._core.backend import Backend
+from coord._core.callables import async_call, async_check_function, parameters
+from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
+from coord._core.keys import prefix_end
+from coord._core.model import DEFAULT
+from coord._core.signals import exit_on_sigterm
 from coord.errors import LeaseLost, OutcomeUnknown, UsageError
-from coord.keys import prefix_end
-from coord.model import DEFAULT
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
-from coord.port import Port
-from coord.recipes._common import (
-    Background,
-    HasPrograms,
-    Retrier,
-    Seconds,
-    Timeout,
-    client_deadline,
-    ended_itself,
-    enduring,
-    lifetime,
-    period,
-)
-from coord.recipes._guard import AsyncHeld, GuardBase, async_lost_on_close
-from coord.recipes._keys import own_range
-from coord.recipes._names import encode_name, name_fields
-from coord.recipes._wait_queue import (
+from coord.recipes._base.client import Background, RecipeClient, client_deadline
+from coord.recipes._base.failures import ended_itself
+from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
+from coord.recipes._base.keys import own_range
+from coord.recipes._base.names import encode_name, name_fields
+from coord.recipes._base.retry import Retrier, retry_forever
+from coord.recipes._base.wait_queue import (
     AcquireOptions,
     Ownership,
     PlaceLost,
@@ -56,8 +50,7 @@ from coord.recipes._wait_queue import (
     describe_caller,
     election_rules,
 )
-from coord.recipes.once import Run, new_run, parse_run
-from coord.signals import exit_on_sigterm
+from coord.recipes.jobs.once import Run, new_run, parse_run
 
 logger = logging.getLogger("coord.every")
 P = ParamSpec("P")
@@ -210,17 +203,17 @@ class Cron(Schedule):
         return next(due for each in CronSim(self.expression, begin) if (due := (each - epoch) // unit) > instant)
 
 
-def _schedule(every: Seconds | str, timezone: str | tzinfo | None, offset: int, grace: int | None) -> Schedule:
+def _schedule(every: Duration, timezone: str | tzinfo | None, offset: int, grace: int | None) -> Schedule:
     if isinstance(every, str) and " " in every.strip():
         if offset:
             raise UsageError("offset cannot be combined with a cron expression")
         return Cron(every, "UTC" if timezone is None else timezone, grace)
     if timezone is not None:
         raise UsageError(f"timezone needs a cron expression, but every is {every!r}")
-    seconds = period(every, "every")
-    if seconds < MIN_PERIOD:
+    period = seconds(every, "every")
+    if period < MIN_PERIOD:
         raise UsageError(f"the period must be at least {MIN_PERIOD} seconds, not {every!r}")
-    return Interval(_milliseconds(seconds), offset, grace)
+    return Interval(_milliseconds(period), offset, grace)
 
 
 def _milliseconds(number: float) -> int:
@@ -254,23 +247,23 @@ class PeriodicJob(Generic[G]):
     """The part of one process in a periodic job.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         options: What the job is.
         wall: Returns the wall clock time in seconds.
         make_guard: Makes the guard of a leadership that was won.
     """
 
     def __init__(
-        self, port: Port, options: JobOptions, wall: Callable[[], float], make_guard: Callable[[Ownership], G]
+        self, backend: Backend, options: JobOptions, wall: Callable[[], float], make_guard: Callable[[Ownership], G]
     ) -> None:
-        self._port = port
+        self._backend = backend
         self._options = options
         self._schedule = options.schedule
         self._wall = wall
         self._make_guard = make_guard
         self._runs: Final = every_runs_of(options.name)
         self._end: Final = prefix_end(self._runs)
-        self._queue: Final = WaitQueue(port, election_rules(every_queue_of(options.name)))
+        self._queue: Final = WaitQueue(backend, election_rules(every_queue_of(options.name)))
         self._warned = False
 
     async def take(self, by: bytes) -> G:
@@ -288,7 +281,7 @@ class PeriodicJob(Generic[G]):
             LeaseLost: If leadership was lost.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        retrier = Retrier(self._port, None, guard.session)
+        retrier = Retrier(self._backend, None, guard.session)
         recent = await self._recent(retrier)
         # Before the first run ever, no run counts as missed.
         first = self._schedule.current(int(self._wall() * 1000))
@@ -315,7 +308,7 @@ class PeriodicJob(Generic[G]):
 
     async def _sleep(self, guard: G, milliseconds: int) -> None:
         seconds = min(milliseconds / 1000, CLOCK_CHECK_SECONDS)
-        await self._port.sleep(until=self._port.now() + seconds, session=guard.session)
+        await self._backend.sleep(until=self._backend.now() + seconds, session=guard.session)
 
     def _warn_ahead(self, milliseconds: int) -> None:
         if not self._warned:
@@ -376,7 +369,7 @@ class PeriodicJob(Generic[G]):
         prefix = every_queue_of(self._options.name) + b"/"
         runs = Get(self._runs, self._end, limit=limit, order=Order.DESCEND)
         request = Txn(then=(runs, Get(prefix, prefix_end(prefix), keys_only=True)))
-        seen = await self._port.txn(request, deadline=deadline)
+        seen = await self._backend.txn(request, deadline=deadline)
         return [parse_run(item).judged(seen.range(1).items) for item in seen.range(0).items]
 
     async def reset(self, deadline: float | None) -> None:
@@ -385,7 +378,7 @@ class PeriodicJob(Generic[G]):
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        await self._port.txn(Txn(then=(Delete(self._runs, self._end),)), deadline=deadline)
+        await self._backend.txn(Txn(then=(Delete(self._runs, self._end),)), deadline=deadline)
 
 
 # --- The job
@@ -424,14 +417,14 @@ class AsyncEvery:
 
     def __init__(
         self,
-        client: HasPrograms,
-        every: Seconds | str,
+        client: RecipeClient,
+        every: Duration,
         *,
         name: str | bytes,
         timezone: str | tzinfo | None = None,
-        ttl: Seconds = 10,
-        offset: Seconds | str = 0,
-        grace: Seconds | str | None = None,
+        ttl: Duration = 10,
+        offset: Duration = 0,
+        grace: Duration | None = None,
         keep: int = 100,
         guard: str | None = None,
     ) -> None:
@@ -442,9 +435,9 @@ class AsyncEvery:
             raise UsageError(text)
         if isinstance(keep, bool) or not isinstance(keep, int) or not 1 <= keep <= MAX_KEPT_RUNS:
             raise UsageError(f"keep must be an integer from 1 to {MAX_KEPT_RUNS}, not {keep!r}")
-        late = None if grace is None else max(_milliseconds(period(grace, "grace")), MIN_GRACE)
-        schedule = _schedule(every, timezone, _milliseconds(period(offset, "offset")), late)
-        self._options = JobOptions(self._key, schedule, keep, lifetime(ttl))
+        late = None if grace is None else max(_milliseconds(seconds(grace, "grace")), MIN_GRACE)
+        schedule = _schedule(every, timezone, _milliseconds(seconds(offset, "offset")), late)
+        self._options = JobOptions(self._key, schedule, keep, ttl_seconds(ttl))
         self._guard = guard
 
     def __repr__(self) -> str:
@@ -467,7 +460,7 @@ class AsyncEvery:
             ClosedError: If the client was closed.
         """
         self._check(function)
-        job = self._client.background(functools.partial(self._program, function=function), name=f"every {self.name}")
+        job = self._client._background(functools.partial(self._program, function=function), name=f"every {self.name}")
         job.outlasts_close = True
         return job
 
@@ -484,7 +477,7 @@ class AsyncEvery:
         """
         self._check(function)
         exit_on_sigterm()
-        await self._program(self._client.port, function)
+        await run_async(self._program(self._client._backend, function))
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]]) -> AsyncScheduled[P, R]:
         """Decorator: the function can still be called, and has the methods `start`, `run` and `history`.
@@ -504,7 +497,7 @@ class AsyncEvery:
         """
         if isinstance(limit, bool) or not isinstance(limit, int) or not 1 <= limit <= MAX_KEPT_RUNS:
             raise UsageError(f"limit must be an integer from 1 to {MAX_KEPT_RUNS}, not {limit!r}")
-        return await self._job(self._client.port).latest(limit, client_deadline(self._client, timeout))
+        return await run_async(self._job(self._client._backend).latest(limit, client_deadline(self._client, timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Forget all runs.
@@ -514,17 +507,19 @@ class AsyncEvery:
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        await self._job(self._client.port).reset(client_deadline(self._client, timeout))
+        await run_async(self._job(self._client._backend).reset(client_deadline(self._client, timeout)))
 
     def _check(self, function: Callable[..., Any]) -> None:
         async_check_function(function)
         if self._guard is not None and self._guard not in parameters(function):
             raise UsageError(f"{function!r} has no parameter {self._guard!r} for the guard")
 
-    async def _program(self, port: Port, function: Callable[..., Awaitable[object]]) -> None:
-        job, by = self._job(port), describe_caller(self._client)
+    @async_as_coroutine
+    async def _program(self, backend: Backend, function: Callable[..., Awaitable[object]]) -> None:
+        job, by = self._job(backend), describe_caller(self._client)
 
-        async def body(held: AsyncHeld, run: Run) -> Run:
+        @async_as_coroutine
+        async def body(held: AsyncGuard, run: Run) -> Run:
             try:
                 await async_call(function, **({} if self._guard is None else {self._guard: held}))
             except BaseException as error:
@@ -534,20 +529,21 @@ class AsyncEvery:
                 return run.failed(time.time(), error)
             return run.done(time.time(), None)
 
+        @async_as_coroutine
         async def lead() -> None:
-            held = await job.take(by)
+            held = await run_async(job.take(by))
             try:
                 async with held:
-                    with async_lost_on_close(port, held):
-                        await job.lead(held, by, body)
+                    with async_lost_on_close(backend, held):
+                        await run_async(job.lead(held, by, body))
             except LEADERSHIP_ENDED as end:
                 logger.info("this process does not lead %r any more: %s", self.name, end)
 
         while True:
-            await enduring(port, repr(self), lead, ttl=self._options.ttl)
+            await run_async(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))
 
-    def _job(self, port: Port) -> PeriodicJob[AsyncHeld]:
-        return PeriodicJob(port, self._options, time.time, functools.partial(AsyncHeld, port, self.name))
+    def _job(self, backend: Backend) -> PeriodicJob[AsyncGuard]:
+        return PeriodicJob(backend, self._options, time.time, functools.partial(AsyncGuard, backend, self.name))
 
 
 class AsyncScheduled(Generic[P, R]):

@@ -22,18 +22,23 @@ from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar
 
-from coord.callables import async_call, async_check_callback, async_check_function
+from coord._core.backend import Backend, Session
+from coord._core.callables import async_call, async_check_callback, async_check_function
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout
+from coord._core.keys import prefix_end
+from coord._core.model import DEFAULT, Default, KeyValue
+from coord._core.waiting import async_caller
 from coord.errors import CallTimeout, CoordError, LeaseLost, LockLost, LockTimeout, NotOwner, OnceFailed, UsageError
-from coord.keys import prefix_end
-from coord.model import DEFAULT, Default, KeyValue
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
-from coord.port import Port, Session
-from coord.recipes._common import PARSE_ERRORS, HasPrograms, Retrier, Seconds, Timeout, call_deadline, client_deadline
-from coord.recipes._guard import AsyncHeld, GuardBase
-from coord.recipes._holder import confirm_holder
-from coord.recipes._keys import own_range
-from coord.recipes._names import CallName
-from coord.recipes._wait_queue import (
+from coord.recipes._base.client import RecipeClient, call_deadline, client_deadline
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.guard import AsyncGuard, GuardBase
+from coord.recipes._base.holder import confirm_holder
+from coord.recipes._base.keys import own_range
+from coord.recipes._base.names import CallName
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import (
     AcquireOptions,
     Contended,
     Owner,
@@ -47,8 +52,7 @@ from coord.recipes._wait_queue import (
     parse_owner,
     with_session,
 )
-from coord.recipes.lock import Guards, anybody
-from coord.waiting import async_caller
+from coord.recipes.locks.lock import Guards, anybody
 
 logger = logging.getLogger("coord.once")
 P = ParamSpec("P")
@@ -196,7 +200,7 @@ class OnceJob(Generic[G]):
     """The stored state of one job, and the queue of those that want to run it. May be used concurrently.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         name: Name of the job.
         tries: How many times the job may be begun, None for no limit.
         wall: Returns the wall clock time in seconds.
@@ -208,20 +212,20 @@ class OnceJob(Generic[G]):
 
     def __init__(
         self,
-        port: Port,
+        backend: Backend,
         name: bytes,
         tries: int | None,
         wall: Callable[[], float],
         make_guard: Callable[[Ownership], G],
     ) -> None:
         self.name = name.decode("utf-8", "backslashreplace")
-        self._port = port
+        self._backend = backend
         self._tries = tries
         self._wall = wall
         self._make_guard = make_guard
         self._state: Final = once_state_of(name)
         self._line: Final = once_queue_of(name)
-        self._queue: Final = WaitQueue(port, election_rules(self._line))
+        self._queue: Final = WaitQueue(backend, election_rules(self._line))
 
     async def status(self, deadline: float | None) -> Run | None:
         """The latest run, None if the job was never begun. It is LOST if its process does not own the job any more.
@@ -232,7 +236,7 @@ class OnceJob(Generic[G]):
         """
         line = self._line + b"/"
         request = Txn(then=(Get(self._state), Get(line, prefix_end(line), keys_only=True)))
-        seen = await self._port.txn(request, deadline=deadline)
+        seen = await self._backend.txn(request, deadline=deadline)
         run = _parse(seen.range(0).first)
         return None if run is None else run.judged(seen.range(1).items)
 
@@ -248,28 +252,30 @@ class OnceJob(Generic[G]):
             LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails for good.
         """
         try:
-            seen = (await Retrier(self._port, options.deadline).read(Get(self._state))).first
+            seen = (await Retrier(self._backend, options.deadline).read(Get(self._state))).first
             run = _parse(seen)
             if run is not None and run.outcome is Outcome.DONE:
                 return None, run
             if run is not None and run.outcome is Outcome.FAILED:
                 self._check_tries(run)
-            return await with_session(self._port, options, lambda session: self._enter_with(session, by, options, seen))
+            return await with_session(
+                self._backend, options, lambda session: self._enter_with(session, by, options, seen)
+            )
         except CallTimeout as late:
             raise lock_timeout(f"the job {self.name!r} was not done in time", self.name, late) from late
 
     async def enter_or_skip(self, by: bytes, ttl: float) -> tuple[G | None, Run | None]:
         """Like `enter`, but also returns no guard if another process runs the job and proves to be alive."""
-        port = self._port
+        backend = self._backend
         while True:
             try:
-                return await self.enter(by, AcquireOptions(ttl, call_deadline(port, DEFAULT), wait=False))
+                return await self.enter(by, AcquireOptions(ttl, call_deadline(backend, DEFAULT), wait=False))
             except LockTimeout as busy:
                 if busy.__cause__ is not None:
                     raise
             try:
-                if await confirm_holder(port, self._line, ttl):
-                    seen = await Retrier(port, call_deadline(port, DEFAULT)).read(Get(self._state))
+                if await confirm_holder(backend, self._line, ttl):
+                    seen = await Retrier(backend, call_deadline(backend, DEFAULT)).read(Get(self._state))
                     return None, _parse(seen.first)
             except CallTimeout as late:
                 raise lock_timeout(f"the job {self.name!r} was not done in time", self.name, late) from late
@@ -279,7 +285,7 @@ class OnceJob(Generic[G]):
     ) -> tuple[G | None, Run | None]:
         guard = await self._queue.take_with(session, by, options, self._make_guard)
         try:
-            run, begun = await self._begin(guard, by, Retrier(self._port, options.deadline, session), seen)
+            run, begun = await self._begin(guard, by, Retrier(self._backend, options.deadline, session), seen)
             session.check()
         except BaseException:
             await guard._release()
@@ -325,7 +331,7 @@ class OnceJob(Generic[G]):
         """
         request = Txn(guard.proof, (Put(self._state, run.encode()),), (Get(self._state),))
         try:
-            answer, _ = await Retrier(self._port, None, guard.session).resolve(request)
+            answer, _ = await Retrier(self._backend, None, guard.session).resolve(request)
         except LeaseLost as lost:
             raise guard.loss() from lost
         if answer.succeeded:
@@ -345,7 +351,7 @@ class OnceJob(Generic[G]):
             LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails for good.
         """
         try:
-            await with_session(self._port, options, lambda session: self._reset_with(session, by, options))
+            await with_session(self._backend, options, lambda session: self._reset_with(session, by, options))
         except CallTimeout as late:
             raise lock_timeout(f"the job {self.name!r} did not end in time", self.name, late) from late
 
@@ -353,7 +359,7 @@ class OnceJob(Generic[G]):
         guard = await self._queue.take_with(session, by, options, self._make_guard)
         try:
             request = Txn(guard.proof, (Delete(self._state),), (Get(guard.key, keys_only=True), Get(self._state)))
-            answer, _ = await Retrier(self._port, options.deadline, session).resolve(request)
+            answer, _ = await Retrier(self._backend, options.deadline, session).resolve(request)
             if not answer.succeeded and answer.range(1).items:
                 raise PlaceLost
         finally:
@@ -376,7 +382,7 @@ class AsyncAttempt:
     failed if an exception was raised.
     """
 
-    def __init__(self, job: OnceJob[AsyncHeld], guard: AsyncHeld | None, run: Run | None) -> None:
+    def __init__(self, job: OnceJob[AsyncGuard], guard: AsyncGuard | None, run: Run | None) -> None:
         self._job = job
         self._guard = guard
         self.name = job.name
@@ -398,7 +404,7 @@ class AsyncAttempt:
         return self._guard is None and self.run is not None and self.run.outcome is Outcome.DONE
 
     @property
-    def held(self) -> AsyncHeld:
+    def held(self) -> AsyncGuard:
         """The guard of the process that runs the job, with ``held.check()``, ``held.lost`` and ``held.txn()``.
 
         Raises:
@@ -427,7 +433,7 @@ class AsyncAttempt:
                 recorded = contextlib.suppress(LockLost)  # type: ignore[assignment]  # both are contexts of nothing
             elif isinstance(error, Exception):
                 try:
-                    await self._job.record(guard, begun.failed(time.time(), error))
+                    await run_async(self._job.record(guard, begun.failed(time.time(), error)))
                 except CoordError as trouble:
                     # The caller must get the job's own exception, and the run was recorded when it began.
                     logger.warning("the failure of the job %r could not be recorded: %s", self.name, trouble)
@@ -435,7 +441,7 @@ class AsyncAttempt:
             with recorded:
                 await guard.__aexit__(kind, error, trace)
 
-    async def _record_done(self, guard: AsyncHeld, begun: Run) -> None:
+    async def _record_done(self, guard: AsyncGuard, begun: Run) -> None:
         """Record that the job is done.
 
         Raises:
@@ -447,7 +453,7 @@ class AsyncAttempt:
             problem = len(done.encode()) > MAX_RESULT_BYTES and f"is larger than {MAX_RESULT_BYTES} bytes"
         except (TypeError, ValueError, RecursionError) as error:
             problem = f"cannot be represented in JSON: {error}"
-        await self._job.record(guard, begun.done(time.time(), None) if problem else done)
+        await run_async(self._job.record(guard, begun.done(time.time(), None) if problem else done))
         self.run = done
         if problem:
             raise UsageError(f"the job {self.name!r} is recorded as done, but without its result, which {problem}")
@@ -492,18 +498,18 @@ class AsyncOnce(Contended):
 
     what: ClassVar[str] = "a job"
     _check_callback = staticmethod(async_check_callback)
-    _client: HasPrograms
+    _client: RecipeClient
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         name: str | bytes,
         *,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         tries: int | None = None,
         wait: bool = True,
-        on_lost: Callable[[AsyncHeld], object] | None = None,
+        on_lost: Callable[[AsyncGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
         if tries is not None and (isinstance(tries, bool) or not isinstance(tries, int) or tries < 1):
@@ -540,9 +546,9 @@ class AsyncOnce(Contended):
         """
         job, by = self._job(), describe_caller(self._client)
         if self._wait:
-            guard, run = await job.enter(by, self._options(DEFAULT))
+            guard, run = await run_async(job.enter(by, self._options(DEFAULT)))
         else:
-            guard, run = await job.enter_or_skip(by, self._ttl)
+            guard, run = await run_async(job.enter_or_skip(by, self._ttl))
         return AsyncAttempt(job, guard, run)
 
     async def run(self, function: Callable[P, Awaitable[object]], *args: P.args, **kwargs: P.kwargs) -> Any:
@@ -588,7 +594,7 @@ class AsyncOnce(Contended):
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        return await self._job().status(client_deadline(self._client, timeout))
+        return await run_async(self._job().status(client_deadline(self._client, timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Forget that the job was run, so that it is run again.
@@ -601,9 +607,9 @@ class AsyncOnce(Contended):
         """
         # Bounded like a call, not like a wait: a reset should not hang for hours because the job is running.
         options = self._options(self._client.timeout if isinstance(timeout, Default) else timeout)
-        await self._job().reset(describe_caller(self._client), options)
+        await run_async(self._job().reset(describe_caller(self._client), options))
 
-    def _job(self) -> OnceJob[AsyncHeld]:
-        port = self._client.port
-        make_guard = functools.partial(AsyncHeld, port, self.name, on_lost=self._on_lost)
-        return OnceJob(port, self._key, self._tries, time.time, make_guard)
+    def _job(self) -> OnceJob[AsyncGuard]:
+        backend = self._client._backend
+        make_guard = functools.partial(AsyncGuard, backend, self.name, on_lost=self._on_lost)
+        return OnceJob(backend, self._key, self._tries, time.time, make_guard)

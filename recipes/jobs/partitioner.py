@@ -30,17 +30,20 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Final, NamedTuple, cast
 
 from coord import events
-from coord.callables import async_call, async_check_callback
-from coord.errors import PASSING, TRANSIENT, CallTimeout, ClosedError, ForkedError, LeaseLost, ShardLost, UsageError
-from coord.keys import prefix_end
-from coord.model import DEFAULT, Event, EventKind, KeyValue, LeaseState
+from coord._core.backend import Backend, Declared, Ticket
+from coord._core.callables import async_call, async_check_callback
+from coord._core.coroutines import async_as_coroutine
+from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
+from coord._core.keys import prefix_end
+from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
+from coord.errors import RECOVERABLE, TRANSIENT, CallTimeout, ClosedError, ForkedError, LeaseLost, ShardLost, UsageError
 from coord.ops import Attribute, Compare, Put, Relation, Txn
-from coord.port import Declared, Port, Ticket
-from coord.recipes._common import ATTEMPT_SECONDS, HasPrograms, Seconds, Timeout, grace_period_end, lifetime, seconds
-from coord.recipes._guard import AsyncHeld, GuardBase
-from coord.recipes._keys import looks_like_place, quoted
-from coord.recipes._live_view import AsyncLiveView, RangeFollower
-from coord.recipes._wait_queue import Ownership, Waiter
+from coord.recipes._base.client import RecipeClient
+from coord.recipes._base.guard import AsyncGuard, GuardBase
+from coord.recipes._base.keys import looks_like_place, quoted
+from coord.recipes._base.live_view import AsyncLiveView, RangeFollower
+from coord.recipes._base.retry import ATTEMPT_SECONDS, grace_period_end
+from coord.recipes._base.wait_queue import Ownership, Waiter
 
 logger = logging.getLogger("coord.partitions")
 
@@ -53,8 +56,8 @@ _MAX_DELETIONS: Final = 100  # in one transaction; etcd refuses more than 128 op
 
 Owned = Mapping[int, "ShardBase"]
 ReleaseCallback = Callable[[Sequence[Any]], Awaitable[object]]
-GuardMaker = Callable[[Port, int, Ownership], "ShardBase"]
-BackgroundRunner = Callable[[Callable[[Port], Coroutine[Any, Any, None]]], object]
+GuardMaker = Callable[[Backend, int, Ownership], "ShardBase"]
+BackgroundRunner = Callable[[Callable[[Backend], Coroutine[Any, Any, None]]], object]
 
 
 def assign_shards(members: Collection[str], owners: Mapping[int, str], shards: int) -> dict[int, str]:
@@ -171,7 +174,7 @@ class GroupState:
         self.revision = revision
         return [self._put(item) for item in items]
 
-    def apply(self, events: Iterable[Event], revision: int) -> list[bytes]:
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[bytes]:
         """Apply the events of one revision. Returns the changed keys."""
         self.revision = revision
         return [
@@ -217,24 +220,29 @@ class ShardBase(GuardBase):
     release_deadline = inf  # The client deletes the key then, at the latest.
 
     def __init__(
-        self, port: Port, name: str, number: int, ownership: Ownership, on_lost: Callable[[Any], object] | None = None
+        self,
+        backend: Backend,
+        name: str,
+        number: int,
+        ownership: Ownership,
+        on_lost: Callable[[Any], object] | None = None,
     ) -> None:
         self.number = number
-        super().__init__(port, f"{name}/{number}", ownership, on_lost)
+        super().__init__(backend, f"{name}/{number}", ownership, on_lost)
 
     @property
     def state(self) -> LeaseState:
         """HELD, UNSURE or LOST. See `GuardBase.state`."""
-        return LeaseState.LOST if self.port.now() >= self.release_deadline else super().state
+        return LeaseState.LOST if self.backend.now() >= self.release_deadline else super().state
 
     def remaining(self) -> float:
         """Seconds for which ownership is proven. See `GuardBase.remaining`."""
-        return max(0.0, min(super().remaining(), self.release_deadline - self.port.now()))
+        return max(0.0, min(super().remaining(), self.release_deadline - self.backend.now()))
 
     def release_by(self, deadline: float) -> None:
         """Release the shard at this instant at the latest, whatever happens until then."""
         self.release_deadline = min(self.release_deadline, deadline)
-        self.port.limit(self.ticket, self.release_deadline, partial(_key_is_gone, weakref.ref(self)))
+        self.backend.limit(self.ticket, self.release_deadline, partial(_key_is_gone, weakref.ref(self)))
 
     @property
     def ticket(self) -> Ticket:
@@ -252,7 +260,7 @@ class ShardBase(GuardBase):
         return True
 
 
-class AsyncShard(ShardBase, AsyncHeld):
+class AsyncShard(ShardBase, AsyncGuard):
     """A shard that this member owns. It is a guard, with the methods of a lock's guard.
 
     Attributes:
@@ -266,11 +274,11 @@ def _key_is_gone(reference: weakref.ref[ShardBase]) -> None:
         shard.key_is_gone()
 
 
-async def release_shards(port: Port, shards: Sequence[ShardBase]) -> None:
+async def release_shards(backend: Backend, shards: Sequence[ShardBase]) -> None:
     """Release shards, first in this process and then in the store."""
     tickets = [shard.ticket for shard in shards if shard.retire()]
     for first in range(0, len(tickets), _MAX_DELETIONS):
-        await port.withdraw(*tickets[first : first + _MAX_DELETIONS])
+        await backend.withdraw(*tickets[first : first + _MAX_DELETIONS])
 
 
 class Change(NamedTuple):
@@ -316,7 +324,7 @@ class Share:
     """One member and its share of the shards. Used by one program at a time, but any thread may read `seen`.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         options: Options of the member.
         make_guard: Makes the guard of a shard.
         on_release: Called with shards before they are released, or None.
@@ -325,13 +333,13 @@ class Share:
 
     def __init__(
         self,
-        port: Port,
+        backend: Backend,
         options: ShareOptions,
         make_guard: GuardMaker,
         on_release: ReleaseCallback | None,
         run_in_background: BackgroundRunner,
     ) -> None:
-        self._port = port
+        self._backend = backend
         self._options = options
         self._make_guard = make_guard
         self._on_release = on_release
@@ -339,7 +347,7 @@ class Share:
         self.keys = GroupKeys(options.name, options.shards)
         self.name = options.member
         self.group = GroupState(self.keys)
-        self._follower = RangeFollower(port, self.keys.start, self.keys.end, self.group, "the shards")
+        self._follower = RangeFollower(backend, self.keys.start, self.keys.end, self.group, "the shards")
         self._declared: Declared | None = None  # the member's own key
         self._held: dict[int, ShardBase] = {}
         self._releasing: dict[int, ShardBase] = {}
@@ -358,10 +366,10 @@ class Share:
         """Seconds since the server last confirmed the state of the group."""
         return self._follower.age
 
-    def move(self, port: Port) -> None:
-        """Continue with another port of the same client."""
-        self._port = port
-        self._follower.move(port)
+    def move(self, backend: Backend) -> None:
+        """Continue with another backend of the same client."""
+        self._backend = backend
+        self._follower.move(backend)
 
     async def next(self, deadline: float | None) -> list[Change]:
         """Join the group at the first call. After that, wait for the next change of the owned shards.
@@ -386,7 +394,7 @@ class Share:
                 if changes:
                     return changes
         except BaseException as error:
-            late = isinstance(error, CallTimeout) and deadline is not None and self._port.now() >= deadline
+            late = isinstance(error, CallTimeout) and deadline is not None and self._backend.now() >= deadline
             if not (joined and late):
                 await self.leave()
             raise
@@ -394,7 +402,7 @@ class Share:
     async def _join(self, deadline: float | None) -> None:
         await self._follower.read(deadline)
         value = b"%d" % self._options.shards
-        self._declared = self._port.declare(self.keys.member(self.name), value, ttl=self._options.ttl, owner=self)
+        self._declared = self._backend.declare(self.keys.member(self.name), value, ttl=self._options.ttl, owner=self)
         await self._declared.settled(deadline=deadline)
         await self._follower.read(deadline)
         await self._rebalance(deadline, inf)
@@ -403,7 +411,7 @@ class Share:
         """Wait until something changes, or until claims can be retried."""
         until = deadline
         if self._retry:
-            retry_at = self._port.now() + RETRY_SECONDS
+            retry_at = self._backend.now() + RETRY_SECONDS
             until = retry_at if deadline is None else min(retry_at, deadline)
         try:
             await self._follower.next(until)
@@ -420,11 +428,11 @@ class Share:
         """
         # With fewer than a hundred shards there is no pause. The simulator uses few shards, and some defects only show
         # in members that act at once.
-        collected = self._port.now() + self._options.shards // 100 * COLLECT_SECONDS
-        await self._port.sleep(until=collected if deadline is None else min(collected, deadline))
+        collected = self._backend.now() + self._options.shards // 100 * COLLECT_SECONDS
+        await self._backend.sleep(until=collected if deadline is None else min(collected, deadline))
         with suppress(CallTimeout):  # no more events
             for _ in range(self._options.shards):
-                await self._follower.next(self._port.now())
+                await self._follower.next(self._backend.now())
 
     async def _rebalance(self, deadline: float | None, seconds: float) -> None:
         """Release the shards that others should own, and claim those that this member should own.
@@ -442,16 +450,16 @@ class Share:
         if self.group.others:
             return  # Shards of another number are still owned. Their deletion is an event.
         until = inf if deadline is None else deadline
-        end = min(until, self._port.now() + seconds)
+        end = min(until, self._backend.now() + seconds)
         for number, member in plan.items():
             if member != self.name or number in owners or number in self._held or number in self._releasing:
                 continue
-            if not grace_period_end(self._port, self._options.ttl) <= self._port.now() < end:
+            if not grace_period_end(self._backend, self._options.ttl) <= self._backend.now() < end:
                 self._retry = True
                 return
             try:
-                await self._claim(number, min(until, self._port.now() + ATTEMPT_SECONDS))
-            except (*TRANSIENT, *PASSING) as trouble:
+                await self._claim(number, min(until, self._backend.now() + ATTEMPT_SECONDS))
+            except (*TRANSIENT, *RECOVERABLE) as trouble:
                 logger.debug("shard %d of %r could not be claimed: %s", number, self._options.name, trouble)
                 self._retry = True
                 return
@@ -477,12 +485,12 @@ class Share:
 
     async def _claim(self, number: int, until: float) -> None:
         """Become the owner of a shard if it has none."""
-        port, keys = self._port, self.keys
-        session = await port.session(self._options.ttl, deadline=until)
+        backend, keys = self._backend, self.keys
+        session = await backend.session(self._options.ttl, deadline=until)
         prefix = keys.shard(number)
-        ticket = port.ticket(session, prefix)
+        ticket = backend.ticket(session, prefix)
         call = Waiter()
-        port.hold(ticket, call)
+        backend.hold(ticket, call)
         no_owner = Compare(prefix + b"/", Attribute.CREATE, Relation.EQUAL, 0, prefix + b"0")
         is_member = Compare(keys.member(self.name), Attribute.CREATE, Relation.GREATER, 0)
         no_others = (
@@ -491,32 +499,32 @@ class Share:
         )
         try:
             request = Txn((no_owner, is_member, *no_others), (Put(ticket.key, self.name.encode(), session.lease),))
-            answer = await port.claim(ticket, request, deadline=until)
+            answer = await backend.claim(ticket, request, deadline=until)
             if not answer.succeeded:
-                await port.withdraw(ticket)
+                await backend.withdraw(ticket)
                 return
-            shard = self._make_guard(port, number, Ownership(ticket, answer.header.revision))
-            port.hold(ticket, shard)
+            shard = self._make_guard(backend, number, Ownership(ticket, answer.header.revision))
+            backend.hold(ticket, shard)
         except BaseException:
-            await port.withdraw(ticket)
+            await backend.withdraw(ticket)
             raise
         self._held[number] = shard
 
     async def _release(self, shards: Sequence[ShardBase]) -> None:
-        deadline = self._port.now() + self._options.grace
+        deadline = self._backend.now() + self._options.grace
         for shard in shards:
             del self._held[shard.number]
             self._releasing[shard.number] = shard
             shard.release_by(deadline)
         if self._on_release is None:
-            await release_shards(self._port, shards)
+            await release_shards(self._backend, shards)
             return
         try:
             self._run_in_background(partial(self._call_and_release, shards))
         except ClosedError:
-            await self._call_and_release(shards, self._port)
+            await self._call_and_release(shards, self._backend)
 
-    async def _call_and_release(self, shards: Sequence[ShardBase], port: Port) -> None:
+    async def _call_and_release(self, shards: Sequence[ShardBase], backend: Backend) -> None:
         """Call `on_release`, then release the shards."""
         try:
             if self._on_release is not None:
@@ -524,14 +532,14 @@ class Share:
         except Exception:
             logger.exception("on_release of %r failed", self._options.name)
         finally:
-            await release_shards(port, shards)
+            await release_shards(backend, shards)
 
     async def leave(self) -> None:
         """Leave the group and release all shards. Can be called again."""
         declared, self._declared = self._declared, None
         self._follower.close()
         shards, self._held = [shard for shard in self._held.values() if shard.state is not LeaseState.LOST], {}
-        deadline = self._port.now() + self._options.grace
+        deadline = self._backend.now() + self._options.grace
         for shard in shards:
             shard.release_by(deadline)
         try:
@@ -540,7 +548,7 @@ class Share:
                 await declared.withdraw()
         finally:
             if shards:
-                await self._call_and_release(shards, self._port)
+                await self._call_and_release(shards, self._backend)
 
     def close(self) -> None:
         """Stop following the group. The program that waits for changes then leaves."""
@@ -582,19 +590,19 @@ class AsyncPartitioner(AsyncLiveView[Change, Owned]):
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         name: str,
         shards: int,
         *,
         on_release: Callable[[Sequence[AsyncShard]], Any] | None = None,
-        grace: Seconds = 10,
-        ttl: Seconds = 10,
+        grace: Duration = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> None:
         if isinstance(shards, bool) or not isinstance(shards, int) or not 1 <= shards <= MAX_SHARDS:
             raise UsageError(f"shards must be an integer from 1 to {MAX_SHARDS}, not {shards!r}")
         GroupKeys(name, shards)  # checks the name
-        self._options = ShareOptions(name, secrets.token_hex(8), shards, lifetime(ttl), seconds(grace, "grace"))
+        self._options = ShareOptions(name, secrets.token_hex(8), shards, ttl_seconds(ttl), seconds(grace, "grace"))
         self._on_release = on_release
         super().__init__(client, timeout)
 
@@ -639,15 +647,16 @@ class AsyncPartitioner(AsyncLiveView[Change, Owned]):
             if following is not None:
                 following.tell()
 
+        @async_as_coroutine
         async def release(shards: Sequence[Any]) -> None:
             await async_call(on_release, shards)
 
         return Share(
-            client.port,
+            client._backend,
             self._options,
-            lambda port, number, ownership: AsyncShard(port, name, number, ownership, on_lost),
+            lambda backend, number, ownership: AsyncShard(backend, name, number, ownership, on_lost),
             None if on_release is None else release,
-            lambda program: client.background(program, name=f"release {label}"),
+            lambda program: client._background(program, name=f"release {label}"),
         )
 
     def _reopen(self) -> None:

@@ -27,14 +27,18 @@ from types import TracebackType
 from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import unquote
 
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.keys import prefix_end
+from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord.errors import CoordError, UsageError
-from coord.keys import prefix_end
-from coord.model import DEFAULT, Event, EventKind, KeyValue
 from coord.ops import Delete, Get, Order, Put, Txn
-from coord.recipes._common import PARSE_ERRORS, HasPrograms, Retrier, Seconds, Timeout, client_deadline, lifetime
-from coord.recipes._kept_entry import KeptEntryBase
-from coord.recipes._keys import quoted
-from coord.recipes._live_view import RangeFollower
+from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.ephemeral import KeptEntryBase
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.keys import quoted
+from coord.recipes._base.live_view import RangeFollower
+from coord.recipes._base.retry import Retrier
 
 logger = logging.getLogger("coord.progress")
 
@@ -312,7 +316,7 @@ class StatusMirror:
                 self._parts[name] = replace(part, state=PartState.MISSED)
         return self._changed_status(revision)
 
-    def apply(self, events: Iterable[Event], revision: int) -> list[Status]:
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[Status]:
         """Apply the events of one revision. Returns the new status if it has changed."""
         events = list(events)
         # The deletion of a running part and the key that says how it ended have the same revision. The latter goes
@@ -354,9 +358,9 @@ class StatusMirror:
 class StatusFollower(RangeFollower[Status]):
     """Reads the status of a job and follows its changes. Only one thread or task may use it at a time."""
 
-    def __init__(self, client: HasPrograms, keys: ProgressKeys) -> None:
+    def __init__(self, client: RecipeClient, keys: ProgressKeys) -> None:
         self._status_mirror = StatusMirror(keys)
-        super().__init__(client.port, keys.start, keys.end, self._status_mirror, f"the progress of {keys.job!r}")
+        super().__init__(client._backend, keys.start, keys.end, self._status_mirror, f"the progress of {keys.job!r}")
 
     async def next_status(self, deadline: float | None) -> Status:
         """Wait until the status changes, and return it. The first call returns the current status.
@@ -371,13 +375,13 @@ class StatusFollower(RangeFollower[Status]):
 # --- Reporting
 
 
-async def prepare_part(client: HasPrograms, part: Part, now: float, timeout: Timeout) -> Part:
+async def prepare_part(client: RecipeClient, part: Part, now: float, timeout: Timeout) -> Part:
     """Give a part the current revision as its start. Also deletes some parts that ended long ago.
 
     Raises:
         CallTimeout, RequestRefused, HistoryLost, ClosedError.
     """
-    retrier = Retrier(client.port, client_deadline(client, timeout))
+    retrier = Retrier(client._backend, client_deadline(client, timeout))
     get_oldest = Get(END_TIMES, prefix_end(END_TIMES), limit=DELETE_BATCH, order=Order.ASCEND)
     found = await retrier.read(get_oldest)
     until = END_TIMES + b"%016x" % _milliseconds(now - KEEP_ENDED_SECONDS)
@@ -398,7 +402,7 @@ class AsyncReporter(KeptEntryBase[Part]):
 
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
 
-    def __init__(self, client: HasPrograms, part: Part, ttl: Seconds, wall: Callable[[], float]) -> None:
+    def __init__(self, client: RecipeClient, part: Part, ttl: Duration, wall: Callable[[], float]) -> None:
         super().__init__(client, part, ttl)
         self._wall = wall
 
@@ -466,13 +470,13 @@ class AsyncReporter(KeptEntryBase[Part]):
         try:
             # This may be repeated or arrive late, because only this worker uses these keys.
             ops = (Put(part.ended_key, part.encode()), Put(end_time_key, part.ended_key), Delete(part.key))
-            await Retrier(self._port, client_deadline(self._client, timeout)).txn(Txn(then=ops))
+            await run_async(Retrier(self._backend, client_deadline(self._client, timeout)).txn(Txn(then=ops)))
             last_value = None
         finally:
             assert self._declared is not None  # a part always has one
             # If the end could not be written, the client's keeper writes it to the key of the running part before it
             # deletes that. Followers see it there.
-            await self._declared.withdraw(last_value)
+            await run_async(self._declared.withdraw(last_value))
 
 
 class AsyncProgress:
@@ -502,17 +506,17 @@ class AsyncProgress:
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         job: str,
         *,
         total: float | None = None,
         part: str | None = None,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> None:
         self._keys = ProgressKeys(job)
         new_part(job, part, total)  # raises if an argument is invalid
-        lifetime(ttl)
+        ttl_seconds(ttl)
         self._client = client
         self._total = total
         self._part = part
@@ -536,12 +540,12 @@ class AsyncProgress:
             RequestRefused, HistoryLost, ClosedError.
         """
         part = new_part(self._keys.job, self._part, self._total)
-        part = await prepare_part(self._client, part, time.time(), self._timeout)
+        part = await run_async(prepare_part(self._client, part, time.time(), self._timeout))
         reporter = AsyncReporter(self._client, part, self._ttl, time.time)
         try:
-            await reporter._settled(self._timeout)
+            await run_async(reporter._settled(self._timeout))
         except BaseException:
-            await reporter._withdraw()
+            await run_async(reporter._withdraw())
             raise
         return reporter
 
@@ -572,7 +576,7 @@ class AsyncProgress:
             CallTimeout, RequestRefused, ClosedError.
         """
         with closing(StatusFollower(self._client, self._keys)) as follower:
-            return await follower.next_status(client_deadline(self._client, timeout))
+            return await run_async(follower.next_status(client_deadline(self._client, timeout)))
 
     def follow(self, *, parts: int = 1) -> AsyncIterator[Status]:
         """Iterate over the progress of the job: the current status, then a new one after each change.
@@ -591,7 +595,7 @@ class AsyncProgress:
     async def _statuses(self, parts: int) -> AsyncIterator[Status]:
         with closing(StatusFollower(self._client, self._keys)) as follower:
             while True:
-                status = await follower.next_status(None)
+                status = await run_async(follower.next_status(None))
                 yield status
                 if status.over(parts):
                     return

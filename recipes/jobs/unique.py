@@ -13,7 +13,12 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, ClassVar, Generic, Literal, ParamSpec, TypeVar
 
-from coord.callables import async_call, async_check_callback, async_check_function
+from coord._core.backend import Backend, Session, WatchTarget
+from coord._core.callables import async_call, async_check_callback, async_check_function
+from coord._core.coroutines import run_async
+from coord._core.durations import NO_WAIT, Duration, Timeout, seconds
+from coord._core.model import DEFAULT, LONGEST_TTL
+from coord._core.waiting import async_caller
 from coord.errors import (
     TRANSIENT,
     CallTimeout,
@@ -24,15 +29,14 @@ from coord.errors import (
     SpaceExceeded,
     UsageError,
 )
-from coord.model import DEFAULT, LONGEST_TTL
 from coord.ops import Get, Put, Txn
-from coord.port import Port, Session, WatchTarget
-from coord.recipes._common import NO_WAIT, HasPort, Retrier, Seconds, Timeout, call_deadline, period
-from coord.recipes._guard import AsyncHeld, GuardBase
-from coord.recipes._holder import confirm_holder
-from coord.recipes._keys import own_range
-from coord.recipes._names import CallName
-from coord.recipes._wait_queue import (
+from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.guard import AsyncGuard, GuardBase
+from coord.recipes._base.holder import confirm_holder
+from coord.recipes._base.keys import own_range
+from coord.recipes._base.names import CallName
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import (
     AcquireOptions,
     Contended,
     Ownership,
@@ -43,8 +47,7 @@ from coord.recipes._wait_queue import (
     lock_timeout,
     with_session,
 )
-from coord.recipes.lock import Guards, anybody
-from coord.waiting import async_caller
+from coord.recipes.locks.lock import Guards, anybody
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -57,19 +60,19 @@ class UniqueRuns(Generic[G]):
     """The stored state of one piece of unique work. May be used concurrently.
 
     Args:
-        port: The port for all requests.
+        backend: The backend for all requests.
         name: Name of the work.
         make_guard: Makes the guard of an ownership that was won.
     """
 
-    def __init__(self, port: Port, name: bytes, make_guard: Callable[[Ownership], G]) -> None:
+    def __init__(self, backend: Backend, name: bytes, make_guard: Callable[[Ownership], G]) -> None:
         keys = own_range(b"unique", name)
-        self._port = port
+        self._backend = backend
         self._name = name.decode("utf-8", "backslashreplace")
         self._make_guard = make_guard
         self._done = keys + b"/done"
         self._line = keys + b"/line"
-        self._queue = WaitQueue(port, lock_rules(self._line)._replace(name=name))
+        self._queue = WaitQueue(backend, lock_rules(self._line)._replace(name=name))
 
     async def enter(self, by: bytes, options: AcquireOptions) -> G:
         """Wait until nobody runs it and the period of the last run is over.
@@ -79,7 +82,7 @@ class UniqueRuns(Generic[G]):
             LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails for good.
         """
         try:
-            return await with_session(self._port, options, lambda session: self._enter_with(session, by, options))
+            return await with_session(self._backend, options, lambda session: self._enter_with(session, by, options))
         except CallTimeout as late:
             raise lock_timeout(f"{self._name!r} could not begin in time", self._name, late) from late
 
@@ -90,16 +93,16 @@ class UniqueRuns(Generic[G]):
             LockTimeout: If the server did not respond.
             LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails permanently.
         """
-        port = self._port
+        backend = self._backend
         while True:
             try:
-                return await self.enter(by, AcquireOptions(ttl, call_deadline(port, DEFAULT), wait=False))
+                return await self.enter(by, AcquireOptions(ttl, call_deadline(backend, DEFAULT), wait=False))
             except LockTimeout as early:
                 if early.__cause__ is not None:
                     raise
             try:
-                done = await Retrier(port, call_deadline(port, DEFAULT)).read(Get(self._done, keys_only=True))
-                if done.items or await confirm_holder(port, self._line, ttl):
+                done = await Retrier(backend, call_deadline(backend, DEFAULT)).read(Get(self._done, keys_only=True))
+                if done.items or await confirm_holder(backend, self._line, ttl):
                     return None
             except CallTimeout as late:
                 raise lock_timeout(f"{self._name!r} could not begin in time", self._name, late) from late
@@ -107,7 +110,9 @@ class UniqueRuns(Generic[G]):
     async def _enter_with(self, session: Session, by: bytes, options: AcquireOptions) -> G:
         guard = await self._queue.take_with(session, by, options, self._make_guard)
         try:
-            await self._wait_for_next_period(guard, Retrier(self._port, options.deadline, session), wait=options.wait)
+            await self._wait_for_next_period(
+                guard, Retrier(self._backend, options.deadline, session), wait=options.wait
+            )
             session.check()
         except BaseException:
             await guard._release()
@@ -137,11 +142,11 @@ class UniqueRuns(Generic[G]):
             # Only for callers in `confirm_holder`. If the write fails, one of them runs the work again.
             with suppress(*TRANSIENT, SpaceExceeded):
                 report = Txn(guard.proof, (Put(guard.key, by, guard.lease),))
-                await self._port.txn(report, deadline=self._port.now() + NO_WAIT)
+                await self._backend.txn(report, deadline=self._backend.now() + NO_WAIT)
             return
-        retrier = Retrier(self._port, None, guard.session)
+        retrier = Retrier(self._backend, None, guard.session)
         try:
-            lease = await retrier.repeat(functools.partial(self._port.grant, left))
+            lease = await retrier.repeat(functools.partial(self._backend.grant, left))
             answer = await retrier.txn(Txn(guard.proof, (Put(self._done, by, lease),)))
         except (LeaseLost, LeaseNotFound):  # the second: the server was away until the period was over
             return
@@ -200,35 +205,35 @@ class AsyncUnique(Contended):
 
     def __init__(
         self,
-        client: HasPort,
+        client: HasBackend,
         name: str | bytes,
         *,
-        expiry: Seconds | str | None = None,
+        expiry: Duration | None = None,
         on_conflict: OnConflict = "skip",
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        on_lost: Callable[[AsyncHeld], object] | None = None,
+        on_lost: Callable[[AsyncGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._expiry = 0.0 if expiry is None else period(expiry, "expiry")
+        self._expiry = 0.0 if expiry is None else seconds(expiry, "expiry")
         if expiry is not None and not 0 < self._expiry <= LONGEST_TTL:
             raise UsageError(f"expiry must be more than 0 and at most {LONGEST_TTL} seconds, not {expiry!r}")
         if on_conflict not in ("skip", "wait", "raise"):
             raise UsageError(f"on_conflict must be 'skip', 'wait' or 'raise', not {on_conflict!r}")
         self._on_conflict = on_conflict
-        self._entered: Guards[Entered[AsyncHeld]] = Guards()
+        self._entered: Guards[Entered[AsyncGuard]] = Guards()
 
-    async def __aenter__(self) -> AsyncHeld | None:
+    async def __aenter__(self) -> AsyncGuard | None:
         entering = async_caller()
-        port, by = self._client.port, describe_caller(self._client)
-        runs = UniqueRuns(port, self._key, functools.partial(AsyncHeld, port, self.name, on_lost=self._on_lost))
+        backend, by = self._client._backend, describe_caller(self._client)
+        runs = UniqueRuns(backend, self._key, functools.partial(AsyncGuard, backend, self.name, on_lost=self._on_lost))
         if self._on_conflict == "skip":
-            guard = await runs.enter_or_skip(by, self._ttl)
+            guard = await run_async(runs.enter_or_skip(by, self._ttl))
         else:
-            guard = await runs.enter(by, self._options(DEFAULT if self._on_conflict == "wait" else 0))
+            guard = await run_async(runs.enter(by, self._options(DEFAULT if self._on_conflict == "wait" else 0)))
         if guard is not None:
             await guard.__aenter__()
-        self._entered[Entered(runs, guard, by, port.now())] = entering
+        self._entered[Entered(runs, guard, by, backend.now())] = entering
         return guard
 
     async def __aexit__(
@@ -241,9 +246,9 @@ class AsyncUnique(Contended):
         if guard is None:
             return
         try:
-            left = entered.began + self._expiry - self._client.port.now()
+            left = entered.began + self._expiry - self._client._backend.now()
             if error is None and guard.remaining() > 0:
-                await entered.runs.record(guard, entered.by, left)
+                await run_async(entered.runs.record(guard, entered.by, left))
         finally:
             await guard.__aexit__(kind, error, trace)
 

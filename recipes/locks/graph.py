@@ -12,15 +12,17 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from coord._core.backend import Backend
+from coord._core.coroutines import run_async
+from coord._core.durations import Timeout
+from coord._core.keys import to_bytes
+from coord._core.model import DEFAULT, KeyValue
 from coord.errors import Compacted
-from coord.keys import to_bytes
-from coord.model import DEFAULT, KeyValue
 from coord.ops import Get, Txn, span
-from coord.port import Port
-from coord.recipes._common import HasPort, Timeout, call_deadline
-from coord.recipes._keys import RWLOCKS, SEMAPHORES, looks_like_place, own_range, permit_count_of, place_in
-from coord.recipes.lock import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
-from coord.recipes.semaphore import parse_count
+from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.keys import RWLOCKS, SEMAPHORES, looks_like_place, own_range, permit_count_of, place_in
+from coord.recipes.locks.lock import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
+from coord.recipes.locks.semaphore import parse_count
 
 PAGE: Final = 1000  # keys in one read
 BATCH: Final = 100  # values in one read; etcd refuses more than 128 operations
@@ -182,7 +184,7 @@ def _circle(owner: str, stuck: Mapping[str, Sequence[Wait]]) -> tuple[Wait, ...]
     return ()
 
 
-async def read_graph(port: Port, prefix: str | bytes, deadline: float | None) -> LockGraph:
+async def read_graph(backend: Backend, prefix: str | bytes, deadline: float | None) -> LockGraph:
     """Read all locks below `prefix` at one revision.
 
     Raises:
@@ -190,9 +192,9 @@ async def read_graph(port: Port, prefix: str | bytes, deadline: float | None) ->
     """
     while True:
         try:
-            revision, places = await _places(port, to_bytes(prefix), deadline)
+            revision, places = await _places(backend, to_bytes(prefix), deadline)
             semaphores = [name for name, kind in places if kind == "semaphore"]
-            counts = await _values(port, list(map(permit_count_of, semaphores)), revision, deadline)
+            counts = await _values(backend, list(map(permit_count_of, semaphores)), revision, deadline)
         except Compacted:
             continue  # it took so long that the revision is gone
         locks = [_lock(name, kind, items, counts) for (name, kind), items in places.items()]
@@ -200,7 +202,7 @@ async def read_graph(port: Port, prefix: str | bytes, deadline: float | None) ->
 
 
 async def _places(
-    port: Port, prefix: bytes, deadline: float | None
+    backend: Backend, prefix: bytes, deadline: float | None
 ) -> tuple[int, dict[tuple[bytes, str], list[KeyValue]]]:
     """The revision, and the contenders of each lock, oldest first."""
     likely: list[bytes] = []
@@ -209,7 +211,9 @@ async def _places(
         start, end = span(own_range(recipe, prefix) if recipe else prefix, prefix=True)
         more = True
         while more:
-            page = await port.range(Get(start, end, limit=PAGE, revision=revision, keys_only=True), deadline=deadline)
+            page = await backend.range(
+                Get(start, end, limit=PAGE, revision=revision, keys_only=True), deadline=deadline
+            )
             revision = revision or page.header.revision
             for item in page.items:
                 if looks_like_place(item.key.rpartition(b"/")[2]):
@@ -218,7 +222,7 @@ async def _places(
             more = page.more
     found: dict[tuple[bytes, str], list[KeyValue]] = defaultdict(list)
     # etcd 3.7 leaves the lease out of reads without values, and only the lease tells a contender from other data.
-    items = (await _values(port, likely, revision, deadline)).values()
+    items = (await _values(backend, likely, revision, deadline)).values()
     for item in sorted(items, key=lambda item: item.create_revision):
         place = place_in(item)
         if place is not None:
@@ -226,11 +230,13 @@ async def _places(
     return revision, found
 
 
-async def _values(port: Port, keys: Sequence[bytes], revision: int, deadline: float | None) -> dict[bytes, KeyValue]:
+async def _values(
+    backend: Backend, keys: Sequence[bytes], revision: int, deadline: float | None
+) -> dict[bytes, KeyValue]:
     found: dict[bytes, KeyValue] = {}
     for begin in range(0, len(keys), BATCH):
         request = Txn(then=tuple(Get(key, revision=revision) for key in keys[begin : begin + BATCH]))
-        result = await port.txn(request, deadline=deadline)
+        result = await backend.txn(request, deadline=deadline)
         for position in range(len(request.then)):
             found.update((item.key, item) for item in result.range(position).items)
     return found
@@ -250,7 +256,7 @@ def _lock(name: bytes, kind: str, items: Sequence[KeyValue], counts: Mapping[byt
     return LockState(text, kind, tuple(lock_contenders(items)))
 
 
-async def async_lock_graph(client: HasPort, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
+async def async_lock_graph(client: HasBackend, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
     """The holders and waiters of all locks whose names begin with `prefix`, and the deadlocks among them.
 
     It lists all keys with that prefix. Give one if much other data is stored.
@@ -258,4 +264,4 @@ async def async_lock_graph(client: HasPort, prefix: str | bytes = "", *, timeout
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
     """
-    return await read_graph(client.port, prefix, call_deadline(client.port, timeout))
+    return await run_async(read_graph(client._backend, prefix, call_deadline(client._backend, timeout)))

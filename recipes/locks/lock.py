@@ -4,9 +4,9 @@ Who asks first gets it first. A holder that dies or cannot reach the server lose
 ``concurrency.Mutex`` and ``etcdctl lock`` of the same name exclude each other with it. The lock is not re-entrant: two
 threads, two tasks and two nested blocks exclude each other.
 
-The algorithm is in `coord.recipes._wait_queue`, the guard that the holder gets in `coord.recipes._guard`. This module
-has what the holder and the waiters look like (`Contender`), the base of everything that is acquired and released
-(`AsyncAcquirable`), and the lock.
+The algorithm is in `coord.recipes._base.wait_queue`, the guard that the holder gets in `coord.recipes._base.guard`.
+This module has what the holder and the waiters look like (`Contender`), the base of everything that is acquired and
+released (`AsyncAcquirable`), and the lock.
 """
 
 from __future__ import annotations
@@ -20,14 +20,17 @@ from functools import partial
 from types import TracebackType
 from typing import Final, Generic, TypeVar
 
-from coord.callables import async_check_callback
+from coord._core.backend import Backend
+from coord._core.callables import async_check_callback
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout
+from coord._core.model import DEFAULT, KeyValue
+from coord._core.waiting import async_caller
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner
-from coord.model import DEFAULT, KeyValue
-from coord.port import Port
-from coord.recipes._common import HasPort, Seconds, Timeout, call_deadline
-from coord.recipes._guard import AsyncHeld
-from coord.recipes._keys import writers_of
-from coord.recipes._wait_queue import (
+from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.keys import writers_of
+from coord.recipes._base.wait_queue import (
     AcquireOptions,
     Contended,
     Owner,
@@ -36,10 +39,9 @@ from coord.recipes._wait_queue import (
     lock_rules,
     parse_owner,
 )
-from coord.waiting import async_caller
 
 T = TypeVar("T")
-A = TypeVar("A", bound=AsyncHeld)
+A = TypeVar("A", bound=AsyncGuard)
 
 HOLDER_SECONDS: Final = 0.5
 """Extra time of a call that did not get the lock, to find out who holds it."""
@@ -147,10 +149,10 @@ class AsyncAcquirable(Contended, Generic[A]):
 
     def __init__(
         self,
-        client: HasPort,
+        client: HasBackend,
         name: str | bytes,
         *,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[A], object] | None = None,
     ) -> None:
@@ -249,13 +251,13 @@ class AsyncAcquirable(Contended, Generic[A]):
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         """Like `contenders`; with a limit those among the first so many keys."""
-        port = self._client.port
-        return lock_contenders(await self._queue(port).places(call_deadline(port, timeout), limit))
+        backend = self._client._backend
+        return lock_contenders(await run_async(self._queue(backend).places(call_deadline(backend, timeout), limit)))
 
     async def _take(self, options: AcquireOptions) -> A:
-        port = self._client.port
-        own = partial(self._guard, port, self.name, on_lost=self._on_lost)
-        return await self._queue(port).take(describe_caller(self._client), options, own)
+        backend = self._client._backend
+        own = partial(self._guard, backend, self.name, on_lost=self._on_lost)
+        return await run_async(self._queue(backend).take(describe_caller(self._client), options, own))
 
     async def _win(self, options: AcquireOptions) -> A:
         """Like `_take`. If it is too late, the error names the holder."""
@@ -289,7 +291,7 @@ class AsyncAcquirable(Contended, Generic[A]):
         return guard
 
 
-class AsyncLock(AsyncAcquirable[AsyncHeld]):
+class AsyncLock(AsyncAcquirable[AsyncGuard]):
     """A fair lock across processes: ``async with client.lock("stock") as held: ...``.
 
     Who asks first gets it first. It is not re-entrant; see `rlock`. Go's ``concurrency.Mutex`` and ``etcdctl lock`` of
@@ -314,7 +316,7 @@ class AsyncLock(AsyncAcquirable[AsyncHeld]):
         True
     """
 
-    _guard = AsyncHeld
+    _guard = AsyncGuard
 
-    def _queue(self, port: Port) -> WaitQueue:
-        return WaitQueue(port, lock_rules(self._key))
+    def _queue(self, backend: Backend) -> WaitQueue:
+        return WaitQueue(backend, lock_rules(self._key))

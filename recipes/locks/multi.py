@@ -10,15 +10,18 @@ from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeVar
 
+from coord._core.backend import Backend, Session
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout
+from coord._core.model import DEFAULT, KeyValue
 from coord.errors import CallTimeout, UsageError
-from coord.model import DEFAULT, KeyValue
 from coord.ops import Attribute, Compare, Relation, Txn
-from coord.port import Port, Session
-from coord.recipes._common import HasPort, Retrier, Seconds, Timeout, call_deadline
-from coord.recipes._guard import AsyncHeld, GuardBase
-from coord.recipes._keys import RESERVED, is_reserved
-from coord.recipes._names import encode_name
-from coord.recipes._wait_queue import (
+from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.guard import AsyncGuard, GuardBase
+from coord.recipes._base.keys import RESERVED, is_reserved
+from coord.recipes._base.names import encode_name
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import (
     AcquireOptions,
     Ownership,
     PlaceLost,
@@ -28,7 +31,7 @@ from coord.recipes._wait_queue import (
     lock_timeout,
     with_session,
 )
-from coord.recipes.lock import AsyncAcquirable, Contender, lock_contenders
+from coord.recipes.locks.lock import AsyncAcquirable, Contender, lock_contenders
 
 G = TypeVar("G")
 
@@ -61,14 +64,14 @@ class WaitQueues:
     """The queues of several names.
 
     Args:
-        port: The client.
+        backend: The client.
         names: Each once, in the order in which they are acquired.
     """
 
-    def __init__(self, port: Port, names: Sequence[bytes]) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, names: Sequence[bytes]) -> None:
+        self._backend = backend
         self._names = [name.decode("utf-8", "backslashreplace") for name in names]
-        self._queues = [WaitQueue(port, lock_rules(name)) for name in names]
+        self._queues = [WaitQueue(backend, lock_rules(name)) for name in names]
 
     async def take(self, value: bytes, options: AcquireOptions, own: Callable[[Sequence[Won]], G]) -> G:
         """Acquire all of them and return ``own(won)``. No key is left after any other exit.
@@ -81,7 +84,7 @@ class WaitQueues:
         """
         try:
             return await with_session(
-                self._port, options, lambda session: self._take_with(session, value, options, own)
+                self._backend, options, lambda session: self._take_with(session, value, options, own)
             )
         except CallTimeout as error:
             names = ", ".join(self._names)
@@ -96,14 +99,14 @@ class WaitQueues:
                 kept.append(await queue.take_with(session, value, options, _Kept))
             won = [Won(name, each.ownership) for name, each in zip(self._names, kept, strict=True)]
             if len(won) > 1:
-                await self._check(won, Retrier(self._port, options.deadline, session))
+                await self._check(won, Retrier(self._backend, options.deadline, session))
             session.check()
             owner = own(won)
             for each in won:
-                self._port.hold(each.ownership.ticket, owner)
+                self._backend.hold(each.ownership.ticket, owner)
             return owner
         except BaseException:
-            await self._port.withdraw(*(each.ownership.ticket for each in kept))
+            await self._backend.withdraw(*(each.ownership.ticket for each in kept))
             raise
 
     async def places(self, deadline: float | None, limit: int) -> list[KeyValue]:
@@ -120,7 +123,7 @@ class WaitQueues:
             raise PlaceLost
 
 
-class AllHeldBase(GuardBase):
+class MultiGuardBase(GuardBase):
     """A guard of several names. Its own key and fence are those of the last one."""
 
     __slots__ = ()
@@ -143,20 +146,20 @@ class AllHeldBase(GuardBase):
         return proof_of(self._won)
 
     async def _withdraw(self) -> bool:
-        return await self.port.withdraw(*(each.ownership.ticket for each in reversed(self._won)))
+        return await self.backend.withdraw(*(each.ownership.ticket for each in reversed(self._won)))
 
 
-class AsyncAllHeld(AllHeldBase, AsyncHeld):
+class AsyncMultiGuard(MultiGuardBase, AsyncGuard):
     """The guard of several names."""
 
     __slots__ = ("_won",)
 
     def __init__(
-        self, port: Port, name: str, won: Sequence[Won], on_lost: Callable[[Any], object] | None = None
+        self, backend: Backend, name: str, won: Sequence[Won], on_lost: Callable[[Any], object] | None = None
     ) -> None:
         self._won = won
         waited = sum(each.ownership.waited for each in won)
-        super().__init__(port, name, won[-1].ownership._replace(waited=waited), on_lost)
+        super().__init__(backend, name, won[-1].ownership._replace(waited=waited), on_lost)
 
 
 def proof_of(won: Sequence[Won]) -> tuple[Compare, ...]:
@@ -166,7 +169,7 @@ def proof_of(won: Sequence[Won]) -> tuple[Compare, ...]:
     )
 
 
-class AsyncLocks(AsyncAcquirable[AsyncAllHeld]):
+class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
     """Several names as one lock, all or none: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
 
     A name given twice counts once, and the order does not matter: two calls with the same names in another order do not
@@ -189,31 +192,33 @@ class AsyncLocks(AsyncAcquirable[AsyncAllHeld]):
         ['accounts/7', 'accounts/9'] None
     """
 
-    _guard = AsyncAllHeld
+    _guard = AsyncMultiGuard
 
     def __init__(
         self,
-        client: HasPort,
+        client: HasBackend,
         *names: str | bytes,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        on_lost: Callable[[AsyncAllHeld], object] | None = None,
+        on_lost: Callable[[AsyncMultiGuard], object] | None = None,
     ) -> None:
         self._names = in_order(names)
         super().__init__(client, b", ".join(self._names), ttl=ttl, timeout=timeout, on_lost=on_lost)
 
-    async def _take(self, options: AcquireOptions) -> AsyncAllHeld:
-        port = self._client.port
+    async def _take(self, options: AcquireOptions) -> AsyncMultiGuard:
+        backend = self._client._backend
 
-        def own(won: Sequence[Won]) -> AsyncAllHeld:
-            return AsyncAllHeld(port, self.name, won, self._on_lost)
+        def own(won: Sequence[Won]) -> AsyncMultiGuard:
+            return AsyncMultiGuard(backend, self.name, won, self._on_lost)
 
-        return await WaitQueues(port, self._names).take(describe_caller(self._client), options, own)
+        return await run_async(WaitQueues(backend, self._names).take(describe_caller(self._client), options, own))
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         """The contenders of the first name that somebody holds."""
-        port = self._client.port
-        return lock_contenders(await WaitQueues(port, self._names).places(call_deadline(port, timeout), limit))
+        backend = self._client._backend
+        return lock_contenders(
+            await run_async(WaitQueues(backend, self._names).places(call_deadline(backend, timeout), limit))
+        )
 
 
 def in_order(names: Sequence[str | bytes]) -> list[bytes]:

@@ -16,14 +16,16 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, TypeVar
 
+from coord._core.backend import Backend
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout
+from coord._core.model import DEFAULT, LeaseState
+from coord._core.waiting import async_acquire_lock, async_caller, async_mutex
 from coord.errors import LockLost, LockTimeout, UsageError
-from coord.model import DEFAULT, LeaseState
-from coord.port import Port
-from coord.recipes._common import HasPort, Seconds, Timeout
-from coord.recipes._guard import AsyncHeld, GuardBase
-from coord.recipes._wait_queue import AcquireOptions, Ownership, WaitQueue, describe_caller, lock_rules
-from coord.recipes.lock import AsyncAcquirable
-from coord.waiting import async_acquire_lock, async_caller, async_mutex
+from coord.recipes._base.client import HasBackend
+from coord.recipes._base.guard import AsyncGuard, GuardBase
+from coord.recipes._base.wait_queue import AcquireOptions, Ownership, WaitQueue, describe_caller, lock_rules
+from coord.recipes.locks.lock import AsyncAcquirable
 
 M = TypeVar("M")
 
@@ -86,7 +88,7 @@ class Holds:
     """What the owners of one client hold.
 
     Args:
-        lock: Held around every change.
+        lock: Guard around every change.
     """
 
     def __init__(self, lock: AbstractContextManager[object]) -> None:
@@ -154,24 +156,24 @@ class ReentrantBase(GuardBase):
         return True
 
 
-class AsyncReentrantHeld(ReentrantBase, AsyncHeld):
+class AsyncReentrantGuard(ReentrantBase, AsyncGuard):
     """The guard of a re-entrant lock."""
 
     __slots__ = ("_hold",)
 
-    def __init__(self, port: Port, name: str, hold: SharedHold, on_lost: Callable[[Any], object] | None) -> None:
+    def __init__(self, backend: Backend, name: str, hold: SharedHold, on_lost: Callable[[Any], object] | None) -> None:
         self._hold = hold
         ownership = hold.ownership._replace(waited=0.0) if hold.depth else hold.ownership
-        super().__init__(port, name, ownership, on_lost)
+        super().__init__(backend, name, ownership, on_lost)
 
 
 _holds: weakref.WeakKeyDictionary[object, Holds] = weakref.WeakKeyDictionary()
-"""By port."""
+"""By backend."""
 
 os.register_at_fork(after_in_child=_holds.clear)  # a child holds nothing, and its copies may be locked
 
 
-class AsyncRLock(AsyncAcquirable[AsyncReentrantHeld]):
+class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):
     """A lock that its owner may acquire again while it holds it: ``async with client.rlock("stock"): ...``.
 
     The owner is the calling thread or task, or `owner`. Each acquire returns a guard of its own, with the same fencing
@@ -199,13 +201,13 @@ class AsyncRLock(AsyncAcquirable[AsyncReentrantHeld]):
 
     def __init__(
         self,
-        client: HasPort,
+        client: HasBackend,
         name: str | bytes,
         *,
         owner: str | None = None,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        on_lost: Callable[[AsyncReentrantHeld], object] | None = None,
+        on_lost: Callable[[AsyncReentrantGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
         if owner is not None and (not isinstance(owner, str) or not owner):
@@ -219,22 +221,22 @@ class AsyncRLock(AsyncAcquirable[AsyncReentrantHeld]):
     def _caller(self) -> Hashable:
         return self._owner or async_caller()
 
-    def _queue(self, port: Port) -> WaitQueue:
-        return WaitQueue(port, lock_rules(self._key))
+    def _queue(self, backend: Backend) -> WaitQueue:
+        return WaitQueue(backend, lock_rules(self._key))
 
-    async def _take(self, options: AcquireOptions) -> AsyncReentrantHeld:
-        port = self._client.port
-        holds = _holds.get(port) or _holds.setdefault(port, Holds(threading.RLock()))
+    async def _take(self, options: AcquireOptions) -> AsyncReentrantGuard:
+        backend = self._client._backend
+        holds = _holds.get(backend) or _holds.setdefault(backend, Holds(threading.RLock()))
         owner = (self._key, self._caller())
         gate = holds.gate(owner, async_mutex)
-        left = None if options.deadline is None else max(0.0, options.deadline - port.now())
+        left = None if options.deadline is None else max(0.0, options.deadline - backend.now())
         if not await async_acquire_lock(gate, left if options.wait else 0.0):
             raise LockTimeout(f"another call of its owner waits for {self.name!r}", name=self.name)
         try:
-            acquire = partial(self._queue(port).take, describe_caller(self._client, self._owner), options)
+            acquire = partial(self._queue(backend).take, describe_caller(self._client, self._owner), options)
             while True:
-                hold = await holds.find_or_take(owner, acquire)
-                guard = AsyncReentrantHeld(port, self.name, hold, self._on_lost)
+                hold = await run_async(holds.find_or_take(owner, acquire))
+                guard = AsyncReentrantGuard(backend, self.name, hold, self._on_lost)
                 if hold.join(guard):
                     return guard
         finally:

@@ -10,35 +10,37 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from coord.model import DEFAULT
-from coord.port import Port
-from coord.recipes._common import HasPort, Seconds, Timeout, call_deadline
-from coord.recipes._guard import AsyncHeld
-from coord.recipes._wait_queue import WaitQueue, reader_rules, writer_rules
-from coord.recipes.lock import AsyncLock, Contender, rwlock_contenders
+from coord._core.backend import Backend
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout
+from coord._core.model import DEFAULT
+from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.wait_queue import WaitQueue, reader_rules, writer_rules
+from coord.recipes.locks.lock import AsyncLock, Contender, rwlock_contenders
 
 
 class _AsyncSide(AsyncLock):
     """One side of a read/write lock. Its contenders are those of both sides."""
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
-        port = self._client.port
-        everybody = WaitQueue(port, writer_rules(self._key))
-        return rwlock_contenders(self._key, await everybody.places(call_deadline(port, timeout), limit))
+        backend = self._client._backend
+        everybody = WaitQueue(backend, writer_rules(self._key))
+        return rwlock_contenders(self._key, await run_async(everybody.places(call_deadline(backend, timeout), limit)))
 
 
 class AsyncReadLock(_AsyncSide):
     """The read side: held by any number of readers together, while there is no writer."""
 
-    def _queue(self, port: Port) -> WaitQueue:
-        return WaitQueue(port, reader_rules(self._key))
+    def _queue(self, backend: Backend) -> WaitQueue:
+        return WaitQueue(backend, reader_rules(self._key))
 
 
 class AsyncWriteLock(_AsyncSide):
     """The write side: held by one writer alone."""
 
-    def _queue(self, port: Port) -> WaitQueue:
-        return WaitQueue(port, writer_rules(self._key))
+    def _queue(self, backend: Backend) -> WaitQueue:
+        return WaitQueue(backend, writer_rules(self._key))
 
 
 class AsyncRWLock:
@@ -69,12 +71,12 @@ class AsyncRWLock:
 
     def __init__(
         self,
-        client: HasPort,
+        client: HasBackend,
         name: str | bytes,
         *,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        on_lost: Callable[[AsyncHeld], object] | None = None,
+        on_lost: Callable[[AsyncGuard], object] | None = None,
     ) -> None:
         self._read = AsyncReadLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
         self._write = AsyncWriteLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)

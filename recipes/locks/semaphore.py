@@ -17,15 +17,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from coord._core.backend import Backend, Ticket, WatchTarget
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout
+from coord._core.model import DEFAULT, KeyValue, TxnResult
 from coord.errors import UsageError
-from coord.model import DEFAULT, KeyValue, TxnResult
 from coord.ops import Attribute, Compare, Get, Order, Put, Relation, Target, Txn, missing
-from coord.port import Port, Ticket, WatchTarget
-from coord.recipes._common import HasPort, Retrier, Seconds, Timeout, call_deadline
-from coord.recipes._guard import AsyncHeld
-from coord.recipes._keys import permit_count_of
-from coord.recipes._wait_queue import AcquireOptions, PlaceLost, WaitQueue, check_place, permit_rules
-from coord.recipes.lock import AsyncAcquirable, Contender, semaphore_contenders
+from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.keys import permit_count_of
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, WaitQueue, check_place, permit_rules
+from coord.recipes.locks.lock import AsyncAcquirable, Contender, semaphore_contenders
 
 MOST_PERMITS: Final = 10_000  # a waiter reads as many keys
 
@@ -34,13 +37,13 @@ class PermitQueue(WaitQueue):
     """The queue for the permits of one name.
 
     Args:
-        port: The client.
+        backend: The client.
         name: Name of the semaphore.
         permits: How many permits the caller expects.
     """
 
-    def __init__(self, port: Port, name: bytes, permits: int) -> None:
-        super().__init__(port, permit_rules(name))
+    def __init__(self, backend: Backend, name: bytes, permits: int) -> None:
+        super().__init__(backend, permit_rules(name))
         self._permits = permits
         self._count_key = permit_count_of(name)
 
@@ -156,18 +159,18 @@ class PermitQueue(WaitQueue):
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         places = await self.places(deadline, limit)
-        stored = (await self._port.range(Get(self._count_key), deadline=deadline)).first
+        stored = (await self._backend.range(Get(self._count_key), deadline=deadline)).first
         return places, (0 if stored is None else parse_count(stored.value)) or self._permits
 
 
-async def resize(port: Port, name: bytes, permits: int, deadline: float | None) -> None:
+async def resize(backend: Backend, name: bytes, permits: int, deadline: float | None) -> None:
     """Change the number of permits. Who holds one keeps it.
 
     Raises:
         CallTimeout: If it was not answered in time; it may have been carried out.
         RequestRefused, HistoryLost, ClosedError.
     """
-    retrier, key, number = Retrier(port, deadline), permit_count_of(name), b"%d" % permits
+    retrier, key, number = Retrier(backend, deadline), permit_count_of(name), b"%d" % permits
     while True:
         found = (await retrier.read(Get(key))).first
         if found is not None and found.value == number:
@@ -183,7 +186,7 @@ def parse_count(value: bytes) -> int:
     return int(value) if value.isdigit() and len(value) < 10 else 0
 
 
-class AsyncPermit(AsyncHeld):
+class AsyncPermit(AsyncGuard):
     """The guard of a permit."""
 
     __slots__ = ()
@@ -220,11 +223,11 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
 
     def __init__(
         self,
-        client: HasPort,
+        client: HasBackend,
         name: str | bytes,
         permits: int,
         *,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncPermit], object] | None = None,
     ) -> None:
@@ -249,16 +252,16 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
             CallTimeout: If it was not answered in time; it may have been carried out.
             RequestRefused, HistoryLost, ClosedError.
         """
-        port = self._client.port
-        await resize(port, self._key, _checked(permits), call_deadline(port, timeout))
+        backend = self._client._backend
+        await run_async(resize(backend, self._key, _checked(permits), call_deadline(backend, timeout)))
         self._permits = permits
 
-    def _queue(self, port: Port) -> PermitQueue:
-        return PermitQueue(port, self._key, self._permits)
+    def _queue(self, backend: Backend) -> PermitQueue:
+        return PermitQueue(backend, self._key, self._permits)
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
-        port = self._client.port
-        places, permits = await self._queue(port).holding(call_deadline(port, timeout), limit)
+        backend = self._client._backend
+        places, permits = await run_async(self._queue(backend).holding(call_deadline(backend, timeout), limit))
         return semaphore_contenders(places, permits)
 
 

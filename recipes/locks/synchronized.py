@@ -6,25 +6,26 @@ import functools
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, ParamSpec, TypeVar
 
-from coord.callables import async_call, async_check_function, parameters
+from coord._core.callables import async_call, async_check_function, parameters
+from coord._core.durations import Duration, Timeout
+from coord._core.model import DEFAULT
 from coord.errors import UsageError
-from coord.model import DEFAULT
-from coord.recipes._common import HasPort, Seconds, Timeout
-from coord.recipes._guard import AsyncHeld
-from coord.recipes._names import CallName
-from coord.recipes.lock import AsyncLock
+from coord.recipes._base.client import HasBackend
+from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.names import CallName
+from coord.recipes.locks.lock import AsyncLock
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
 def async_synchronized(
-    client: HasPort,
+    client: HasBackend,
     name: str | bytes,
     *,
-    ttl: Seconds = 10,
+    ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
-    on_lost: Callable[[AsyncHeld], object] | None = None,
+    on_lost: Callable[[AsyncGuard], object] | None = None,
     guard: str | None = None,
 ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
     """Run a function under a lock, so that one call runs at a time: ``@client.synchronized("nightly")``.

@@ -1,8 +1,8 @@
 """Monitors: events of members that join a party, change, leave or vanish, in the order in which they happened.
 
-A member that leaves marks its key before it deletes it (see `coord.recipes.party`). So a monitor can tell a member that
-left from one whose lease ended. If neither was seen, because the store compacted this time, it reports the member as
-missed.
+A member that leaves marks its key before it deletes it (see `coord.recipes.membership.party`). So a monitor can tell a
+member that left from one whose lease ended. If neither was seen, because the store compacted this time, it reports the
+member as missed.
 """
 
 from __future__ import annotations
@@ -14,15 +14,18 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coord.callables import async_call, async_check_callback
+from coord._core.backend import Backend
+from coord._core.callables import async_call, async_check_callback
+from coord._core.coroutines import run_async
+from coord._core.durations import Timeout
+from coord._core.model import DEFAULT, KeyValue, WatchEvent
+from coord._core.model import EventKind as StoreEvent
 from coord.errors import UsageError
-from coord.model import DEFAULT, Event, KeyValue
-from coord.model import EventKind as StoreEvent
-from coord.port import Port
-from coord.recipes._common import HasPrograms, Timeout, ended_itself
-from coord.recipes._live_view import AsyncOpenable
-from coord.recipes._roster import by_age
-from coord.recipes.party import Member, MembersBase, MembersFollower, Seen, party_prefix
+from coord.recipes._base.client import RecipeClient
+from coord.recipes._base.failures import ended_itself
+from coord.recipes._base.live_view import AsyncOpenable
+from coord.recipes._base.roster import by_age
+from coord.recipes.membership.party import Member, MembersBase, MembersFollower, Seen, party_prefix
 
 logger = logging.getLogger("coord.membership")
 
@@ -140,7 +143,7 @@ class MonitoredMembers(MembersBase[MonitorEvent]):
         self._deleted = set()
         return super().replace(items, revision)
 
-    def apply(self, events: Iterable[Event], revision: int) -> list[MonitorEvent]:
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[MonitorEvent]:
         """Apply the events of one revision. Returns what happened."""
         events = list(events)
         self._deleted = {event.item.key for event in events if event.kind is StoreEvent.DELETE}
@@ -185,12 +188,14 @@ OnEvent = Callable[[MonitorEvent], Any]
 class MonitorFollower(MembersFollower[MonitorEvent]):
     """Follows a party, and calls `on_event` with each event before it waits for the next ones."""
 
-    def __init__(self, port: Port, party: str, detector: MassExpiryDetector, on_event: OnEvent | None = None) -> None:
+    def __init__(
+        self, backend: Backend, party: str, detector: MassExpiryDetector, on_event: OnEvent | None = None
+    ) -> None:
         self._on_event = on_event
-        super().__init__(port, party, MonitoredMembers(detector, self._now))
+        super().__init__(backend, party, MonitoredMembers(detector, self._now))
 
     def _now(self) -> float:
-        return self._port.now()  # `move` may have replaced the port.
+        return self._backend.now()  # `move` may have replaced the backend.
 
     async def next(self, deadline: float | None) -> list[MonitorEvent]:
         """Wait for the next events, and call `on_event` with each. See `RangeFollower.next`."""
@@ -236,7 +241,7 @@ class AsyncMonitor(AsyncOpenable[MonitorEvent, Seen]):
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         party: str,
         *,
         on_event: OnEvent | None = None,
@@ -271,7 +276,7 @@ class AsyncMonitor(AsyncOpenable[MonitorEvent, Seen]):
         return f"the monitor of {self._party!r}"
 
     def _follow(self) -> MonitorFollower:
-        return MonitorFollower(self._client.port, self._party, MassExpiryDetector(self._mass), self._on_event)
+        return MonitorFollower(self._client._backend, self._party, MassExpiryDetector(self._mass), self._on_event)
 
     async def events(self) -> AsyncIterator[MonitorEvent]:
         """Iterate over all events, beginning with the current members.
@@ -280,9 +285,9 @@ class AsyncMonitor(AsyncOpenable[MonitorEvent, Seen]):
             RequestRefused: If the client may not read the party.
             ClosedError: If the client was closed.
         """
-        with closing(MonitorFollower(self._client.port, self._party, MassExpiryDetector(self._mass))) as follower:
+        with closing(MonitorFollower(self._client._backend, self._party, MassExpiryDetector(self._mass))) as follower:
             while True:
-                for event in await follower.next(None):
+                for event in await run_async(follower.next(None)):
                     yield event
 
     __contains__ = None  # `in` would fall back to iterating, and consume the items

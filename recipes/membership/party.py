@@ -2,8 +2,8 @@
 
 A member is a key, ``coord/parties/<party>/<id>``, attached to its client's lease. The store does not say why a key was
 deleted. So a member that leaves first marks its value with ``leaving``, and the key is deleted only after that was
-acknowledged. A key that is deleted without this mark was deleted with its lease. `coord.recipes.monitor` reports the
-difference.
+acknowledged. A key that is deleted without this mark was deleted with its lease. `coord.recipes.membership.monitor`
+reports the difference.
 
 If a member's lease is lost, the client creates the key again under a new lease.
 """
@@ -21,17 +21,27 @@ from functools import partial
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
+from coord._core.backend import Backend
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout, waits
+from coord._core.keys import prefix_end
+from coord._core.model import DEFAULT, Default, KeyValue
 from coord.errors import CallTimeout, UsageError
-from coord.keys import prefix_end
-from coord.model import DEFAULT, Default, KeyValue
-from coord.port import Port
-from coord.recipes._common import PARSE_ERRORS, HasPrograms, Seconds, Timeout, call_deadline, waits
-from coord.recipes._frozen import freeze_fields
-from coord.recipes._kept_entry import AsyncKeptEntry
-from coord.recipes._keys import quoted
-from coord.recipes._live_view import AsyncLiveView, RangeFollower
-from coord.recipes._roster import ChangeKind, RangeMirror, RangeSnapshot, RangeState, changed_pairs, membership_changes
-from coord.recipes.register import checked_metadata
+from coord.recipes._base.client import RecipeClient, call_deadline
+from coord.recipes._base.ephemeral import AsyncKeptEntry
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.frozen import freeze_fields
+from coord.recipes._base.keys import quoted
+from coord.recipes._base.live_view import AsyncLiveView, RangeFollower
+from coord.recipes._base.roster import (
+    ChangeKind,
+    RangeMirror,
+    RangeSnapshot,
+    RangeState,
+    changed_pairs,
+    membership_changes,
+)
+from coord.recipes.registry.register import checked_metadata
 
 logger = logging.getLogger("coord.membership")
 C = TypeVar("C")
@@ -185,10 +195,10 @@ def _metadata(member: Member) -> object:
 class MembersFollower(RangeFollower[C]):
     """Follows the members of a party. Used by one program at a time."""
 
-    def __init__(self, port: Port, party: str, members: MembersBase[C]) -> None:
+    def __init__(self, backend: Backend, party: str, members: MembersBase[C]) -> None:
         start = party_prefix(party)
         self.members = members
-        super().__init__(port, start, prefix_end(start), members, f"the members of {party!r}")
+        super().__init__(backend, start, prefix_end(start), members, f"the members of {party!r}")
 
     @property
     def seen(self) -> Seen:
@@ -230,7 +240,7 @@ class AsyncMembership(AsyncKeptEntry[Member]):
             CallTimeout: If it was not stored in time. The client keeps trying.
             RequestRefused, ClosedError: If the request fails for good.
         """
-        return await self._replace(lambda current: new_member(current.party, metadata, current.id), timeout)
+        return await run_async(self._replace(lambda current: new_member(current.party, metadata, current.id), timeout))
 
     async def leave(self) -> None:
         """Leave the party. Can be called again.
@@ -264,7 +274,7 @@ class AsyncParty(AsyncLiveView[Change, Seen]):
         [{'role': 'x'}]
     """
 
-    def __init__(self, client: HasPrograms, name: str, *, timeout: Timeout = DEFAULT) -> None:
+    def __init__(self, client: RecipeClient, name: str, *, timeout: Timeout = DEFAULT) -> None:
         party_prefix(name)  # checks the name
         self._name = name
         super().__init__(client, timeout)
@@ -296,7 +306,7 @@ class AsyncParty(AsyncLiveView[Change, Seen]):
         return f"the members of {self._name!r}"
 
     def _follow(self) -> MembersFollower[Change]:
-        return MembersFollower(self._client.port, self._name, Members())
+        return MembersFollower(self._client._backend, self._name, Members())
 
     def _differences(self, before: Seen | None, after: Seen) -> list[Change]:
         return differences(before or NOBODY, after)
@@ -305,7 +315,7 @@ class AsyncParty(AsyncLiveView[Change, Seen]):
         self,
         metadata: Mapping[str, str] | None = None,
         *,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         id: str | None = None,  # noqa: A002  # the name of the attribute
         timeout: Timeout = DEFAULT,
     ) -> AsyncMembership:
@@ -324,7 +334,7 @@ class AsyncParty(AsyncLiveView[Change, Seen]):
             CallTimeout: If the member was not stored in time. It is not in the party then.
             RequestRefused, ClosedError: If the request fails for good.
         """
-        return AsyncMembership(self._client, new_member(self._name, metadata, id), ttl, timeout).keep()
+        return AsyncMembership(self._client, new_member(self._name, metadata, id), ttl, timeout)
 
     async def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[Member, ...]:
         """Wait until the party has a number of members, and return them, oldest first. The party need not be open.
@@ -340,14 +350,14 @@ class AsyncParty(AsyncLiveView[Change, Seen]):
         """
         if isinstance(count, bool) or not isinstance(count, int) or count < 0:
             raise UsageError(f"count must be an integer from 0, not {count!r}")
-        deadline = call_deadline(self._client.port, None if isinstance(timeout, Default) else timeout)
+        deadline = call_deadline(self._client._backend, None if isinstance(timeout, Default) else timeout)
         with closing(self._follow()) as follower:
             try:
-                await follower.next(deadline)
+                await run_async(follower.next(deadline))
                 while len(follower.seen.known) < count:
                     if not waits(timeout):
                         raise CallTimeout("there are fewer members")
-                    await follower.next(deadline)
+                    await run_async(follower.next(deadline))
             except CallTimeout as late:
                 found = len(follower.seen.known)
                 raise CallTimeout(f"{found} of {count} members of {self._name!r} were there in time") from late

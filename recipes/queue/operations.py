@@ -4,7 +4,7 @@
 raises that count. So it can be sent again after a lost answer, and a copy that arrives late does nothing: the job is
 put once, even if it was taken and done before the producer asked again.
 
-**Taking.** One transaction takes the first job (see `coord.recipes._queue_keys`) and creates a *claim*, a key on the
+**Taking.** One transaction takes the first job (see `coord.recipes.queue.storage`) and creates a *claim*, a key on the
 consumer's lease. If there is no job, the consumer joins a queue of waiting consumers, like the waiters of a lock. Only
 the first of them watches for jobs, so a new job wakes one consumer, however many wait. That one takes the job and
 leaves, and the next one watches. Nobody polls: the first waits for an event, or until a delayed job is due.
@@ -25,6 +25,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
 
+from coord._core.backend import Backend, Session, Ticket, WatchTarget
+from coord._core.model import EventKind, KeyValue, RangeResult, TxnResult, WatchBatch, WatchEvent
 from coord.errors import (
     CallTimeout,
     Compacted,
@@ -35,11 +37,11 @@ from coord.errors import (
     QueueEmpty,
     QueueFull,
 )
-from coord.model import Event, EventKind, KeyValue, RangeResult, TxnResult, WatchBatch
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing
-from coord.port import Port, Session, Ticket, WatchTarget
-from coord.recipes._common import PARSE_ERRORS, SHUTDOWN, Retrier
-from coord.recipes._queue_keys import (
+from coord.recipes._base.failures import PARSE_ERRORS, SHUTDOWN
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import AcquireOptions, Ownership, PlaceLost, WaitQueue, election_rules, with_session
+from coord.recipes.queue.storage import (
     DEFAULT_PRIORITY,
     Content,
     HeadPage,
@@ -54,7 +56,6 @@ from coord.recipes._queue_keys import (
     parse_entry,
     parse_ready,
 )
-from coord.recipes._wait_queue import AcquireOptions, Ownership, PlaceLost, WaitQueue, election_rules, with_session
 
 logger = logging.getLogger("coord.queue")
 J = TypeVar("J")
@@ -135,7 +136,7 @@ class Producer:
     """Puts jobs into one queue. Threads and tasks may share it.
 
     Args:
-        port: Sends the requests.
+        backend: Sends the requests.
         keys: Keys of the queue.
         wall: Returns the seconds of the wall clock.
         capacity: Maximum number of jobs, not counting dead ones; None for no limit.
@@ -144,19 +145,19 @@ class Producer:
 
     def __init__(
         self,
-        port: Port,
+        backend: Backend,
         keys: QueueKeys,
         wall: Callable[[], float],
         *,
         capacity: int | None = None,
         window: float = DEDUP_SECONDS,
     ) -> None:
-        self._port = port
+        self._backend = backend
         self._keys = keys
         self._wall = wall
         self._capacity = capacity
         self._window = window
-        self._waiting = WaitQueue(port, election_rules(keys.producer_queue))
+        self._waiting = WaitQueue(backend, election_rules(keys.producer_queue))
         self._idle_counters: list[PutCounter] = []
 
     async def put(self, job: NewJob, options: AcquireOptions) -> str:
@@ -170,30 +171,30 @@ class Producer:
             HistoryLost, ForkedError, RequestRefused, ClosedError.
         """
         if self._capacity is None:
-            return await with_session(self._port, options, lambda session: self._put(session, job, options, ()))
-        return await with_session(self._port, options, lambda session: self._put_when_room(session, job, options))
+            return await with_session(self._backend, options, lambda session: self._put(session, job, options, ()))
+        return await with_session(self._backend, options, lambda session: self._put_when_room(session, job, options))
 
     async def _put_when_room(self, session: Session, job: NewJob, options: AcquireOptions) -> str:
         """Wait for room, then put. Only the first waiting producer does so, and so the capacity is never exceeded."""
         if job.key is not None:
             # A duplicate needs no room: the job that fills the queue may be the very one that was put before.
-            retrier = Retrier(self._port, options.deadline, session)
+            retrier = Retrier(self._backend, options.deadline, session)
             duplicate = self._job_put_before((await retrier.read(Get(self._keys.dedup_key(job.key)))).first)
             if duplicate is not None:
                 return duplicate
         if not options.wait:
             # "Do not wait" means for room. Other producers that put at this moment are soon done, and are waited for.
-            await self._wait_for_room(Retrier(self._port, options.deadline, session), options)
+            await self._wait_for_room(Retrier(self._backend, options.deadline, session), options)
         try:
             first = await self._waiting.take_with(session, b"", options._replace(wait=True), _FirstPlace)
         except (LockTimeout, CallTimeout) as late:
             raise self._full() from late.__cause__
         try:
-            await self._wait_for_room(Retrier(self._port, options.deadline, session), options)
+            await self._wait_for_room(Retrier(self._backend, options.deadline, session), options)
             still_first = Compare(first.place.ticket.key, Attribute.CREATE, Relation.EQUAL, first.place.fence)
             return await self._put(session, job, options, (still_first,))
         finally:
-            await self._port.withdraw(first.place.ticket)
+            await self._backend.withdraw(first.place.ticket)
 
     async def _wait_for_room(self, retrier: Retrier, options: AcquireOptions) -> None:
         keys = self._keys
@@ -205,7 +206,7 @@ class Producer:
                 return
             if not options.wait:
                 raise self._full()
-            watch = self._port.watch(targets, from_revision=counted.header.revision + 1)
+            watch = self._backend.watch(targets, from_revision=counted.header.revision + 1)
             try:
                 await watch.next(deadline=options.deadline, session=retrier.session)
             except Compacted:
@@ -222,14 +223,14 @@ class Producer:
         self, session: Session, job: NewJob, options: AcquireOptions, conditions: tuple[Compare, ...]
     ) -> str:
         counter = await self._get_counter(session, options)
-        retrier = Retrier(self._port, options.deadline, session)
-        if self._port.now() - counter.revision_at > RECENT_SECONDS:
-            sent_at = self._port.now()
+        retrier = Retrier(self._backend, options.deadline, session)
+        if self._backend.now() - counter.revision_at > RECENT_SECONDS:
+            sent_at = self._backend.now()
             current = await retrier.read(Get(counter.ticket.key, keys_only=True))
             counter.set_revision(current.header.revision, sent_at)
         expired: KeyValue | None = None  # the deduplication key, if it is there and has expired
         while True:
-            sent_at, job_id = self._port.now(), counter.next_id
+            sent_at, job_id = self._backend.now(), counter.next_id
             result, repeated = await retrier.resolve(self._request(counter, job, conditions, expired))
             if result.succeeded or _counted(result, counter.count + 1):
                 counter.count += 1
@@ -267,18 +268,18 @@ class Producer:
                 break
             if counter.ticket.session is session:
                 return counter
-        ticket = self._port.ticket(session, self._keys.put_counters)
+        ticket = self._backend.ticket(session, self._keys.put_counters)
         try:
             counter = PutCounter(ticket)
-            sent_at = self._port.now()
-            created = await Retrier(self._port, options.deadline, session).claim(
+            sent_at = self._backend.now()
+            created = await Retrier(self._backend, options.deadline, session).claim(
                 ticket, Txn((missing(ticket.key),), (Put(ticket.key, b"0", session.lease),))
             )
             counter.set_revision(created.header.revision, sent_at)
-            self._port.hold(ticket, counter)
+            self._backend.hold(ticket, counter)
             return counter
         except BaseException:
-            await self._port.withdraw(ticket)
+            await self._backend.withdraw(ticket)
             raise
 
     def _request(
@@ -360,19 +361,19 @@ class Consumer:
     """Takes jobs from one queue. Threads and tasks may share it.
 
     Args:
-        port: Sends the requests.
+        backend: Sends the requests.
         head: Reads the head of the queue.
         max_tries: How often a job may be taken before it is dead; None for no limit.
         wall: Returns the seconds of the wall clock. Only due times are compared with it.
     """
 
-    def __init__(self, port: Port, head: QueueHead, max_tries: int | None, wall: Callable[[], float]) -> None:
-        self._port = port
+    def __init__(self, backend: Backend, head: QueueHead, max_tries: int | None, wall: Callable[[], float]) -> None:
+        self._backend = backend
         self._head = head
         self.keys: Final = head.keys
         self.maintenance: Final = QueueMaintenance(head, max_tries)
         self._wall = wall
-        self._waiting = WaitQueue(port, election_rules(head.keys.consumer_queue))
+        self._waiting = WaitQueue(backend, election_rules(head.keys.consumer_queue))
         self._last_page: HeadPage | None = None  # may be outdated; transactions compare what matters
         self._claiming: set[bytes] = set()  # keys of the tickets whose `take` has sent a claim
 
@@ -388,11 +389,11 @@ class Consumer:
             LeaseLost: If the session was closed, or the cluster's history was lost.
             HistoryLost, ForkedError, RequestRefused, ClosedError.
         """
-        return await with_session(self._port, options, lambda session: self._take_with(session, options, make))
+        return await with_session(self._backend, options, lambda session: self._take_with(session, options, make))
 
     async def _take_with(self, session: Session, options: AcquireOptions, make: Callable[[ClaimedJob], J]) -> J:
-        ticket = self._port.ticket(session, self.keys.claims)
-        retrier = Retrier(self._port, options.deadline, session)
+        ticket = self._backend.ticket(session, self.keys.claims)
+        retrier = Retrier(self._backend, options.deadline, session)
         try:
             claimed = await self._take_available(ticket, self._last_page, retrier)
             if not isinstance(claimed, ClaimedJob):
@@ -401,27 +402,27 @@ class Consumer:
                 claimed = await self._wait_for_job(ticket, options)
             session.check()
             job = make(claimed)
-            self._port.hold(ticket, job)
+            self._backend.hold(ticket, job)
             return job
         except BaseException as error:
             try:
                 if isinstance(error, SHUTDOWN) and ticket.key in self._claiming:
                     await self._undo_claim(ticket)
             finally:
-                await self._port.withdraw(ticket)
+                await self._backend.withdraw(ticket)
             raise
         finally:
             self._claiming.discard(ticket.key)
 
     async def _undo_claim(self, ticket: Ticket) -> None:
         """Return the job that an interrupted `take` may have claimed, so that the try does not count."""
-        retrier = Retrier(self._port, self._port.now() + UNDO_SECONDS, ticket.session)
+        retrier = Retrier(self._backend, self._backend.now() + UNDO_SECONDS, ticket.session)
         try:
             # Deleting a key that never exists makes this a write, which is applied after a claim still in progress.
             found = await retrier.txn(Txn(then=(Get(ticket.key), Delete(ticket.key + b"/"))))
             claimed = await self._taken_before(ticket, found, retrier)
             if claimed is not None:
-                completion = JobCompletion(self._port, self.maintenance, claimed, self._wall)
+                completion = JobCompletion(self._backend, self.maintenance, claimed, self._wall)
                 await completion.nack(0, "", retrier.deadline, counts=False)
         except (CoordError, PlaceLost) as error:
             logger.debug("an interrupted take from the queue %r may count as a try: %r", self.keys.queue, error)
@@ -507,21 +508,21 @@ class Consumer:
             raise self._empty() from late.__cause__
         try:
             session = first.place.ticket.session
-            retrier = Retrier(self._port, options.deadline, session)
+            retrier = Retrier(self._backend, options.deadline, session)
             taken = await self._take_available(ticket, None, retrier)
             while not isinstance(taken, ClaimedJob):
                 page = await self._wait_for_change(taken, session, options)
                 taken = await self._take_available(ticket, page, retrier)
             return taken
         finally:
-            await self._port.withdraw(first.place.ticket)
+            await self._backend.withdraw(first.place.ticket)
 
     async def _wait_for_change(self, page: HeadPage, session: Session, options: AcquireOptions) -> HeadPage | None:
         """Wait until there may be a job. Returns the page with it if the events tell enough, otherwise None."""
         targets = [WatchTarget(*all_of(prefix), deletes=False) for prefix in (self.keys.ready, self.keys.delayed)]
         targets.append(WatchTarget(*all_of(self.keys.taken), puts=False))
         targets.extend(WatchTarget(key, deletes=False) for key in self._head.watched_keys)
-        watch = self._port.watch(targets, from_revision=page.revision + 1)
+        watch = self._backend.watch(targets, from_revision=page.revision + 1)
         first_due = page.first_due
         try:
             while True:
@@ -531,7 +532,7 @@ class Consumer:
                 except Compacted:
                     return None
                 except CallTimeout as late:
-                    if options.deadline is not None and self._port.now() >= options.deadline:
+                    if options.deadline is not None and self._backend.now() >= options.deadline:
                         raise self._empty() from late.__cause__
                     return None  # A delayed job is due.
                 puts = [event.item.key for event in batch.events if event.kind is EventKind.PUT]
@@ -551,10 +552,10 @@ class Consumer:
         """The deadline, or the instant at which the first delayed job is due if that is earlier."""
         if first_due is None:
             return deadline
-        until = self._port.now() + max(0.0, first_due / 1000 - self._wall()) + DUE_MARGIN_SECONDS
+        until = self._backend.now() + max(0.0, first_due / 1000 - self._wall()) + DUE_MARGIN_SECONDS
         return until if deadline is None else min(until, deadline)
 
-    def _page_with(self, page: HeadPage, ready: list[Event], revision: int) -> HeadPage | None:
+    def _page_with(self, page: HeadPage, ready: list[WatchEvent], revision: int) -> HeadPage | None:
         """The page of an empty queue after these jobs became ready; None if it must be read to know the first one."""
         item = ready[0].item
         entry = parse_ready(self.keys, item)
@@ -576,25 +577,25 @@ class JobCompletion:
     """Completes one job, or returns it to the queue.
 
     Args:
-        port: Sends the requests.
+        backend: Sends the requests.
         maintenance: Decides where a job goes that returns.
         claimed: The job.
         wall: Returns the seconds of the wall clock.
         hold: Seconds for which the consumer may have the job; None for as long as it lives.
 
     Attributes:
-        hold_until: Instant of the port's clock until which the consumer may have the job.
+        hold_until: Instant of the backend's clock until which the consumer may have the job.
     """
 
     def __init__(
         self,
-        port: Port,
+        backend: Backend,
         maintenance: QueueMaintenance,
         claimed: ClaimedJob,
         wall: Callable[[], float],
         hold: float | None = None,
     ) -> None:
-        self._port = port
+        self._backend = backend
         self._keys = maintenance.keys
         self._maintenance = maintenance
         self._wall = wall
@@ -648,9 +649,9 @@ class JobCompletion:
             (Delete(ticket.key), Delete(self._keys.taken_key(job)), *ops),
             (Get(self._keys.job_key(job), keys_only=True),),
         )
-        sent = self._port.now()
+        sent = self._backend.now()
         try:
-            result, repeated = await Retrier(self._port, deadline, ticket.session).resolve(request)
+            result, repeated = await Retrier(self._backend, deadline, ticket.session).resolve(request)
         except LeaseLost:
             return False
         except OutcomeUnknown:
@@ -658,7 +659,7 @@ class JobCompletion:
             raise
         done = result.succeeded or ((repeated or action in self._unanswered) and is_done(result.range(0)))
         if done:
-            self._port.spent(ticket, sent=sent)
+            self._backend.spent(ticket, sent=sent)
         return done
 
 

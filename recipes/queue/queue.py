@@ -4,8 +4,8 @@ A job is put once, and done at least once. One consumer has it at a time. It lea
 acknowledges it; if the consumer dies or gives it back, it returns to its old place and another consumer takes it.
 
 All kinds of queues store jobs in the same way below ``coord/queues/<name>/``, so a plain queue may take what was put
-with a priority or a delay. `coord.recipes._queue_keys` describes the keys and how the first job is found,
-`coord.recipes._queue_programs` how jobs are put, taken and completed. This module has the classes that users see.
+with a priority or a delay. `coord.recipes.queue.storage` describes the keys and how the first job is found,
+`coord.recipes.queue.operations` how jobs are put, taken and completed. This module has the classes that users see.
 """
 
 from __future__ import annotations
@@ -21,26 +21,29 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from coord import events
-from coord.callables import async_check_callback
+from coord._core.backend import Backend
+from coord._core.callables import async_check_callback
+from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
+from coord._core.keys import to_bytes
+from coord._core.model import DEFAULT, Default, LeaseState
 from coord.errors import CoordError, JobLost, LeaseLost, QueueEmpty, UsageError
-from coord.keys import to_bytes
-from coord.model import DEFAULT, Default, LeaseState
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn
-from coord.port import Port
-from coord.recipes._common import (
-    SHUTDOWN,
-    HasPrograms,
-    Retrier,
-    Seconds,
-    Timeout,
-    call_deadline,
-    client_deadline,
-    enduring,
-    lifetime,
-    seconds,
+from coord.recipes._base.client import RecipeClient, call_deadline, client_deadline
+from coord.recipes._base.failures import SHUTDOWN
+from coord.recipes._base.guard import AsyncGuard, GuardBase, tell_loss_of
+from coord.recipes._base.retry import Retrier, retry_forever
+from coord.recipes._base.wait_queue import AcquireOptions, describe_caller
+from coord.recipes.queue.operations import (
+    DEDUP_SECONDS,
+    ClaimedJob,
+    Consumer,
+    JobCompletion,
+    NewJob,
+    Producer,
+    delete_job_ops,
 )
-from coord.recipes._guard import AsyncHeld, GuardBase, tell_loss_of
-from coord.recipes._queue_keys import (
+from coord.recipes.queue.storage import (
     DEFAULT_PRIORITY,
     GATE_CLOSED,
     GATE_OPEN,
@@ -55,19 +58,9 @@ from coord.recipes._queue_keys import (
     parse_content,
     parse_entry,
 )
-from coord.recipes._queue_programs import (
-    DEDUP_SECONDS,
-    ClaimedJob,
-    Consumer,
-    JobCompletion,
-    NewJob,
-    Producer,
-    delete_job_ops,
-)
-from coord.recipes._wait_queue import AcquireOptions, describe_caller
 
 if TYPE_CHECKING:
-    from coord.recipes.blocking.queue import Job
+    from coord.recipes._blocking.queue.queue import Job
 
 
 # --- Jobs
@@ -137,18 +130,18 @@ class JobBase(GuardBase):
 
     @property
     def _overdue(self) -> bool:
-        return self.port.now() >= self._completion.hold_until
+        return self.backend.now() >= self._completion.hold_until
 
     def remaining(self) -> float:
         """Seconds for which no other consumer can have the job; 0 if it is lost."""
-        return max(0.0, min(super().remaining(), self._completion.hold_until - self.port.now()))
+        return max(0.0, min(super().remaining(), self._completion.hold_until - self.backend.now()))
 
     def loss(self) -> LeaseLost:
         """The error that describes how the job was lost."""
         text = f"job {self.id!r} of the queue {self.name!r} was lost: {self.cause}"
         return JobLost(text, cause=self.cause, lease=self.lease, queue=self.name, job=self.id, tries=self.tries)
 
-    def extend(self, hold: Seconds | None = None) -> None:
+    def extend(self, hold: Duration | None = None) -> None:
         """Hold the job for `hold` seconds from now on, by default for as long as the queue's `hold` says.
 
         Does nothing if the queue has no `hold`: then the job is held while this process lives and reaches the server.
@@ -161,19 +154,19 @@ class JobBase(GuardBase):
         default = self._completion.hold
         if default is None:
             return
-        until = self.port.now() + (default if hold is None else seconds(hold, "hold"))
-        if not self.port.limit(self._ownership.ticket, until, partial(tell_loss_of, weakref.ref(self))):
+        until = self.backend.now() + (default if hold is None else seconds(hold, "hold"))
+        if not self.backend.limit(self._ownership.ticket, until, partial(tell_loss_of, weakref.ref(self))):
             raise self.loss()
         self._completion.hold_until = until
 
     async def _ack(self, timeout: Timeout) -> None:
         self.check()
-        self._completed(await self._completion.ack(call_deadline(self.port, timeout)), "done")
+        self._completed(await self._completion.ack(call_deadline(self.backend, timeout)), "done")
 
-    async def _nack(self, delay: Seconds, reason: str, timeout: Timeout, *, counts: bool = True) -> None:
+    async def _nack(self, delay: Duration, reason: str, timeout: Timeout, *, counts: bool = True) -> None:
         pause = seconds(delay, "delay")
         self.check()
-        deadline = call_deadline(self.port, timeout)
+        deadline = call_deadline(self.backend, timeout)
         self._completed(await self._completion.nack(pause, reason, deadline, counts=counts), "returned")
 
     def _completed(self, succeeded: bool, outcome: str) -> None:
@@ -206,7 +199,7 @@ def _is_shutdown(error: BaseException) -> bool:
     return isinstance(error, (*SHUTDOWN, GeneratorExit))
 
 
-class AsyncJob(JobBase, AsyncHeld):
+class AsyncJob(JobBase, AsyncGuard):
     """A job that this consumer has: ``async with queue.take() as job: work(job.value)``.
 
     Leaving the block acknowledges the job; an exception gives it back to the queue. A shutdown (`SystemExit`,
@@ -220,10 +213,10 @@ class AsyncJob(JobBase, AsyncHeld):
     __slots__ = ("_completion",)
 
     def __init__(
-        self, port: Port, name: str, completion: JobCompletion, on_lost: Callable[[Any], object] | None
+        self, backend: Backend, name: str, completion: JobCompletion, on_lost: Callable[[Any], object] | None
     ) -> None:
         self._completion = completion
-        super().__init__(port, name, completion.claimed.place, on_lost)
+        super().__init__(backend, name, completion.claimed.place, on_lost)
 
     async def ack(self, *, timeout: Timeout = DEFAULT) -> None:
         """Acknowledge the job: it is done and leaves the queue.
@@ -234,9 +227,9 @@ class AsyncJob(JobBase, AsyncHeld):
             OutcomeUnknown: If no answer came in time. Call it again to find out.
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
-        await self._ack(timeout)
+        await run_async(self._ack(timeout))
 
-    async def nack(self, *, delay: Seconds = 0, reason: str = "given back", timeout: Timeout = DEFAULT) -> None:
+    async def nack(self, *, delay: Duration = 0, reason: str = "given back", timeout: Timeout = DEFAULT) -> None:
         """Give the job back to its old place in the queue, or to the dead jobs if this was its last try.
 
         Args:
@@ -247,7 +240,7 @@ class AsyncJob(JobBase, AsyncHeld):
         Raises:
             JobLost, NotOwner, OutcomeUnknown, CallTimeout, RequestRefused, HistoryLost, ClosedError: See `ack`.
         """
-        await self._nack(delay, reason, timeout)
+        await run_async(self._nack(delay, reason, timeout))
 
 
 # --- What queues tell about their jobs
@@ -371,21 +364,21 @@ class AsyncQueueMethods(AsyncTakeMethods):
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         name: str,
         *,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         tries: int | None = None,
-        hold: Seconds | None = None,
+        hold: Duration | None = None,
         capacity: int | None = None,
-        window: Seconds = DEDUP_SECONDS,
+        window: Duration = DEDUP_SECONDS,
         on_lost: Callable[[AsyncJob], object] | None = None,
     ) -> None:
         self._keys = QueueKeys(name)
         self._head = QueueHead(self._keys)
         self._client = client
-        self._ttl = lifetime(ttl)
+        self._ttl = ttl_seconds(ttl)
         self._timeout = timeout
         if not isinstance(timeout, Default) and timeout is not None:
             seconds(timeout, "timeout")
@@ -397,7 +390,7 @@ class AsyncQueueMethods(AsyncTakeMethods):
             raise UsageError("hold must be more than 0 seconds, or None for no limit")
         async_check_callback(on_lost)  # now, not when a job has been taken
         self._on_lost = on_lost
-        self._known_programs: tuple[Port, Consumer, Producer] | None = None
+        self._known_programs: tuple[Backend, Consumer, Producer] | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
@@ -426,11 +419,12 @@ class AsyncQueueMethods(AsyncTakeMethods):
         The iteration continues through server failures. After `HistoryLost` it waits one TTL.
         """
 
+        @async_as_coroutine
         async def take() -> AsyncJob:
             return await self._take(None)
 
         while True:
-            yield await enduring(self._client.port, repr(self), take, ttl=self._ttl)
+            yield await run_async(retry_forever(self._client._backend, repr(self), take, ttl=self._ttl))
 
     async def depth(self, *, timeout: Timeout = DEFAULT) -> Depth:
         """How many jobs are ready, taken, delayed and dead, all at one revision.
@@ -442,7 +436,7 @@ class AsyncQueueMethods(AsyncTakeMethods):
         counts = [
             Get(*all_of(each), count_only=True) for each in (keys.ready, keys.taken_jobs, keys.delayed, keys.dead)
         ]
-        result = await self._retrier(timeout).txn(Txn(then=tuple(counts)))
+        result = await run_async(self._retrier(timeout).txn(Txn(then=tuple(counts))))
         return Depth(*(result.range(position).count for position in range(len(counts))))
 
     async def dead(self, *, timeout: Timeout = DEFAULT) -> list[DeadJob]:
@@ -452,11 +446,11 @@ class AsyncQueueMethods(AsyncTakeMethods):
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
         retrier = self._retrier(timeout)
-        items = (await retrier.read(Get(*all_of(self._keys.dead)))).items
+        items = (await run_async(retrier.read(Get(*all_of(self._keys.dead))))).items
         entries = [parsed for item in items if (parsed := parse_entry(item.value)) is not None]
         dead = []
         for entry, fields in sorted(entries, key=lambda parsed: parsed[0].sort_key):
-            stored = (await retrier.read(Get(self._keys.job_key(entry.job)))).first
+            stored = (await run_async(retrier.read(Get(self._keys.job_key(entry.job))))).first
             if stored is not None:
                 content = parse_content(stored.value)
                 reason = str(fields.get("reason", ""))
@@ -483,7 +477,7 @@ class AsyncQueueMethods(AsyncTakeMethods):
             OutcomeUnknown, CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
         retrier = self._retrier(timeout)
-        stored = (await retrier.read(Get(self._keys.job_key(job)))).first
+        stored = (await run_async(retrier.read(Get(self._keys.job_key(job))))).first
         content = Content(b"", {}) if stored is None else parse_content(stored.value)
         return await self._remove_dead(job, lambda _entry: delete_job_ops(self._keys, job, content), retrier)
 
@@ -491,22 +485,22 @@ class AsyncQueueMethods(AsyncTakeMethods):
         self, job: str, further_ops: Callable[[QueueEntry], tuple[Op, ...]], retrier: Retrier
     ) -> bool:
         key = self._keys.dead_key(job)
-        item = (await retrier.read(Get(key))).first
+        item = (await run_async(retrier.read(Get(key)))).first
         parsed = None if item is None else parse_entry(item.value)
         if item is None or parsed is None:
             return False
         unchanged = Compare(key, Attribute.MOD, Relation.EQUAL, item.mod_revision)
-        result, repeated = await retrier.resolve(Txn((unchanged,), (Delete(key), *further_ops(parsed[0]))))
+        result, repeated = await run_async(retrier.resolve(Txn((unchanged,), (Delete(key), *further_ops(parsed[0])))))
         return result.succeeded or repeated
 
-    def _programs(self) -> tuple[Port, Consumer, Producer]:
-        # The port of a client may change: the default asyncio client has one for each event loop.
-        port = self._client.port
+    def _programs(self) -> tuple[Backend, Consumer, Producer]:
+        # The backend of a client may change: the default asyncio client has one for each event loop.
+        backend = self._client._backend
         known = self._known_programs
-        if known is None or known[0] is not port:
-            consumer = Consumer(port, self._head, self._tries, time.time)
-            producer = Producer(port, self._keys, time.time, capacity=self._capacity, window=self._window)
-            known = self._known_programs = (port, consumer, producer)
+        if known is None or known[0] is not backend:
+            consumer = Consumer(backend, self._head, self._tries, time.time)
+            producer = Producer(backend, self._keys, time.time, capacity=self._capacity, window=self._window)
+            known = self._known_programs = (backend, consumer, producer)
         return known
 
     async def _put(
@@ -530,17 +524,17 @@ class AsyncQueueMethods(AsyncTakeMethods):
             options = AcquireOptions(self._ttl, client_deadline(self._client, timeout))
         else:
             options = self._options(None if isinstance(timeout, Default) else timeout)
-        return await self._programs()[2].put(job, options)
+        return await run_async(self._programs()[2].put(job, options))
 
     async def _take(self, timeout: Timeout) -> AsyncJob:
-        port, consumer, _ = self._programs()
+        backend, consumer, _ = self._programs()
 
         def make_job(claimed: ClaimedJob) -> AsyncJob:
-            completion = JobCompletion(port, consumer.maintenance, claimed, time.time, self._hold)
-            return AsyncJob(port, self.name, completion, self._on_lost)
+            completion = JobCompletion(backend, consumer.maintenance, claimed, time.time, self._hold)
+            return AsyncJob(backend, self.name, completion, self._on_lost)
 
         options = self._options(self._timeout if isinstance(timeout, Default) else timeout)
-        job = await consumer.take(options, make_job)
+        job = await run_async(consumer.take(options, make_job))
         job.extend()
         return job
 
@@ -548,11 +542,13 @@ class AsyncQueueMethods(AsyncTakeMethods):
         """How long to wait for a job, or for room. With 0 the requests themselves may still take a call's time."""
         if isinstance(timeout, Default) or timeout is None:
             return AcquireOptions(self._ttl, None)
-        port, limit = self._client.port, seconds(timeout, "timeout")
-        return AcquireOptions(self._ttl, port.now() + limit if limit else call_deadline(port, DEFAULT), wait=limit > 0)
+        backend, limit = self._client._backend, seconds(timeout, "timeout")
+        return AcquireOptions(
+            self._ttl, backend.now() + limit if limit else call_deadline(backend, DEFAULT), wait=limit > 0
+        )
 
     def _retrier(self, timeout: Timeout) -> Retrier:
-        return Retrier(self._client.port, client_deadline(self._client, timeout))
+        return Retrier(self._client._backend, client_deadline(self._client, timeout))
 
 
 def _check_count(what: str, value: int | None) -> int | None:
@@ -675,7 +671,7 @@ class AsyncDelayQueue(AsyncQueueMethods):
         value: str | bytes,
         *,
         key: str | None = None,
-        delay: Seconds = 0,
+        delay: Duration = 0,
         at: datetime | None = None,
         timeout: Timeout = DEFAULT,
     ) -> str:
@@ -695,7 +691,7 @@ class AsyncDelayQueue(AsyncQueueMethods):
         return await self._put(value, timeout, key=key, due=_due_time(delay, at))
 
 
-def _due_time(delay: Seconds, at: datetime | None) -> float | None:
+def _due_time(delay: Duration, at: datetime | None) -> float | None:
     """Seconds of the wall clock at which a job is due; None for at once."""
     if at is not None:
         if delay:
@@ -729,17 +725,17 @@ class AsyncGatedQueue(AsyncQueueMethods):
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         name: str,
         *,
         count: int | None = None,
         task: str | None = None,
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         tries: int | None = None,
-        hold: Seconds | None = None,
+        hold: Duration | None = None,
         capacity: int | None = None,
-        window: Seconds = DEDUP_SECONDS,
+        window: Duration = DEDUP_SECONDS,
         on_lost: Callable[[AsyncJob], object] | None = None,
     ) -> None:
         super().__init__(
@@ -798,16 +794,16 @@ class AsyncGatedQueue(AsyncQueueMethods):
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
-        found = (await self._retrier(timeout).read(Get(self._keys.gate))).first
+        found = (await run_async(self._retrier(timeout).read(Get(self._keys.gate)))).first
         return found is not None and found.value == GATE_OPEN
 
     async def _set_gate(self, state: bytes, timeout: Timeout) -> None:
         retrier, gate = self._retrier(timeout), self._keys.gate
         done = False
         while not done:
-            found = (await retrier.read(Get(gate))).first
+            found = (await run_async(retrier.read(Get(gate)))).first
             revision = 0 if found is None else found.mod_revision
             # The key is written even if the gate has that state already. This changes its revision, so an older request
             # that arrives late fails instead of moving the gate again.
             unchanged = Compare(gate, Attribute.MOD, Relation.EQUAL, revision)
-            done = (await retrier.txn(Txn((unchanged,), (Put(gate, state),)))).succeeded
+            done = (await run_async(retrier.txn(Txn((unchanged,), (Put(gate, state),))))).succeeded

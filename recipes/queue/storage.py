@@ -20,11 +20,12 @@ import json
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from coord.keys import prefix_end
-from coord.model import KeyValue, RangeResult, TxnResult
+from coord._core.keys import prefix_end
+from coord._core.model import KeyValue, RangeResult, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing
-from coord.recipes._common import PARSE_ERRORS, Retrier
-from coord.recipes._keys import quoted
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.keys import quoted
+from coord.recipes._base.retry import Retrier
 
 ROOT: Final = b"coord/queues/"
 

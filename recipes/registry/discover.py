@@ -1,6 +1,7 @@
 """Service discovery: a live view of the instances of a service, and client-side load balancing.
 
-**Following.** A view reads all instances at one revision and watches them from there; see `coord.recipes._live_view`.
+**Following.** A view reads all instances at one revision and watches them from there; see
+`coord.recipes._base.live_view`.
 
 **Panic mode.** If most instances vanish within seconds, and none of them was closed, the store is more likely to be in
 trouble than the instances: leases that could not be renewed, a cluster restored from an old backup, a network that is
@@ -30,15 +31,25 @@ from itertools import accumulate
 from types import MappingProxyType
 from typing import Any, Final, Literal, Protocol
 
+from coord._core.backend import Backend
+from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.durations import Timeout, waits
+from coord._core.keys import prefix_end
+from coord._core.model import DEFAULT, KeyValue
+from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import NoInstances, UsageError
-from coord.keys import prefix_end
-from coord.model import DEFAULT, KeyValue
-from coord.port import Port
-from coord.recipes._common import Background, HasPrograms, Timeout, client_deadline, waits
-from coord.recipes._layouts import Layout
-from coord.recipes._live_view import AsyncLiveView, FollowTask, RangeFollower, StateFile
-from coord.recipes._roster import ChangeKind, RangeMirror, RangeSnapshot, RangeState, changed_pairs, membership_changes
-from coord.recipes.register import (
+from coord.recipes._base.client import Background, RecipeClient, client_deadline
+from coord.recipes._base.live_view import AsyncLiveView, FollowTask, RangeFollower, StateFile
+from coord.recipes._base.roster import (
+    ChangeKind,
+    RangeMirror,
+    RangeSnapshot,
+    RangeState,
+    changed_pairs,
+    membership_changes,
+)
+from coord.recipes.registry.layouts import Layout
+from coord.recipes.registry.register import (
     LEAVING,
     Instance,
     checked_metadata,
@@ -47,7 +58,6 @@ from coord.recipes.register import (
     service_prefix,
     to_json,
 )
-from coord.waiting import AsyncMailbox, async_in_thread
 
 logger = logging.getLogger("coord.registry")
 
@@ -194,7 +204,7 @@ class InstanceFollower(RangeFollower[Change]):
 
     def __init__(
         self,
-        port: Port,
+        backend: Backend,
         service: str,
         panic_mode: PanicMode | None = None,
         tags: Mapping[str, str] = MappingProxyType({}),
@@ -202,10 +212,10 @@ class InstanceFollower(RangeFollower[Change]):
     ) -> None:
         start = service_prefix(service, layout)
         self.roster = Roster(panic_mode, self._now, tags, partial(parse_instance, service=service, layout=layout))
-        super().__init__(port, start, prefix_end(start), self.roster, "the registered instances")
+        super().__init__(backend, start, prefix_end(start), self.roster, "the registered instances")
 
     def _now(self) -> float:
-        return self._port.now()  # `_port` may be replaced
+        return self._backend.now()  # `_backend` may be replaced
 
     @property
     def seen(self) -> Seen:
@@ -549,7 +559,7 @@ class Picker:
             return self._candidates
         if changed:
             instances = {**retained, **seen.known}
-            self._usable = [(key, each) for key, each in sorted(instances.items()) if each.takes_calls]
+            self._usable = [(key, each) for key, each in sorted(instances.items()) if each.available]
             self._seen, self._retained = seen, retained
         ejected: Collection[bytes] = self._ejections.ejected({key for key, _ in self._usable}, now)
         self._candidates = [each for key, each in self._usable if key not in ejected]
@@ -596,7 +606,7 @@ class AsyncView(AsyncLiveView[Change, Seen]):
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         service: str,
         *,
         balance: BalanceName = "round_robin",
@@ -651,7 +661,7 @@ class AsyncView(AsyncLiveView[Change, Seen]):
         Raises:
             ClosedError, RequestRefused: As for `instances`.
         """
-        return bool(self._seen().retained(self._client.port.now()))
+        return bool(self._seen().retained(self._client._backend.now()))
 
     @property
     def braked(self) -> bool:
@@ -665,7 +675,7 @@ class AsyncView(AsyncLiveView[Change, Seen]):
         That takes 5 seconds at first, and twice as long each time it fails again soon afterwards, up to 5 minutes. At
         most half of the instances are ejected at a time, so the only one never is.
         """
-        self._picker.failed(instance, self._client.port.now())
+        self._picker.failed(instance, self._client._backend.now())
 
     async def pick(self, key: str | bytes | None = None, *, timeout: Timeout = 0) -> Instance:
         """Choose an instance for the next call. This makes no request.
@@ -695,14 +705,14 @@ class AsyncView(AsyncLiveView[Change, Seen]):
             self._picker.done(instance)
 
     async def _pick(self, key: str | bytes | None, timeout: Timeout, *, counted: bool) -> Instance:
-        port = self._client.port
+        backend = self._client._backend
         # With 0 not `client_deadline`, which would add time for a request: none is made.
-        until = client_deadline(self._client, timeout) if waits(timeout) else port.now()
+        until = client_deadline(self._client, timeout) if waits(timeout) else backend.now()
         while True:
             news = AsyncMailbox()
             forget = self._followed().listen(news.post)
             try:
-                chosen = self._picker.pick(self._seen(), _as_bytes(key), port.now(), counted=counted)
+                chosen = self._picker.pick(self._seen(), _as_bytes(key), backend.now(), counted=counted)
                 return replace(chosen, _report=self.failed)
             except NoInstances:
                 if not await news.wait(self._left(until)):
@@ -717,12 +727,14 @@ class AsyncView(AsyncLiveView[Change, Seen]):
         if saver is not None:
             await saver.stop()
 
+    @async_as_coroutine
     async def _open(self) -> None:
-        await super()._open()
+        await run_async(super()._open())
         if self._file is not None:
-            self._saver = self._client.background(self._save_changes, name=f"save {self._label}")
+            self._saver = self._client._background(self._save_changes, name=f"save {self._label}")
 
-    async def _save_changes(self, port: Port) -> None:
+    @async_as_coroutine
+    async def _save_changes(self, backend: Backend) -> None:
         """Background program: write the state file now, and again some time after each change."""
         following = self._following
         if following is None:
@@ -733,7 +745,7 @@ class AsyncView(AsyncLiveView[Change, Seen]):
             while not following.closed and following.failure is None:
                 await async_in_thread(self._save, following)
                 await news.wait()
-                await port.sleep(until=port.now() + SAVE_SECONDS)
+                await run_async(backend.sleep(until=backend.now() + SAVE_SECONDS))
         finally:
             forget()
             self._save(following)  # not in a thread: the event loop may be closing
@@ -741,7 +753,7 @@ class AsyncView(AsyncLiveView[Change, Seen]):
     def _save(self, following: FollowTask[Change, Seen]) -> None:
         seen = following.follower.seen
         # In panic mode the file keeps the instances from before.
-        if self._file is None or seen.stale or seen is self._saved or seen.retained(self._client.port.now()):
+        if self._file is None or seen.stale or seen is self._saved or seen.retained(self._client._backend.now()):
             return
         if self._file.save([to_json(each) for each in seen.instances], seen.revision):
             self._saved = seen
@@ -759,7 +771,7 @@ class AsyncView(AsyncLiveView[Change, Seen]):
 
     def _follow(self) -> InstanceFollower:
         panic_mode = PanicMode(self._panic_threshold)
-        return InstanceFollower(self._client.port, self._service, panic_mode, self._tags, self._layout)
+        return InstanceFollower(self._client._backend, self._service, panic_mode, self._tags, self._layout)
 
     def _differences(self, before: Seen | None, after: Seen) -> list[Change]:
         return differences(before or NO_INSTANCES, after)
@@ -782,7 +794,7 @@ def _threshold_of(brake: float) -> float:
 
 
 async def async_instances(
-    client: HasPrograms, service: str = "", *, layout: Layout = "coord", timeout: Timeout = DEFAULT
+    client: RecipeClient, service: str = "", *, layout: Layout = "coord", timeout: Timeout = DEFAULT
 ) -> tuple[Instance, ...]:
     """Read the registered instances of a service, oldest first; those of all services if the name is empty.
 
@@ -794,6 +806,6 @@ async def async_instances(
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
     """
-    with closing(InstanceFollower(client.port, service, layout=layout)) as follower:
-        await follower.read(client_deadline(client, timeout))
+    with closing(InstanceFollower(client._backend, service, layout=layout)) as follower:
+        await run_async(follower.read(client_deadline(client, timeout)))
         return follower.seen.instances

@@ -32,16 +32,19 @@ from typing import Any, ClassVar, Final, ParamSpec, TypedDict, TypeVar, Unpack, 
 from urllib.parse import quote, unquote
 from weakref import WeakValueDictionary
 
-from coord.callables import async_call, async_check_callback, async_check_function, is_async
+from coord._core.backend import Backend
+from coord._core.callables import async_call, async_check_callback, async_check_function, is_async
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout, seconds
+from coord._core.model import DEFAULT, KeyValue
+from coord._core.signals import exit_on_sigterm
 from coord.errors import CallTimeout, CheckFailed, ClosedError, UsageError
-from coord.model import DEFAULT, KeyValue
-from coord.port import Port
-from coord.recipes._common import PARSE_ERRORS, Background, HasPrograms, Seconds, Timeout, seconds
-from coord.recipes._frozen import freeze_fields
-from coord.recipes._kept_entry import AsyncKeptEntry
-from coord.recipes._layouts import FOREIGN_LAYOUTS, Layout
-from coord.recipes._names import CallName, check_stable
-from coord.signals import exit_on_sigterm
+from coord.recipes._base.client import Background, RecipeClient
+from coord.recipes._base.ephemeral import AsyncKeptEntry
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.frozen import freeze_fields
+from coord.recipes._base.names import CallName, check_stable
+from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
 
 logger = logging.getLogger("coord.registry")
 P = ParamSpec("P")
@@ -102,7 +105,7 @@ class Instance:
         return (Instance, tuple(getattr(self, each.name) for each in fields(self) if each.compare))
 
     @property
-    def takes_calls(self) -> bool:
+    def available(self) -> bool:
         """True if the instance is up and its weight is not 0."""
         return self.state == UP and self.weight > 0
 
@@ -308,7 +311,7 @@ class Check:
     failures: int
 
 
-def make_check(call: Callable[[], Any] | None, every: Seconds, timeout: Seconds, failures: int) -> Check | None:
+def make_check(call: Callable[[], Any] | None, every: Duration, timeout: Duration, failures: int) -> Check | None:
     """Validate the arguments of a health check; None if there is no function.
 
     Raises:
@@ -370,7 +373,7 @@ class HealthCheckerBase:
         self._lock = threading.Lock()
         self._stopped = False
 
-    async def run(self, port: Port) -> None:
+    async def run(self, backend: Backend) -> None:
         """The background program. It ends when it is stopped, or when `wanted` returns False.
 
         Raises:
@@ -379,13 +382,13 @@ class HealthCheckerBase:
         run: CheckRun | None = None
         try:
             while self.wanted():
-                started = port.now()
+                started = backend.now()
                 if run is None or run.finished:
                     run = CheckRun()
                     self._begin(run)
-                await port.sleep(until=started + self._check.timeout)
+                await backend.sleep(until=started + self._check.timeout)
                 self._overdue(run)
-                await port.sleep(until=started + self._check.every)
+                await backend.sleep(until=started + self._check.every)
         finally:
             with self._lock:
                 self._stopped = True
@@ -554,18 +557,18 @@ class AsyncRegistration(AsyncKeptEntry[Instance]):
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         service: str,
         address: str,
         *,
         metadata: Mapping[str, str] | None = None,
         weight: int = 1,
         zone: str = "",
-        ttl: Seconds = 10,
+        ttl: Duration = 10,
         id: str | None = None,  # noqa: A002  # the name of the field
         check: Callable[[], object] | None = None,
-        check_every: Seconds = CHECK_EVERY_SECONDS,
-        check_timeout: Seconds = CHECK_TIMEOUT_SECONDS,
+        check_every: Duration = CHECK_EVERY_SECONDS,
+        check_timeout: Duration = CHECK_TIMEOUT_SECONDS,
         check_failures: int = CHECK_FAILURES,
         layout: Layout = "coord",
         timeout: Timeout = DEFAULT,
@@ -579,7 +582,7 @@ class AsyncRegistration(AsyncKeptEntry[Instance]):
             self._checker = self._make_checker(checked, f"{service!r} at {address}")
         super().__init__(client, instance, ttl, timeout)
         if self._checker is not None:
-            self._check_program = client.background(self._checker.run, name=f"check {service!r} {instance.id}")
+            self._check_program = client._background(self._checker.run, name=f"check {service!r} {instance.id}")
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "kept"
@@ -629,7 +632,7 @@ class AsyncRegistration(AsyncKeptEntry[Instance]):
                 layout=known.layout,
             )
 
-        return await self._replace(changed, timeout)
+        return await run_async(self._replace(changed, timeout))
 
     async def close(self) -> None:
         """Deregister the instance. Closing again is harmless.
@@ -694,11 +697,11 @@ class RegisterOptions(TypedDict, total=False):
     metadata: Mapping[str, str] | None
     weight: int
     zone: str
-    ttl: Seconds
+    ttl: Duration
     id: str | None
     check: Callable[[], object] | None
-    check_every: Seconds
-    check_timeout: Seconds
+    check_every: Duration
+    check_timeout: Duration
     check_failures: int
     layout: Layout
     timeout: Timeout
@@ -731,7 +734,7 @@ class AsyncService:
     """
 
     def __init__(
-        self, client: HasPrograms, service: str, *, address: Address, **options: Unpack[RegisterOptions]
+        self, client: RecipeClient, service: str, *, address: Address, **options: Unpack[RegisterOptions]
     ) -> None:
         service_prefix(service)
         if not service:
@@ -765,7 +768,7 @@ class AsyncService:
     async def _registered(self, service: str) -> AsyncIterator[AsyncRegistration]:
         exit_on_sigterm()
         address = self._address() if callable(self._address) else self._address
-        async with AsyncRegistration(self._client, service, address, **self._options).keep() as registration:
+        async with AsyncRegistration(self._client, service, address, **self._options) as registration:
             yield registration
 
     async def __aenter__(self) -> AsyncRegistration:

@@ -1,9 +1,10 @@
 """Registration of a server: at the address on which this process listens, and once for all its worker processes.
 
 **Workers.** All worker processes of an address are one instance, with one id. One of them registers it: the one that
-has the `coord.listening.Claim` of the address. The kernel frees the claim when that process dies, and another worker
-replaces the registration before its lease ends. gunicorn may have no worker at all for a moment, while its master keeps
-the port open. So its workers leave the registration behind, with a lease that lasts until the next worker is ready.
+has the `coord.recipes.registry.listening.Claim` of the address. The kernel frees the claim when that process dies, and
+another worker replaces the registration before its lease ends. gunicorn may have no worker at all for a moment, while
+its master keeps the port open. So its workers leave the registration behind, with a lease that lasts until the next
+worker is ready.
 
 **Stopping.** Web servers close their port when SIGTERM arrives, while clients still choose this instance. So the signal
 is withheld from the server until the instance is deregistered and clients had time to notice.
@@ -18,14 +19,23 @@ from math import inf
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar, Unpack
 
+from coord._core.backend import Backend
+from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.durations import Duration, seconds, ttl_seconds
+from coord._core.model import KeyValue
+from coord._core.signals import BeforeSigterm
 from coord.errors import CoordError
-from coord.listening import Claim, GunicornMaster, async_before_worker_exit, async_served_address, id_of_address
-from coord.model import KeyValue
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
-from coord.port import Port
-from coord.recipes._common import HasPrograms, Seconds, enduring, lifetime, seconds
-from coord.recipes.register import AsyncRegistration, RegisterOptions, new_instance
-from coord.signals import BeforeSigterm
+from coord.recipes._base.client import RecipeClient
+from coord.recipes._base.retry import retry_forever
+from coord.recipes.registry.listening import (
+    Claim,
+    GunicornMaster,
+    async_before_worker_exit,
+    async_served_address,
+    id_of_address,
+)
+from coord.recipes.registry.register import AsyncRegistration, RegisterOptions, new_instance
 
 logger = logging.getLogger("coord.registry")
 T = TypeVar("T")
@@ -46,7 +56,7 @@ class AsyncServing:
     The address is the first of these: the argument, the environment variables ``COORD_ADVERTISE`` and ``POD_IP``, and
     the address on which this process listens. If it has no port, that of the listening socket is added. Instead of
     0.0.0.0, the address is used from which this machine reaches others. A metrics port of prometheus_client is
-    ignored; so are, in asyncio, the ports of all threaded servers.
+    ignored; so are, in asyncio, the backends of all threaded servers.
 
     Call it after the server has set its signal handlers, in the main thread. It returns at once, and continues in the
     background. Without a block, the server stays registered until `close`, or until the program ends. Linux only.
@@ -76,11 +86,11 @@ class AsyncServing:
 
     def __init__(
         self,
-        client: HasPrograms,
+        client: RecipeClient,
         service: str,
         address: str | None = None,
         *,
-        drain: Seconds = 0.5,
+        drain: Duration = 0.5,
         **options: Unpack[RegisterOptions],
     ) -> None:
         new_instance(service, address or "unknown")  # checks the arguments now
@@ -93,10 +103,11 @@ class AsyncServing:
         self._master = GunicornMaster()
         self._before_sigterm = BeforeSigterm(self._leave)
 
-        async def program(port: Port) -> None:
-            await self._serve(port)
+        @async_as_coroutine
+        async def program(backend: Backend) -> None:
+            await self._serve(backend)
 
-        self._program = client.background(program, name=f"serve {service}")
+        self._program = client._background(program, name=f"serve {service}")
         self._before_sigterm.install()
         async_before_worker_exit(self._master, self._program.stop)
 
@@ -126,58 +137,63 @@ class AsyncServing:
         self._leaving = True
         self._program.abandon()
 
-    async def _serve(self, port: Port) -> None:
+    async def _serve(self, backend: Backend) -> None:
         try:
-            address = await _eventually(port, lambda: async_served_address(self._address))
+            address = await run_async(_eventually(backend, lambda: async_served_address(self._address)))
 
+            @async_as_coroutine
             async def register() -> None:
-                await self._register(port, address)
+                await self._register(backend, address)
 
             try:
-                await enduring(port, f"serving {self._service!r}", register)
+                await run_async(retry_forever(backend, f"serving {self._service!r}", register))
             finally:
                 if not self._master.listening:
                     await self._pause(self._drain)
         finally:
             self._before_sigterm.done()
 
-    async def _register(self, port: Port, address: str) -> None:
+    async def _register(self, backend: Backend, address: str) -> None:
         with closing(Claim(self._service, address)) as claim:
-            await _eventually(port, claim.take)
+            await run_async(_eventually(backend, claim.take))
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
-            async with AsyncRegistration(self._client, self._service, address, **options).keep() as registration:
+            async with AsyncRegistration(self._client, self._service, address, **options) as registration:
                 try:
-                    await port.sleep(until=inf)
+                    await run_async(backend.sleep(until=inf))
                 finally:
                     await self._hand_over(claim, registration.instance.key)
 
     async def _hand_over(self, claim: Claim, key: bytes) -> None:
         """Let another worker replace the registration without a gap."""
-        port = self._client.port
+        backend = self._client._backend
         try:
             own = None
             if self._master.listening:
-                own = (await port.range(Get(key), deadline=port.now() + HANDOVER_SECONDS)).first
+                own = (await run_async(backend.range(Get(key), deadline=backend.now() + HANDOVER_SECONDS))).first
             claim.close()
             await self._pause(2 * POLL_SECONDS)
             # Checked again, because a signal to the whole process group may reach this worker before the master.
             if own is not None and self._master.listening:
-                await self._leave_behind(port, own)
+                await self._leave_behind(backend, own)
         except CoordError as error:
             logger.warning("the registration of %r was not handed over to the next worker: %s", self._service, error)
 
-    async def _leave_behind(self, port: Port, own: KeyValue) -> None:
+    async def _leave_behind(self, backend: Backend, own: KeyValue) -> None:
         """Move the registration to a lease that outlives this process, unless another worker has replaced it."""
-        lease = await port.grant(lifetime(self._options.get("ttl", 10)), deadline=port.now() + HANDOVER_SECONDS)
+        lease = await run_async(
+            backend.grant(ttl_seconds(self._options.get("ttl", 10)), deadline=backend.now() + HANDOVER_SECONDS)
+        )
         unchanged = Compare(own.key, Attribute.LEASE, Relation.EQUAL, own.lease)
-        await port.txn(Txn((unchanged,), (Put(own.key, own.value, lease),)), deadline=port.now() + HANDOVER_SECONDS)
+        await run_async(
+            backend.txn(Txn((unchanged,), (Put(own.key, own.value, lease),)), deadline=backend.now() + HANDOVER_SECONDS)
+        )
 
     async def _pause(self, length: float) -> None:
-        port = self._client.port
-        await port.sleep(until=port.now() + length)
+        backend = self._client._backend
+        await run_async(backend.sleep(until=backend.now() + length))
 
 
-async def _eventually(port: Port, look: Callable[[], T | None]) -> T:
+async def _eventually(backend: Backend, look: Callable[[], T | None]) -> T:
     while not (found := look()):
-        await port.sleep(until=port.now() + POLL_SECONDS)  # neither the kernel nor the server sends an event
+        await backend.sleep(until=backend.now() + POLL_SECONDS)  # neither the kernel nor the server sends an event
     return found

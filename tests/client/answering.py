@@ -16,10 +16,10 @@ import h2.events
 import h2.exceptions
 import h2.settings
 
-from coord.client.address import Endpoint
-from coord.waiting import Mailbox
-from coord.wire import frames
-from coord.wire.frames import frame
+from coord._client.connection.address import Endpoint
+from coord._core.waiting import Mailbox
+from coord._wire import frames
+from coord._wire.frames import frame
 
 START = [(":status", "200"), ("content-type", "application/grpc")]
 

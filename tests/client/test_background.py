@@ -10,16 +10,16 @@ from collections.abc import Iterator
 import pytest
 
 from coord import Client
-from coord.client import background
-from coord.client.address import Endpoint
-from coord.client.background import AsyncPrograms, Handle, Programs
-from coord.client.blocking.connection import Connection
-from coord.client.client import AsyncClient
-from coord.client.connection import AsyncConnection
-from coord.client.endpoints import Settings
-from coord.client.port import AsyncPort, BlockingPort
+from coord._client import background
+from coord._client._blocking.connection.connection import Connection
+from coord._client.backend import AsyncBackend, BlockingBackend
+from coord._client.background import AsyncPrograms, Handle, Programs
+from coord._client.client import AsyncClient
+from coord._client.connection.address import Endpoint
+from coord._client.connection.connection import AsyncConnection
+from coord._client.connection.endpoints import Settings
+from coord._core.backend import Backend
 from coord.errors import CallTimeout, ClosedError, ForkedError
-from coord.port import Port
 
 SETTINGS = Settings((Endpoint("127.0.0.1:1"),))
 PATIENCE = 20.0
@@ -34,26 +34,26 @@ class Program:
         self.began = threading.Event()
         self.cleaned = threading.Event()
 
-    async def __call__(self, port: Port) -> None:
+    async def __call__(self, backend: Backend) -> None:
         self.began.set()
         if self.error is not None:
             raise self.error
         try:
             while self.forever:
-                await port.sleep(until=port.now() + 3600)
+                await backend.sleep(until=backend.now() + 3600)
         finally:
             self.cleaned.set()
 
 
 @pytest.fixture
-def port() -> Iterator[BlockingPort]:
-    made = BlockingPort(Connection(SETTINGS))
+def backend() -> Iterator[BlockingBackend]:
+    made = BlockingBackend(Connection(SETTINGS))
     yield made
     made.close()
 
 
-def test_it_runs_in_a_thread_with_its_name(port: BlockingPort) -> None:
-    programs = Programs(port)
+def test_it_runs_in_a_thread_with_its_name(backend: BlockingBackend) -> None:
+    programs = Programs(backend)
     program = Program()
     handle = programs.start(program, name="follow")
     assert program.began.wait(PATIENCE)
@@ -69,8 +69,8 @@ def test_it_runs_in_a_thread_with_its_name(port: BlockingPort) -> None:
     assert "ended" in repr(handle)
 
 
-def test_stopping_one_does_not_stop_the_others(port: BlockingPort) -> None:
-    programs = Programs(port)
+def test_stopping_one_does_not_stop_the_others(backend: BlockingBackend) -> None:
+    programs = Programs(backend)
     first, second = (programs.start(Program(), name=name) for name in ("a", "b"))
     assert first.stop(timeout=PATIENCE)
     assert second.running
@@ -78,9 +78,9 @@ def test_stopping_one_does_not_stop_the_others(port: BlockingPort) -> None:
     assert not second.running
 
 
-def test_an_error_is_on_the_handle_and_in_the_log(port: BlockingPort, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_error_is_on_the_handle_and_in_the_log(backend: BlockingBackend, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.ERROR, "coord.background"):
-        handle = Programs(port).start(Program(KeyError("broken")), name="follow")
+        handle = Programs(backend).start(Program(KeyError("broken")), name="follow")
         with pytest.raises(KeyError):
             handle.wait(timeout=PATIENCE)
     assert isinstance(handle.error, KeyError)
@@ -88,32 +88,32 @@ def test_an_error_is_on_the_handle_and_in_the_log(port: BlockingPort, caplog: py
     assert "broken" in repr(handle)
 
 
-def test_closing_the_port_under_a_program_is_no_failure(port: BlockingPort) -> None:
+def test_closing_the_backend_under_a_program_is_no_failure(backend: BlockingBackend) -> None:
     program = Program()
-    handle = Programs(port).start(program, name="follow")
+    handle = Programs(backend).start(program, name="follow")
     assert program.began.wait(PATIENCE)
-    port.close()
+    backend.close()
     handle.wait(timeout=PATIENCE)
     assert handle.error is None
 
 
-def test_a_closed_error_of_something_else_is_a_failure(port: BlockingPort) -> None:
-    handle = Programs(port).start(Program(ClosedError("something else")), name="follow")
+def test_a_closed_error_of_something_else_is_a_failure(backend: BlockingBackend) -> None:
+    handle = Programs(backend).start(Program(ClosedError("something else")), name="follow")
     with pytest.raises(ClosedError):
         handle.wait(timeout=PATIENCE)
 
 
 def test_a_program_that_ends_with_the_process_is_no_error(
-    port: BlockingPort, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The keeper is closed at exit, before the client is; see tests/process/test_exit.py."""
+    """The keeper is closed at exit, before the client is; see tests/e2e/client/test_exit.py."""
     monkeypatch.setattr(background, "_process_is_exiting", lambda: True)
     with caplog.at_level(logging.WARNING, "coord.background"):
-        handle = Programs(port).start(Program(ClosedError("the client was closed")), name="follow")
+        handle = Programs(backend).start(Program(ClosedError("the client was closed")), name="follow")
         with pytest.raises(ClosedError):
             handle.wait(timeout=PATIENCE)
         assert not caplog.records
-        handle = Programs(port).start(Program(KeyError("broken")), name="follow")
+        handle = Programs(backend).start(Program(KeyError("broken")), name="follow")
         with pytest.raises(KeyError):
             handle.wait(timeout=PATIENCE)
     assert "broken" in caplog.text
@@ -121,16 +121,16 @@ def test_a_program_that_ends_with_the_process_is_no_error(
 
 @pytest.mark.parametrize("ends", [True, False])
 def test_a_program_that_does_not_stop_is_logged_unless_the_process_is_exiting(
-    port: BlockingPort, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, ends: bool
+    backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, ends: bool
 ) -> None:
     monkeypatch.setattr(background, "_process_is_exiting", lambda: ends)
     monkeypatch.setattr(background, "STOP_SECONDS", 0.05)
     enough = threading.Event()
 
-    async def busy(_port: Port) -> None:
+    async def busy(_backend: Backend) -> None:
         enough.wait(PATIENCE)
 
-    programs = Programs(port)
+    programs = Programs(backend)
     handle = programs.start(busy, name="busy")
     programs.close()
     assert ("has not ended in time" in caplog.text) is not ends
@@ -138,19 +138,19 @@ def test_a_program_that_does_not_stop_is_logged_unless_the_process_is_exiting(
     handle.wait(timeout=PATIENCE)
 
 
-def test_nothing_starts_after_closing(port: BlockingPort) -> None:
-    programs = Programs(port)
+def test_nothing_starts_after_closing(backend: BlockingBackend) -> None:
+    programs = Programs(backend)
     programs.close()
     with pytest.raises(ClosedError):
         programs.start(Program(), name="late")
 
 
-def test_a_program_may_stop_itself(port: BlockingPort) -> None:
-    programs = Programs(port)
+def test_a_program_may_stop_itself(backend: BlockingBackend) -> None:
+    programs = Programs(backend)
     handles: list[Handle] = []
     ready = threading.Event()
 
-    async def program(inner: Port) -> None:
+    async def program(inner: Backend) -> None:
         ready.wait(PATIENCE)
         assert not handles[0].stop()
         await inner.sleep(until=inner.now() + 3600)
@@ -163,10 +163,10 @@ def test_a_program_may_stop_itself(port: BlockingPort) -> None:
 def test_a_program_may_close_its_client(caplog: pytest.LogCaptureFixture) -> None:
     client = Client("127.0.0.1:1")
 
-    async def close(_port: Port) -> None:
+    async def close(_backend: Backend) -> None:
         client.close()
 
-    client.background(close, name="close").wait(timeout=PATIENCE)
+    client._background(close, name="close").wait(timeout=PATIENCE)
     assert client.closed
     assert "has not ended in time" not in caplog.text
 
@@ -176,7 +176,7 @@ def test_an_interrupted_close_still_closes_the_client(monkeypatch: pytest.Monkey
         raise KeyboardInterrupt  # while it waits for the program
 
     client = Client("127.0.0.1:1")
-    handle = client.background(Program(), name="follow")
+    handle = client._background(Program(), name="follow")
     monkeypatch.setattr(Programs, "close", interrupted)
     with pytest.raises(KeyboardInterrupt):
         client.close()
@@ -186,8 +186,8 @@ def test_an_interrupted_close_still_closes_the_client(monkeypatch: pytest.Monkey
 
 def test_programs_in_tasks(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        port = AsyncPort(AsyncConnection(SETTINGS))
-        programs = AsyncPrograms(port)
+        backend = AsyncBackend(AsyncConnection(SETTINGS))
+        programs = AsyncPrograms(backend)
         patient, failing, ending = Program(), Program(KeyError("broken")), Program(forever=False)
         handles = [programs.start(each, name="follow") for each in (patient, failing, ending)]
         await handles[2].wait(timeout=PATIENCE)
@@ -208,7 +208,7 @@ def test_programs_in_tasks(caplog: pytest.LogCaptureFixture) -> None:
         assert last.cleaned.is_set()
         with pytest.raises(ClosedError):
             programs.start(Program(), name="late")
-        await port.close()
+        await backend.close()
         assert len(asyncio.all_tasks()) == 1
 
     asyncio.run(main())
@@ -221,21 +221,21 @@ def test_a_task_may_close_its_client() -> None:
     async def main() -> None:
         client = AsyncClient("127.0.0.1:1")
 
-        async def close(_port: Port) -> None:
+        async def close(_backend: Backend) -> None:
             await client.close()
 
-        await client.background(close, name="close").wait(timeout=PATIENCE)
+        await client._background(close, name="close").wait(timeout=PATIENCE)
         assert client.closed
 
     asyncio.run(main())
 
 
-def test_closing_an_asyncio_port_under_a_program_is_no_failure() -> None:
+def test_closing_an_asyncio_backend_under_a_program_is_no_failure() -> None:
     async def main() -> None:
-        port = AsyncPort(AsyncConnection(SETTINGS))
-        handle = AsyncPrograms(port).start(Program(), name="follow")
+        backend = AsyncBackend(AsyncConnection(SETTINGS))
+        handle = AsyncPrograms(backend).start(Program(), name="follow")
         await asyncio.sleep(0)
-        await port.close()
+        await backend.close()
         await handle.wait(timeout=PATIENCE)
         assert handle.error is None
 
@@ -243,14 +243,14 @@ def test_closing_an_asyncio_port_under_a_program_is_no_failure() -> None:
 
 
 def test_a_forked_child_cannot_start_programs_if_the_server_is_in_the_parent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The port is looked up for each program, since it refuses."""
+    """The backend is looked up for each program, since it refuses."""
 
     def refuse(_client: Client) -> None:
         raise ForkedError("the server stayed in the parent process")
 
     with Client("127.0.0.1:1") as client:
-        client.background(Program(forever=False), name="follow").wait(timeout=PATIENCE)
+        client._background(Program(forever=False), name="follow").wait(timeout=PATIENCE)
         with monkeypatch.context() as patch:
-            patch.setattr(Client, "port", property(refuse))
+            patch.setattr(Client, "_backend", property(refuse))
             with pytest.raises(ForkedError):
-                client.background(Program(), name="follow")
+                client._background(Program(), name="follow")

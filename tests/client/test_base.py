@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from coord import Client
-from coord.client import client as clients
-from coord.client.address import Endpoint, Tls
-from coord.client.client import MIN_TIMEOUT, connection_settings
+from coord._client import client as clients
+from coord._client.client import MIN_TIMEOUT, connection_settings
+from coord._client.connection.address import Endpoint, Tls
+from coord._core.model import DEFAULT, Header, ServerStatus
 from coord.errors import UsageError
-from coord.model import DEFAULT, Header, ServerStatus
 
 
 def test_endpoints_in_every_form() -> None:

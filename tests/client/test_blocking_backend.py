@@ -12,63 +12,63 @@ from collections.abc import Iterator
 import pytest
 
 from coord import connect
-from coord.client.address import Endpoint
-from coord.client.blocking.connection import Connection
-from coord.client.endpoints import Settings
-from coord.client.port import BlockingPort
+from coord._client._blocking.connection.connection import Connection
+from coord._client.backend import BlockingBackend
+from coord._client.connection.address import Endpoint
+from coord._client.connection.endpoints import Settings
+from coord._core.backend import WatchTarget
+from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, CertificateError, LockTimeout
-from coord.port import WatchTarget
-from coord.program import run_blocking
-from tests.waiting import until
+from tests.support.waiting import until
 
 LONG = 0.05
 
 
 @pytest.fixture
-def port(monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockingPort]:
-    monkeypatch.setattr("coord.client.port.LOOP_SECONDS", LONG)
-    monkeypatch.setattr("coord.client.port._warned", False)
-    made = BlockingPort(Connection(Settings((Endpoint("127.0.0.1:1"),))))
+def backend(monkeypatch: pytest.MonkeyPatch) -> Iterator[BlockingBackend]:
+    monkeypatch.setattr("coord._client.backend.LOOP_SECONDS", LONG)
+    monkeypatch.setattr("coord._client.backend._warned", False)
+    made = BlockingBackend(Connection(Settings((Endpoint("127.0.0.1:1"),))))
     yield made
     made.close()
 
 
-def wait(port: BlockingPort, seconds: float) -> None:
-    run_blocking(port.sleep(until=port.now() + seconds))
+def wait(backend: BlockingBackend, seconds: float) -> None:
+    run_blocking(backend.sleep(until=backend.now() + seconds))
 
 
-def test_a_wait_that_holds_up_a_loop_warns_once(port: BlockingPort) -> None:
+def test_a_wait_that_holds_up_a_loop_warns_once(backend: BlockingBackend) -> None:
     """Somebody waited for a lock inside of a web framework's `async def`, and nothing else was served meanwhile."""
 
     async def main() -> None:
-        wait(port, LONG / 2)  # not long enough to be worth a word
+        wait(backend, LONG / 2)  # not long enough to be worth a word
         with pytest.warns(RuntimeWarning, match=r"use coord\.aio") as told:
-            wait(port, LONG * 2)
+            wait(backend, LONG * 2)
         if sys.version_info >= (3, 12):
             assert told[0].filename == __file__, "the line that is shown is the user's"
-        wait(port, LONG * 2)
+        wait(backend, LONG * 2)
 
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         asyncio.run(main())
 
 
-def test_a_wait_without_a_loop_is_nobodys_business(port: BlockingPort) -> None:
+def test_a_wait_without_a_loop_is_nobodys_business(backend: BlockingBackend) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        wait(port, LONG * 2)
+        wait(backend, LONG * 2)
 
 
-def test_waits_that_end_in_vain_say_why(port: BlockingPort) -> None:
+def test_waits_that_end_in_vain_say_why(backend: BlockingBackend) -> None:
     refused = r"in time: cannot connect: .*\(127\.0\.0\.1:1\)$"
     with pytest.raises(CallTimeout, match=refused):
-        run_blocking(port.session(10, deadline=port.now() + 1))
-    watch = port.watch([WatchTarget(b"k")], from_revision=1)
-    until(port._hub.trouble, "the stream could not be opened")
+        run_blocking(backend.session(10, deadline=backend.now() + 1))
+    watch = backend.watch([WatchTarget(b"k")], from_revision=1)
+    until(backend._hub.trouble, "the stream could not be opened")
     with pytest.raises(CallTimeout, match=refused):
-        run_blocking(watch.next(deadline=port.now() + LONG))
+        run_blocking(watch.next(deadline=backend.now() + LONG))
     with pytest.raises(CallTimeout, match=refused):
-        run_blocking(watch.confirmed(deadline=port.now() + LONG))
+        run_blocking(watch.confirmed(deadline=backend.now() + LONG))
 
 
 def test_a_server_that_accepts_connections_and_does_not_answer_is_told_of() -> None:

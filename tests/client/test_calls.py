@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from coord import ops
-from coord.client import calls
+from coord._client import calls
+from coord._wire import methods
+from coord._wire.methods import Kind
 from coord.errors import CallTimeout, Compacted, LeaseNotFound, OutcomeUnknown, RequestRefused, Unavailable, UsageError
-from coord.wire import methods
-from coord.wire.methods import Kind
 
 WRITES = {
     "put": calls.put(ops.put("k")),

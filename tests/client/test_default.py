@@ -10,10 +10,10 @@ from collections.abc import Iterator
 import pytest
 
 import coord
-from coord import defaults
-from coord.aio_client import discard_ended_loops
+from coord._client.default import settings as defaults
+from coord._client.default.aio import discard_ended_loops
 from coord.errors import ClosedError, UsageError
-from coord.recipes.blocking.election import Leadership
+from coord.recipes._blocking.election import Leadership
 from coord.recipes.election import AsyncLeadership
 
 

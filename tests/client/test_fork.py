@@ -1,4 +1,4 @@
-"""Threads stay out of the resolver while the process forks. Tests with real forks are in tests/process."""
+"""Threads stay out of the resolver while the process forks. Tests with real forks are in tests/e2e/support."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from coord.client import fork
-from coord.client.address import Endpoint
-from coord.client.blocking.connection import Connection
-from coord.client.endpoints import Core, Settings
+from coord._client import fork
+from coord._client._blocking.connection.connection import Connection
+from coord._client.connection.address import Endpoint
+from coord._client.connection.endpoints import Core, Settings
 
 
 @pytest.fixture(autouse=True)

@@ -10,24 +10,28 @@ from typing import Any
 
 import pytest
 
-from coord import Client, waiting
-from coord.client import background, endpoints, fork, history, keeper_thread, transport_threads
-from coord.client.address import Endpoint
-from coord.client.blocking import client as clients
-from coord.client.blocking import connection as connections
-from coord.client.blocking.connection import Connection
-from coord.client.calls import Call
-from coord.client.endpoints import Core, Settings
-from coord.client.history import History, Mark
-from coord.client.http2 import Broken, ClientClosed
-from coord.client.keeper_thread import KeeperThread
-from coord.client.transport_threads import Pool
-from coord.clock import now
+from coord import Client
+from coord._client import background, fork
+from coord._client._blocking import client as clients
+from coord._client._blocking.connection import connection as connections
+from coord._client._blocking.connection.connection import Connection
+from coord._client.calls import Call
+from coord._client.connection import endpoints, history
+from coord._client.connection.address import Endpoint
+from coord._client.connection.endpoints import Core, Settings
+from coord._client.connection.history import History, Mark
+from coord._client.http2 import transport_threads
+from coord._client.http2.exchange import Broken, ClientClosed
+from coord._client.http2.transport_threads import Pool
+from coord._client.keepalive import thread as keeper_thread
+from coord._client.keepalive.thread import KeeperThread
+from coord._core import waiting
+from coord._core.backend import Backend
+from coord._core.clock import now
+from coord._wire import methods
 from coord.errors import ClosedError, HistoryLost
-from coord.port import Port
-from coord.wire import methods
-from tests.unit.client.answering import Answering
-from tests.unit.client.interrupts import HANG_SECONDS, everywhere
+from tests.client.answering import Answering
+from tests.client.interrupts import HANG_SECONDS, everywhere
 
 A, B = Endpoint("127.0.0.1:1"), Endpoint("127.0.0.1:2")
 
@@ -209,21 +213,21 @@ def test_a_keeper_that_is_needed_while_it_is_being_started() -> None:
         assert keeper._driver not in keeper_thread._drivers, "what it joins is the end of the one that works"
 
 
-def test_a_port_that_is_needed_while_it_is_being_made() -> None:
+def test_a_backend_that_is_needed_while_it_is_being_made() -> None:
     for interrupt in everywhere(clients):
         client = Client("127.0.0.1:1")
         found: list[object] = []
 
         def need(client: Client = client, found: list[object] = found) -> None:
-            found.append(client.port)
+            found.append(client._backend)
 
         interrupt.during(need, need)
-        assert set(found) == {client.port}
+        assert set(found) == {client._backend}
         client.close()
 
 
-async def forever(port: Port) -> None:
-    await port.sleep(until=port.now() + 60)
+async def forever(backend: Backend) -> None:
+    await backend.sleep(until=backend.now() + 60)
 
 
 def test_a_client_that_is_closed_while_it_starts_a_program() -> None:
@@ -232,7 +236,7 @@ def test_a_client_that_is_closed_while_it_starts_a_program() -> None:
 
         def start(client: Client = client) -> None:
             with contextlib.suppress(ClosedError):
-                client.background(forever, name="follow")
+                client._background(forever, name="follow")
 
         interrupt.during(start, client.close)
         client.close()

@@ -7,10 +7,10 @@ import threading
 
 import pytest
 
-from coord.client.watch_machine import Inbox
+from coord._client.watch.machine import Inbox
+from coord._core.model import WatchBatch
+from coord._core.waiting import AsyncMailbox, Mailbox, OneShotEvent
 from coord.errors import ClosedError, Compacted
-from coord.model import WatchBatch
-from coord.waiting import AsyncMailbox, Mailbox, OneShotEvent
 
 FOREVER = 30.0
 

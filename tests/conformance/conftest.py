@@ -12,8 +12,8 @@ import coord
 from tests.conformance.differences import BY_CASE, CRASH, DIFFERENCES
 from tests.conformance.wire import Wire
 from tests.conftest import make_server
-from tests.etcdctl import etcdctl as find_etcdctl
-from tests.servers import CLUSTER, ServerProcess
+from tests.support.etcdctl import etcdctl as find_etcdctl
+from tests.support.servers import CLUSTER, ServerProcess
 
 # A restart takes an election timeout, and the shortest lease is 1.5 of them, rounded up to a second.
 QUICK = ("--heartbeat-interval=20", "--election-timeout=200")
@@ -185,7 +185,7 @@ class Tally:
         properties = dict(report.user_properties)
         server = str(properties.get("server", "-"))
         if server == CLUSTER:
-            return  # counted by tests/misfortune.py
+            return  # counted by tests/support/cluster_runs.py
         self.counts.setdefault(server, Counter())[outcome] += 1
         case = case_of(report.nodeid, server)
         self.cases.add(case)

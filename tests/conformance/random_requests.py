@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from coord.wire import methods, rpc_pb2
+from coord._wire import methods, rpc_pb2
 
 KEYS = [b"a", b"aa", b"ab", b"b", b"ba", b"c", b"k\xff", b"zz"]
 ENDS = [*KEYS, b"ac", b"d", b"zzz", b"\xff"]

@@ -8,8 +8,8 @@ import pytest
 
 import coord
 from coord.errors import CallTimeout
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, answered, in_thread
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, answered, in_thread
 
 
 def test_everybody_is_let_through(client: coord.Client, other: coord.Client) -> None:

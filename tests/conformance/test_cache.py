@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 
 import coord
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_everybody_sees_what_was_written(client: coord.Client, other: coord.Client) -> None:

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from coord.client.client import AsyncClient
+from coord._client.client import AsyncClient
+from coord._core.backend import Backend, WatchTarget
 from coord.errors import CoordError
 from coord.ops import Txn, missing, put
-from coord.port import Port, WatchTarget
-from tests.benches import no_threads_left
-from tests.servers import ServerProcess
+from tests.support.backend_benches import no_threads_left
+from tests.support.servers import ServerProcess
 
 PATIENCE = 10.0
 POSITIONS = range(60)
@@ -26,20 +26,20 @@ def _nothing_left() -> Iterator[None]:
         yield
 
 
-async def hold_a_place(port: Port) -> None:
+async def hold_a_place(backend: Backend) -> None:
     """What every recipe does: claim, wait for news, leave."""
-    session = await port.session(30, deadline=port.now() + PATIENCE)
-    ticket = port.ticket(session, b"place")
+    session = await backend.session(30, deadline=backend.now() + PATIENCE)
+    ticket = backend.ticket(session, b"place")
     try:
         request = Txn((missing(ticket.key),), (put(ticket.key, lease=session.lease),))
-        done = await port.claim(ticket, request, deadline=port.now() + PATIENCE)
-        watching = port.watch([WatchTarget(ticket.key)], from_revision=done.header.revision)
-        await watching.next(deadline=port.now() + PATIENCE, session=session)
+        done = await backend.claim(ticket, request, deadline=backend.now() + PATIENCE)
+        watching = backend.watch([WatchTarget(ticket.key)], from_revision=done.header.revision)
+        await watching.next(deadline=backend.now() + PATIENCE, session=session)
         watching.close()
     except BaseException:
-        await port.withdraw(ticket)
+        await backend.withdraw(ticket)
         raise
-    await port.withdraw(ticket)
+    await backend.withdraw(ticket)
 
 
 async def cancelled_at(position: int, times: int, program: Coroutine[Any, Any, None], pause: float = 0.0002) -> bool:
@@ -75,13 +75,13 @@ def test_cancelling_anywhere_leaves_no_key(times: int, server: ServerProcess, pr
     async def main() -> None:
         async with AsyncClient(server.endpoint, namespace=prefix) as client:
             for position in POSITIONS:
-                await cancelled_at(position, times, hold_a_place(client.port))
+                await cancelled_at(position, times, hold_a_place(client._backend))
 
             async def clean() -> bool:
                 return not (await client.range("place/", prefix=True)).items
 
             await until(clean, "every key is gone")
-            await hold_a_place(client.port)
+            await hold_a_place(client._backend)
             assert await clean()
 
     asyncio.run(main())
@@ -94,12 +94,12 @@ def test_a_withdrawal_is_done_when_its_cancelled_task_ends(times: int, server: S
             session = await client.session(30)
 
             async def withdraw() -> None:
-                await client.port.withdraw(ticket)
+                await client._backend.withdraw(ticket)
 
             for position in range(1, 12):
-                ticket = client.port.ticket(session, b"place")
+                ticket = client._backend.ticket(session, b"place")
                 request = Txn((missing(ticket.key),), (put(ticket.key, lease=session.lease),))
-                await client.port.claim(ticket, request, deadline=client.port.now() + PATIENCE)
+                await client._backend.claim(ticket, request, deadline=client._backend.now() + PATIENCE)
                 await cancelled_at(position, times, withdraw(), pause=0)
                 assert await client.get(ticket.key) is None
 
@@ -150,7 +150,7 @@ def test_cancelling_a_close_closes_all_the_same(server: ServerProcess, prefix: b
                 client = AsyncClient(server.endpoint, namespace=prefix)
                 session = await client.session(30)
                 await client.put("held", lease=session.lease)
-                client.background(_slow_to_end, name="slow")
+                client._background(_slow_to_end, name="slow")
                 await asyncio.sleep(0)  # until it waits
                 await cancelled_at(position, 2, client.close(), pause=0)
                 assert "coord-keeper" not in [thread.name for thread in threading.enumerate()]
@@ -177,9 +177,9 @@ def test_programs_of_a_loop_that_ends_are_no_trouble(server: ServerProcess, pref
     assert not complaints
 
 
-async def _slow_to_end(port: Port) -> None:
+async def _slow_to_end(backend: Backend) -> None:
     try:
-        await port.sleep(until=port.now() + 3600)
+        await backend.sleep(until=backend.now() + 3600)
     finally:
         for _ in range(5):
             await asyncio.sleep(0)
@@ -187,6 +187,6 @@ async def _slow_to_end(port: Port) -> None:
 
 async def _patient(client: AsyncClient) -> None:
     try:
-        await client.port.sleep(until=client.port.now() + 3600)
+        await client._backend.sleep(until=client._backend.now() + 3600)
     except CoordError:
         return

@@ -12,16 +12,16 @@ from typing import Any
 import grpc
 import pytest
 
-from coord.client.blocking.connection import Connection
-from coord.client.transport_threads import Pool
+from coord._client._blocking.connection.connection import Connection
+from coord._client.http2.transport_threads import Pool
+from coord._core.model import Access, LeaseState, Permission
+from coord._wire import methods
 from coord.errors import AuthenticationFailed, PermissionDenied, RequestRefused
-from coord.model import Access, LeaseState, Permission
 from coord.ops import put
-from coord.wire import methods
-from tests.any_client import KINDS, AnyClient, any_client
 from tests.conftest import make_server
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(90)
 

@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 
 from coord import Client, ops
-from coord.client.client import AsyncClient
+from coord._client.client import AsyncClient
+from coord._core.model import RangeResult
+from coord._wire import methods
 from coord.errors import (
     Compacted,
     FutureRevision,
@@ -25,11 +27,9 @@ from coord.errors import (
     Unsupported,
     UsageError,
 )
-from coord.model import RangeResult
 from coord.ops import Order, Target, missing, mod_revision, value, version
-from coord.wire import methods
-from tests.any_client import KINDS, AnyClient, any_client
-from tests.servers import ServerProcess
+from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -13,14 +13,14 @@ from typing import Any
 
 import pytest
 
-from coord.client import address, retry
-from coord.client.client import AsyncClient
-from coord.clock import now
+from coord._client.client import AsyncClient
+from coord._client.connection import address, retry
+from coord._core.clock import now
+from coord._core.model import KeyValue, LeaseState
 from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost, OutcomeUnknown, Unavailable, UsageError
-from coord.model import KeyValue, LeaseState
-from tests.any_client import KINDS, AnyClient, any_client
 from tests.conftest import make_server
-from tests.servers import Port, ServerProcess
+from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.servers import Port, ServerProcess
 
 pytestmark = pytest.mark.timeout(90)
 

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from coord.client.address import Tls
-from coord.client.client import AsyncClient
+from coord._client.client import AsyncClient
+from coord._client.connection.address import Tls
 from coord.errors import AuthenticationFailed, CallTimeout, CertificateError, Unavailable, UsageError
-from tests.any_client import KINDS, AnyClient, any_client
-from tests.authority import Authority
 from tests.conftest import make_server
-from tests.servers import Port, ServerProcess
+from tests.support.any_client import KINDS, AnyClient, any_client
+from tests.support.authority import Authority
+from tests.support.servers import Port, ServerProcess
 
 pytestmark = pytest.mark.timeout(60)
 

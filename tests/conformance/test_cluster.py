@@ -2,7 +2,7 @@
 
 import hashlib
 
-from coord.wire import methods, rpc_pb2
+from coord._wire import methods, rpc_pb2
 
 
 def members(wire, **fields):

@@ -15,9 +15,9 @@ import pydantic
 import pytest
 
 import coord
-from coord.recipes._config_sources import Change
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from coord.recipes.config.sources import Change
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 @dataclass(frozen=True)
@@ -237,7 +237,7 @@ def test_a_cancelled_update_is_made_whole_or_not(server: ServerProcess, prefix: 
 
 
 def test_the_default_clients(server: ServerProcess, prefix: bytes) -> None:
-    from coord.sync import use_as_default
+    from coord._client.default.blocking import use_as_default
 
     with coord.connect(server.endpoint, namespace=prefix) as client, use_as_default(client):
         coord.config("/app/").update(a=1)

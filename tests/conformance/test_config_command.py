@@ -9,8 +9,8 @@ import pytest
 
 import coord
 from coord.cli.main import main
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 Run = Callable[..., tuple[int, str, str]]
 

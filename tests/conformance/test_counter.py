@@ -8,8 +8,8 @@ import pytest
 
 import coord
 from coord.errors import OutOfBounds
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_nobody_counts_in_vain(client: coord.Client, other: coord.Client) -> None:

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 import coord
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_three_meet_again_and_again(client: coord.Client, other: coord.Client) -> None:

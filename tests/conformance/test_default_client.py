@@ -8,9 +8,9 @@ import threading
 import pytest
 
 import coord.aio
-from coord.recipes._guard import AsyncHeld
-from tests.servers import ServerProcess
-from tests.waiting import until
+from coord.recipes._base.guard import AsyncGuard
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 
 def keepers() -> int:
@@ -41,7 +41,7 @@ def test_what_a_loop_leaves_behind_goes_with_the_next(server: ServerProcess, mon
 def test_a_guard_keeps_what_its_loop_leaves_behind(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COORD_ENDPOINTS", server.endpoint)
 
-    async def take() -> AsyncHeld:
+    async def take() -> AsyncGuard:
         return await coord.aio.lock("default/kept", timeout=20).acquire()
 
     async def look() -> bool:

@@ -6,8 +6,8 @@ import asyncio
 import threading
 
 import coord
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_three_begin_and_end_together(client: coord.Client, other: coord.Client) -> None:

@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import coord
+from coord._core.model import LeaseState
 from coord.errors import CallTimeout, LeadershipLost, NoCandidate
-from coord.model import LeaseState
-from coord.recipes.blocking.election import Election, Leadership
+from coord.recipes._blocking.election import Election, Leadership
 from coord.recipes.election import Report
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 class Watcher:
@@ -254,7 +254,7 @@ def test_what_ran_as_the_leader_until_the_client_was_closed_is_no_result(server:
 
         @client.election("cron").leader_only
         def work(leader: Leadership) -> str:
-            client.port._closing.fire()  # what close() does first, while the lease is still held
+            client._backend._closing.fire()  # what close() does first, while the lease is still held
             assert leader.lost.wait(PATIENCE)
             return "a part of it"
 

@@ -6,17 +6,17 @@ import asyncio
 import threading
 
 import coord
-from coord.recipes._guard import Held
-from coord.recipes.once import Outcome
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, until
+from coord.recipes._base.guard import Guard
+from coord.recipes.jobs.once import Outcome
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, until
 
 
 def test_one_of_two_runs_it_and_then_the_other(client: coord.Client, other: coord.Client) -> None:
     ran: dict[str, threading.Event] = {"one": threading.Event(), "two": threading.Event()}
     leases: list[int] = []
 
-    def one(held: Held) -> None:
+    def one(held: Guard) -> None:
         leases.append(held.lease)
         ran["one"].set()
 

@@ -17,11 +17,11 @@ from typing import Any, NamedTuple
 import pytest
 
 import coord
-from tests.authority import Authority
 from tests.conftest import make_server
-from tests.etcdctl import etcdctl
-from tests.servers import Port, running
-from tests.waiting import until
+from tests.support.authority import Authority
+from tests.support.etcdctl import etcdctl
+from tests.support.servers import Port, running
+from tests.support.waiting import until
 
 ANY = object()  # a value that differs between servers
 

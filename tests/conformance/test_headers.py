@@ -2,7 +2,7 @@
 
 import pytest
 
-from coord.wire import methods, rpc_pb2
+from coord._wire import methods, rpc_pb2
 from tests.conformance.wire import op_put
 
 UNARY = {

@@ -6,7 +6,7 @@ import pytest
 
 import coord
 from coord.cli.main import main
-from tests.servers import ServerProcess
+from tests.support.servers import ServerProcess
 
 
 def test_a_value_that_is_no_text(server: ServerProcess, prefix: bytes) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coord.wire import rpc_pb2
+from coord._wire import rpc_pb2
 from tests.conformance.errors import KEY_NOT_FOUND, KEY_NOT_PROVIDED, LEASE_NOT_FOUND, LEASE_PROVIDED, VALUE_PROVIDED
 from tests.conformance.wire import refused
 
@@ -233,7 +233,7 @@ def test_old_revision_keeps_the_old_lease(wire, prefix, lease):
 
 
 def test_unknown_fields_are_ignored(wire, prefix):
-    from coord.wire import methods
+    from coord._wire import methods
 
     request = rpc_pb2.PutRequest(key=prefix, value=b"v").SerializeToString() + b"\xfa\x3f\x03abc"  # field 1023
     wire.call(methods.KV_PUT, request)

@@ -8,8 +8,8 @@ import pytest
 
 import coord
 from coord.errors import CallTimeout, UsageError
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_everybody_counts_once(client: coord.Client, other: coord.Client) -> None:

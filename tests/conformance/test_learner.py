@@ -8,12 +8,12 @@ from typing import Any
 import grpc
 import pytest
 
-from coord.wire import methods, rpc_pb2
-from coord.wire.methods import Kind, Method
+from coord._wire import methods, rpc_pb2
+from coord._wire.methods import Kind, Method
 from tests.conformance.wire import Wire, keys
 from tests.conftest import make_server
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 HEALTH = Method("/grpc.health.v1.Health/Check", rpc_pb2.AuthUserGetRequest, rpc_pb2.AuthUserGetResponse, Kind.UNARY)
 TEXT = "etcdserver: rpc not supported for learner"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coord.wire import methods, rpc_pb2
+from coord._wire import methods, rpc_pb2
 from tests.conformance.errors import LEASE_EXISTS, LEASE_NOT_FOUND, TTL_TOO_LARGE
 from tests.conformance.wire import end_of, op_put, refused
 

@@ -9,10 +9,10 @@ import time
 import grpc
 import pytest
 
-from coord.wire import methods, rpc_pb2
+from coord._wire import methods, rpc_pb2
 from tests.conformance.errors import LEASE_NOT_FOUND
 from tests.conformance.wire import end_of, refused
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.surprise(25)

@@ -9,12 +9,12 @@ from collections.abc import Callable
 import pytest
 
 import coord
+from coord._core.model import LeaseState
 from coord.errors import LockLost, LockTimeout
-from coord.model import LeaseState
-from coord.recipes._guard import Held
-from coord.recipes.blocking.lock import Lock
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from coord.recipes._base.guard import Guard
+from coord.recipes._blocking.locks.lock import Lock
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_two_clients_exclude_each_other(client: coord.Client, other: coord.Client) -> None:
@@ -93,7 +93,7 @@ def test_giving_up_leaves_neither_keys_nor_leases(client: coord.Client, other: c
         with pytest.raises(LockTimeout):
             lock.acquire()
     until(lambda: len(client.lock("stock").contenders()) == 1, "only the holder is left")
-    assert len(other.port.keeper._sessions) <= 1
+    assert len(other._backend.keeper._sessions) <= 1
     held.release()
 
 
@@ -110,7 +110,7 @@ def test_a_revoked_lease_is_noticed(client: coord.Client, other: coord.Client) -
 
 @pytest.mark.parametrize("by", ["lease", "key"])
 def test_a_loss_that_nobody_noticed_is_told_at_the_end(client: coord.Client, other: coord.Client, by: str) -> None:
-    def take_away(held: Held) -> None:
+    def take_away(held: Guard) -> None:
         if by == "lease":
             other.lease.revoke(held.lease)
         else:

@@ -7,8 +7,8 @@ import threading
 
 import coord
 from coord.errors import LockTimeout
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_a_deadlock_of_two_clients_is_seen(client: coord.Client, other: coord.Client) -> None:

@@ -3,9 +3,9 @@
 import grpc
 import pytest
 
-from coord.wire import election_pb2, lock_pb2, methods
+from coord._wire import election_pb2, lock_pb2, methods
 from tests.conformance.wire import PATIENCE, end_of, keys
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Contender:

@@ -9,8 +9,8 @@ import pytest
 
 import coord
 from coord.errors import LockLost
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_transfers_in_all_directions_lose_no_money(client: coord.Client, other: coord.Client) -> None:

@@ -6,10 +6,10 @@ import re
 import grpc
 import pytest
 
-from coord.wire import methods, rpc_pb2
+from coord._wire import methods, rpc_pb2
 from tests.conformance.errors import CORRUPT, KEY_NOT_PROVIDED, NO_SPACE
 from tests.conformance.wire import compare, op_delete, op_put, op_range, refused
-from tests.waiting import until
+from tests.support.waiting import until
 
 GET, ACTIVATE, DEACTIVATE = 0, 1, 2
 NOSPACE, CORRUPTION = 1, 2

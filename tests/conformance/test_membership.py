@@ -8,9 +8,9 @@ import threading
 from collections.abc import Callable, Iterator
 
 import coord
-from coord.recipes.monitor import EventKind, MonitorEvent
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from coord.recipes.membership.monitor import EventKind, MonitorEvent
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 TTL = 2  # the shortest that etcd grants with its usual election time-out
 

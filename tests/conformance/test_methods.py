@@ -3,9 +3,9 @@
 import grpc
 import pytest
 
-from coord.wire import methods
+from coord._wire import methods
 from tests.conformance.differences import BY_CASE
-from tests.servers import KINDS
+from tests.support.servers import KINDS
 
 BLOCKING = {"/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign", "/v3electionpb.Election/Observe"}
 CRASHING = {"/etcdserverpb.Auth/RoleGrantPermission"}  # without a permission it ends 3.4 and 3.5 (surprise 45)

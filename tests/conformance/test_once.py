@@ -8,9 +8,9 @@ import pytest
 
 import coord
 from coord.errors import OnceFailed
-from coord.recipes.once import Outcome
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread
+from coord.recipes.jobs.once import Outcome
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_one_of_many_runs_it(client: coord.Client, other: coord.Client) -> None:

@@ -7,9 +7,9 @@ import threading
 from collections.abc import Sequence
 
 import coord
-from coord.recipes.blocking.partitioner import Shard
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, until
+from coord.recipes._blocking.jobs.partitioner import Shard
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, until
 
 GROUP = "coord/partitions/orders/"
 

@@ -14,12 +14,11 @@ from typing import Any, NamedTuple
 import grpc
 import pytest
 
-from coord import statuses
-from coord.clock import now
-from coord.statuses import Status
-from coord.wire import auth_pb2, election_pb2, lock_pb2, methods
-from coord.wire import rpc_pb2 as pb
-from coord.wire.methods import Kind, Method
+from coord._core.clock import now
+from coord._wire import auth_pb2, election_pb2, lock_pb2, methods, statuses
+from coord._wire import rpc_pb2 as pb
+from coord._wire.methods import Kind, Method
+from coord._wire.statuses import Status
 from tests.conformance.differences import BY_CASE
 from tests.conformance.wire import PATIENCE, Wire, compare, op_delete, op_put, op_range, op_txn
 from tests.conftest import make_server

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 import coord
-from coord.recipes.progress import PartState
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from coord.recipes.jobs.progress import PartState
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 TTL = 2  # the shortest that etcd grants with its usual election time-out
 

@@ -3,7 +3,7 @@
 import grpc
 import pytest
 
-from coord.wire import methods, rpc_pb2
+from coord._wire import methods, rpc_pb2
 from tests.conformance.wire import refused
 
 UNIMPLEMENTED = grpc.StatusCode.UNIMPLEMENTED

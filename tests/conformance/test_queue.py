@@ -6,7 +6,7 @@ import pytest
 
 import coord
 from coord.errors import JobLost, QueueEmpty, QueueFull
-from tests.waiting import PATIENCE, answered, in_thread, until
+from tests.support.waiting import PATIENCE, answered, in_thread, until
 
 
 def test_first_in_first_out(client: coord.Client, other: coord.Client) -> None:

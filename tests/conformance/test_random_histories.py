@@ -12,13 +12,13 @@ from typing import Any
 import grpc
 import pytest
 
+from coord._wire import methods, rpc_pb2
+from coord._wire.statuses import Refused
 from coord.server.machine import txn as validate
-from coord.statuses import Refused
-from coord.wire import methods, rpc_pb2
 from tests.conformance.random_requests import METHODS, Requests
 from tests.conformance.wire import Wire
 from tests.conftest import make_server
-from tests.unit.server.machine import Machine
+from tests.server.machine import Machine
 
 REQUESTS = 1500
 

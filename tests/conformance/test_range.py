@@ -3,7 +3,7 @@
 import grpc
 import pytest
 
-from coord.wire import methods, rpc_pb2
+from coord._wire import methods, rpc_pb2
 from tests.conformance.errors import FUTURE, INVALID_SORT, KEY_NOT_PROVIDED
 from tests.conformance.wire import PATIENCE, end_of, keys, op_put, pairs, refused
 

@@ -8,8 +8,8 @@ import time
 import pytest
 
 import coord
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_all_together_keep_to_the_rate(client: coord.Client, other: coord.Client) -> None:

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 import coord
-from coord.recipes._roster import ChangeKind
-from coord.recipes.register import Instance
-from tests.servers import ROOT, ServerProcess
-from tests.waiting import PATIENCE, until
+from coord.recipes._base.roster import ChangeKind
+from coord.recipes.registry.register import Instance
+from tests.support.servers import ROOT, ServerProcess
+from tests.support.waiting import PATIENCE, until
 
 TTL = 2  # the shortest that etcd grants with its usual election time-out
 
@@ -108,7 +108,7 @@ def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
 
 
 def test_the_default_clients(server: ServerProcess, prefix: bytes) -> None:
-    from coord.sync import use_as_default
+    from coord._client.default.blocking import use_as_default
 
     with (
         coord.connect(server.endpoint, namespace=prefix) as client,

@@ -13,10 +13,10 @@ import pytest
 import coord
 from coord.cli.main import main
 from coord.errors import CheckFailed
-from coord.recipes._live_view import STALE_SECONDS
-from coord.recipes.register import Instance
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, until
+from coord.recipes._base.live_view import STALE_SECONDS
+from coord.recipes.registry.register import Instance
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, until
 
 TTL = 2  # the shortest that etcd grants with its usual election time-out
 
@@ -44,7 +44,7 @@ def test_an_unhealthy_instance_is_shown_but_not_picked(client: coord.Client, oth
         well.set()
         assert view.pick(timeout=PATIENCE).address == "a:1"
         well.clear()
-        until(lambda: not view.instances[0].takes_calls, "it fails and takes no calls")
+        until(lambda: not view.instances[0].available, "it fails and takes no calls")
         assert not made.healthy
         assert isinstance(made.check_error, CheckFailed)
         well.set()
@@ -84,7 +84,7 @@ def test_checks_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
     asyncio.run(main())
 
 
-# --- Go's layout (tests/process/test_go.py has the Go programs)
+# --- Go's layout (tests/e2e/client/test_go.py has the Go programs)
 
 
 def test_gos_layout_both_ways(client: coord.Client, other: coord.Client) -> None:

@@ -1,10 +1,10 @@
 """The bundled server starts from a snapshot of every release of etcd."""
 
 import coord
+from coord._wire import methods, rpc_pb2
 from coord.server.member.snapshots import restore
 from coord.server.settings.config import ServerConfig
-from coord.wire import methods, rpc_pb2
-from tests.servers import running
+from tests.support.servers import running
 
 
 def test_history_leases_users_and_alarms_are_restored(fresh_server, tmp_path):

@@ -8,8 +8,8 @@ import pytest
 
 import coord
 from coord.errors import LockLost, LockTimeout
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_it_is_entered_again_and_others_wait(client: coord.Client, other: coord.Client) -> None:

@@ -6,8 +6,8 @@ import asyncio
 
 import coord
 from coord.errors import LockTimeout
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_readers_share_and_writers_do_not(client: coord.Client, other: coord.Client) -> None:

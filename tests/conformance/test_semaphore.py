@@ -9,8 +9,8 @@ import pytest
 
 import coord
 from coord.errors import UsageError
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread, until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_no_more_at_once_than_there_are_permits(client: coord.Client, other: coord.Client) -> None:

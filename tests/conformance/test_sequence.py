@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import coord
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_no_id_is_given_twice(client: coord.Client, other: coord.Client) -> None:

@@ -8,10 +8,10 @@ from functools import partial
 import pytest
 
 import coord
-from coord.recipes.blocking.stm import Transaction
+from coord.recipes._blocking.stm import Transaction
 from coord.recipes.stm import AsyncTransaction
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_what_many_add_adds_up(client: coord.Client, other: coord.Client) -> None:

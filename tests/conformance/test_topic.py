@@ -10,8 +10,8 @@ from collections.abc import Callable
 import pytest
 
 import coord
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE, in_thread
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_every_subscriber_gets_everything_in_one_order(client: coord.Client, other: coord.Client) -> None:

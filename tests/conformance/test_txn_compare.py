@@ -2,7 +2,7 @@
 
 import pytest
 
-from coord.wire import rpc_pb2
+from coord._wire import rpc_pb2
 from tests.conformance.wire import compare, end_of
 
 TARGETS = ["version", "create_revision", "mod_revision", "lease", "value"]

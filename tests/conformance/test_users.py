@@ -15,16 +15,15 @@ import grpc
 import pytest
 
 import coord
-from coord import statuses
+from coord._wire import auth_pb2, methods, statuses
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import Status
 from coord.errors import CallTimeout, PermissionDenied, Unavailable
-from coord.statuses import Status
-from coord.wire import auth_pb2, methods
-from coord.wire import rpc_pb2 as pb
-from tests.authority import Authority
 from tests.conformance.wire import Wire, refused
 from tests.conftest import make_server
-from tests.servers import Port
-from tests.waiting import sooner_or_later, until
+from tests.support.authority import Authority
+from tests.support.servers import Port
+from tests.support.waiting import sooner_or_later, until
 
 pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("newest_rules")]
 

@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 
-from coord.client.watch import WatchReader
-from coord.client.watch_machine import CAPACITY, WatchSpec
+from coord._client.watch.machine import CAPACITY, WatchSpec
+from coord._client.watch.watch import WatchReader
+from coord._core.backend import Backend
+from coord._core.model import WatchBatch
 from coord.errors import CallTimeout, Compacted
-from coord.model import WatchBatch
 from coord.ops import Txn, put, span
-from coord.port import Port
-from tests.benches import KINDS, AsyncBench, Bench, make_bench, no_threads_left
 from tests.conftest import make_server
-from tests.servers import ServerProcess
+from tests.support.backend_benches import KINDS, AsyncBench, Bench, make_bench, no_threads_left
+from tests.support.servers import ServerProcess
 
 PATIENCE = 15.0
 
@@ -42,22 +42,22 @@ def spec(key: str = "w/", *, prefix: bool = True, from_revision: int = 0, capaci
 
 @asynccontextmanager
 async def watching(bench: Bench, wanted: WatchSpec, policy: str = "resync") -> AsyncIterator[WatchReader]:
-    reader = WatchReader(bench.port, wanted, policy)  # type: ignore[arg-type]  # one of the two
+    reader = WatchReader(bench.backend, wanted, policy)  # type: ignore[arg-type]  # one of the two
     try:
-        await reader.start(bench.port.now() + PATIENCE)
+        await reader.start(bench.backend.now() + PATIENCE)
         yield reader
     finally:
         reader.close()
 
 
-async def write(port: Port, *keys: str, value: bytes = b"v") -> int:
+async def write(backend: Backend, *keys: str, value: bytes = b"v") -> int:
     """One revision with these keys."""
-    done = await port.txn(Txn(then=tuple(put(key, value) for key in keys)), deadline=port.now() + PATIENCE)
+    done = await backend.txn(Txn(then=tuple(put(key, value) for key in keys)), deadline=backend.now() + PATIENCE)
     return done.header.revision
 
 
 async def take(bench: Bench, reader: WatchReader, count: int) -> list[WatchBatch]:
-    return [await reader.next(bench.port.now() + PATIENCE) for _ in range(count)]
+    return [await reader.next(bench.backend.now() + PATIENCE) for _ in range(count)]
 
 
 def shown(batches: list[WatchBatch]) -> list[tuple[int, list[bytes]]]:
@@ -87,7 +87,7 @@ def test_a_restart_loses_nothing_and_repeats_nothing(bench: Bench, watch_server:
             assert [batch.revision for batch in await take(bench, reader, 20)] == wanted
             assert [batch.revision for batch in await take(bench, single, 4)] == wanted[1::5]
             with pytest.raises(CallTimeout):
-                await reader.next(bench.port.now() + 0.3)
+                await reader.next(bench.backend.now() + 0.3)
 
     bench.run(scenario())
 
@@ -96,9 +96,9 @@ def test_a_watch_opened_while_the_server_is_down_starts_later(bench: Bench, watc
     async def scenario() -> None:
         begin = await write(bench.other, "w/a") + 1
         await bench.away(watch_server.stop)
-        reader = WatchReader(bench.port, spec(from_revision=begin), "resync")
+        reader = WatchReader(bench.backend, spec(from_revision=begin), "resync")
         with pytest.raises(CallTimeout):
-            await reader.start(bench.port.now() + 0.3)
+            await reader.start(bench.backend.now() + 0.3)
         await bench.away(watch_server.start)
         revision = await write(bench.other, "w/b")
         assert shown(await take(bench, reader, 1)) == [(revision, [b"w/b"])]
@@ -153,12 +153,12 @@ def test_a_compaction_can_overtake_a_slow_reader(bench: Bench) -> None:
         async with watching(bench, spec(capacity=1)) as slow:
             first = last = await write(bench.other, "w/0")
             while not slow._watching._inbox.waiting:  # or all may come in one reply, which is delivered whole
-                await bench.port.sleep(until=bench.port.now() + 0.01)
+                await bench.backend.sleep(until=bench.backend.now() + 0.01)
             for n in range(5):
                 last = await write(bench.other, f"w/{n}", value=b"new")
             hub: Any = slow._watching._hub
             while not hub._machine.has_paused:
-                await bench.port.sleep(until=bench.port.now() + 0.01)
+                await bench.backend.sleep(until=bench.backend.now() + 0.01)
             await bench.compact(last)
             seen, anew = await take(bench, slow, 2)
             assert (seen.revision, anew.resync) == (first, True)
@@ -195,9 +195,9 @@ def test_a_long_history_comes_in_order(bench: Bench) -> None:
 
 def test_many_watchers_share_one_stream(bench: Bench) -> None:
     async def scenario() -> None:
-        readers = [WatchReader(bench.port, spec(f"w/{n}", prefix=False), "resync") for n in range(200)]
+        readers = [WatchReader(bench.backend, spec(f"w/{n}", prefix=False), "resync") for n in range(200)]
         for reader in readers:
-            await reader.start(bench.port.now() + PATIENCE)
+            await reader.start(bench.backend.now() + PATIENCE)
         for n in range(0, 200, 10):
             revision = await write(bench.other, f"w/{n}")
             assert shown(await take(bench, readers[n], 1)) == [(revision, [b"w/%d" % n])]
@@ -224,7 +224,7 @@ def test_no_task_is_left(watch_server: ServerProcess, prefix: bytes) -> None:
 
         async def scenario() -> None:
             async with watching(bench, spec()) as reader:
-                await bench.port.session(5, deadline=None)
+                await bench.backend.session(5, deadline=None)
                 await write(bench.other, "w/a")
                 await take(bench, reader, 1)
 

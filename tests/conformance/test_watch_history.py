@@ -2,9 +2,9 @@
 
 import pytest
 
-from coord.wire.rpc_pb2 import WatchResponse
+from coord._wire.rpc_pb2 import WatchResponse
 from tests.conformance.wire import end_of, op_delete, op_put
-from tests.waiting import until
+from tests.support.waiting import until
 
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 

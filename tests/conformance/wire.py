@@ -14,9 +14,9 @@ from typing import Any
 import grpc
 import pytest
 
-from coord.wire import methods, rpc_pb2
-from coord.wire.mvcc_pb2 import Event, KeyValue
-from tests.servers import ServerProcess
+from coord._wire import methods, rpc_pb2
+from coord._wire.mvcc_pb2 import Event, KeyValue
+from tests.support.servers import ServerProcess
 
 PATIENCE = 10.0
 """Seconds after which something that was waited for counts as missing."""

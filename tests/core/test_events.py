@@ -11,7 +11,7 @@ import pytest
 import coord
 from coord import events
 from coord.events import Acquired, AnyEvent, CallEnded, CallRetried, LeaderChanged, Lost, Released
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from collections.abc import Callable
 import pytest
 
 import coord
-from coord.recipes._guard import Held
-from coord.recipes.blocking.election import Leadership
+from coord.recipes._base.guard import Guard
+from coord.recipes._blocking.election import Leadership
 from coord.recipes.election import AsyncLeadership
 
 pytestmark = pytest.mark.usefixtures("sigterm")
@@ -125,5 +125,5 @@ def test_long_running_asyncio_decorators_call_it() -> None:
 
 def test_locks_do_not_call_it() -> None:
     with coord.connect("memory://") as client, client.lock("a") as held:
-        assert isinstance(held, Held)
+        assert isinstance(held, Guard)
         assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL

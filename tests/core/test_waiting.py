@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from coord.waiting import (
+from coord._core.waiting import (
     MAX_SLEEP,
     AsyncMailbox,
     Mailbox,

@@ -1,8 +1,8 @@
 """etcd's own tests, `common` and `e2e`, with this server in place of etcd.
 
-    python -m tests.etcd_suites                 # the selection of `make etcd-tests`: 2 minutes on two cores
-    python -m tests.etcd_suites --all           # every test that applies
-    python -m tests.etcd_suites TestWatch TestCurlV3Auth
+    python -m tests.e2e.etcd_suites                 # the selection of `make etcd-tests`: 2 minutes on two cores
+    python -m tests.e2e.etcd_suites --all           # every test that applies
+    python -m tests.e2e.etcd_suites TestWatch TestCurlV3Auth
 
 Each test has a process, a time limit, a folder and a network of its own: all use the same ports, and a test that
 hangs would end the others. What a test printed is in `.etcd/suites/TEST/output`. The exit code is 1 if a test
@@ -25,7 +25,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 from coord.server.version import ETCD_VERSION
-from tests.golang import BUILT, MODULES, NEWEST, ROOT, GoMissing, program
+from tests.support.golang import BUILT, MODULES, NEWEST, ROOT, GoMissing, program
 
 HOME = BUILT / "suites"
 SUITES = ("common", "e2e")

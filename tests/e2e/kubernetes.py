@@ -30,9 +30,9 @@ import aiohttp
 import pytest
 import requests
 
-from tests import golang
-from tests.servers import Port, ServerProcess, leader_of, running_cluster
-from tests.waiting import until
+from tests.support import golang
+from tests.support.servers import Port, ServerProcess, leader_of, running_cluster
+from tests.support.waiting import until
 
 CLIENTS = 24
 OBJECTS = 500  # in each round

@@ -1,4 +1,4 @@
-"""`upgrade_once` in one process. tests/integrations/test_alembic.py runs competing processes."""
+"""`upgrade_once` in one process. tests/e2e/integrations/test_alembic.py runs competing processes."""
 
 import logging
 import sqlite3

@@ -15,7 +15,7 @@ from apscheduler.schedulers.background import BackgroundScheduler
 
 import coord
 from coord.integrations.apscheduler import lead
-from tests.waiting import until
+from tests.support.waiting import until
 
 ran: list[str] = []
 NewScheduler = Callable[..., Any]

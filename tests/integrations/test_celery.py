@@ -11,7 +11,7 @@ from celery.schedules import crontab
 import coord
 from coord.errors import HistoryLost, SpaceExceeded
 from coord.integrations.celery import Scheduler
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Sending(Scheduler):
@@ -51,7 +51,7 @@ def test_beat_survives_server_failures(error, request_name, coord_client, monkey
         monkeypatch.undo()
         raise error("injected")
 
-    monkeypatch.setattr(type(coord_client.port), request_name, fail_once)
+    monkeypatch.setattr(type(coord_client._backend), request_name, fail_once)
     beat = Sending(app)
     until(lambda: beat.tick() is not None and hasattr(beat, "sent"), "a task is sent")
 

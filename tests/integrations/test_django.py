@@ -1,4 +1,4 @@
-"""What Django's checks say about coord's server, and the names of commands. tests/integrations has real processes."""
+"""What Django's checks say about coord's server, and the names of commands."""
 
 import pytest
 from django.conf import settings

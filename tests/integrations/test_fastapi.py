@@ -1,4 +1,4 @@
-"""The integration with FastAPI and Starlette, in one process. tests/integrations has real servers."""
+"""The integration with FastAPI and Starlette, in one process. tests/e2e/integrations has real servers."""
 
 import asyncio
 import contextlib
@@ -16,7 +16,7 @@ from starlette.applications import Starlette
 import coord
 from coord.integrations import fastapi as integration
 from coord.integrations.fastapi import Coord
-from tests.waiting import PATIENCE, until
+from tests.support.waiting import PATIENCE, until
 
 
 def make() -> tuple[Coord, FastAPI]:

@@ -14,7 +14,7 @@ from fastapi.testclient import TestClient
 
 import coord
 from coord.integrations.fastapi import Coord
-from tests.waiting import PATIENCE, until
+from tests.support.waiting import PATIENCE, until
 
 
 async def get(app: Any, path: str, on_message: Callable[[Any], object] = lambda _: None) -> None:

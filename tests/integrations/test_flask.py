@@ -1,4 +1,4 @@
-"""The settings of the Flask extension. tests/integrations has real servers."""
+"""The settings of the Flask extension. tests/e2e/integrations has real servers."""
 
 import pytest
 from flask import Flask

@@ -1,4 +1,4 @@
-"""Channels to a server in the same process. tests/integrations/test_grpc.py kills real servers."""
+"""Channels to a server in the same process. tests/e2e/integrations/test_grpc.py kills real servers."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ import pytest
 
 import coord
 from coord.integrations.grpc import add_health, async_channel, channel
-from tests.authority import Authority
-from tests.waiting import in_thread, until
+from tests.support.authority import Authority
+from tests.support.waiting import in_thread, until
 
 CHECK = "/grpc.health.v1.Health/Check"
 NOT_LISTENING = "127.0.0.1:1"

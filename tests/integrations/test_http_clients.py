@@ -26,8 +26,8 @@ from coord.integrations._retry import Services
 from coord.integrations.aiohttp import middleware
 from coord.integrations.httpx import async_transport, transport
 from coord.integrations.requests import Adapter
-from tests.authority import Authority
-from tests.waiting import in_thread, until
+from tests.support.authority import Authority
+from tests.support.waiting import in_thread, until
 
 URL = "http://orders.coord.internal/7?all=yes"
 SAFE_URL = "https://orders.coord.internal/7"

@@ -8,7 +8,7 @@ import structlog
 
 import coord
 from coord.integrations.logging import HeldFilter, add_held, held
-from tests.waiting import in_thread, until
+from tests.support.waiting import in_thread, until
 
 
 @pytest.fixture(autouse=True)

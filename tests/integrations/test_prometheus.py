@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry
 
 import coord
 from coord.integrations.prometheus import install, write_targets
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -7,22 +7,22 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
+from coord._core.model import KeyValue
 from coord.errors import CacheFull, CallTimeout, ClosedError, UsageError
-from coord.model import KeyValue
 from coord.ops import Delete, Txn
-from coord.program import run_blocking
-from coord.recipes.blocking.cache import KeyCache
+from coord.recipes._blocking.cache import KeyCache
 from coord.recipes.cache import AsyncKeyCache, CacheMirror, Change, sorted_changes
-from tests.unit.recipes.direct import Place
-from tests.unit.recipes.stepped import Client
+from tests.recipes.config.stepped import Client
+from tests.support.direct_backend import Place
 
 
 def catch_up(cache: KeyCache | AsyncKeyCache) -> list[Change]:
     """Let the follower receive the next events; returns the changes."""
     following: Any = cache._following
-    following.follower.move(cache._client.port)
+    following.follower.move(cache._client._backend)
     try:
-        changes: list[Change] = run_blocking(following.follower.next(cache._client.port.now() + 1))
+        changes: list[Change] = run_blocking(following.follower.next(cache._client._backend.now() + 1))
     except CallTimeout:
         return []
     following.tell()

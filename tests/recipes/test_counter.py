@@ -11,9 +11,9 @@ import pytest
 import coord
 from coord.errors import CallTimeout, OutcomeUnknown, OutOfBounds, UsageError
 from coord.ops import Get, Put, Txn
-from coord.recipes.blocking.counter import Counter
+from coord.recipes._blocking.counter import Counter
 from coord.recipes.counter import AsyncCounter
-from tests.unit.recipes.direct import DirectPort, Place
+from tests.support.direct_backend import DirectBackend, Place
 
 NUMBER = b"coord/counters/stock"
 
@@ -83,7 +83,7 @@ def test_requests() -> None:
     assert len(client.requests) == 2
 
 
-def loses_answers(client: DirectPort, place: Place, done: list[bool], then: Callable[[], object] = int) -> None:
+def loses_answers(client: DirectBackend, place: Place, done: list[bool], then: Callable[[], object] = int) -> None:
     """Lose the answers to the next changes. `done` says for each whether it is made."""
     plain = client._commit
 

@@ -13,9 +13,9 @@ import pytest
 import coord
 from coord.errors import CallTimeout, OutcomeUnknown, UsageError
 from coord.ops import Get, Put, Txn
-from coord.recipes.blocking.rate_limit import RateLimit
+from coord.recipes._blocking.rate_limit import RateLimit
 from coord.recipes.rate_limit import AsyncRateLimit
-from tests.unit.recipes.direct import DirectPort, Place
+from tests.support.direct_backend import DirectBackend, Place
 
 EPOCH = 1_000_000.0
 BUCKET = b"coord/rate-limits/mails"
@@ -157,7 +157,7 @@ def test_a_lost_answer(place: Place, wall: Wall, done: bool) -> None:
 
 
 def test_wrong_arguments(place: Place) -> None:
-    client: DirectPort = place.client()
+    client: DirectBackend = place.client()
     wrongs: list[tuple[Any, ...]] = [(0,), (-1,), (True,), ("2",), (float("inf"),), (float("nan"),), (1e9,), (1e-30,)]
     for (rate,) in wrongs:
         with pytest.raises(UsageError, match="rate"):

@@ -12,9 +12,9 @@ import pytest
 import coord
 from coord.errors import CallTimeout, OutcomeUnknown, UsageError
 from coord.ops import Put, Txn
-from coord.recipes.blocking.sequence import Sequence
+from coord.recipes._blocking.sequence import Sequence
 from coord.recipes.sequence import AsyncSequence
-from tests.unit.recipes.direct import Place
+from tests.support.direct_backend import Place
 
 
 def test_ids_of_several_clients_grow() -> None:

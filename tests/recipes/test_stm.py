@@ -8,22 +8,22 @@ from typing import Any
 
 import pytest
 
+from coord._api.aio_methods import AsyncRecipes
+from coord._api.methods import Recipes
 from coord.errors import CallTimeout, OutcomeUnknown, RequestRefused, TxnConflict, Unavailable, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
-from coord.recipes import AsyncRecipes
-from coord.recipes.blocking import Recipes
-from coord.recipes.blocking.stm import Transaction
+from coord.recipes._blocking.stm import Transaction
 from coord.recipes.stm import AsyncTransaction
-from tests.unit.recipes.direct import DirectPort, Place
+from tests.support.direct_backend import DirectBackend, Place
 
 
-class Client(DirectPort):
+class Client(DirectBackend):
     """A client with transactions."""
 
     stm: Any = Recipes.stm
 
 
-class AsyncClient(DirectPort):
+class AsyncClient(DirectBackend):
     """An asyncio client with transactions."""
 
     stm: Any = AsyncRecipes.stm
@@ -181,7 +181,7 @@ def test_an_error_of_the_function_ends_the_transaction() -> None:
         kept[0].get("a")
 
 
-def lose(client: DirectPort, times: int, done: bool) -> None:
+def lose(client: DirectBackend, times: int, done: bool) -> None:
     """Lose the answers to the next commits. `done` decides whether the commits are made."""
     plain, left = client._commit, [times]
 

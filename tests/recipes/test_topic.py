@@ -1,4 +1,4 @@
-"""Unit tests of topics, on a port without a network."""
+"""Unit tests of topics, on a backend without a network."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 
 import coord
+from coord._core.coroutines import run_blocking
+from coord._core.model import KeyValue
 from coord.errors import (
     CallTimeout,
     ClosedError,
@@ -22,13 +24,11 @@ from coord.errors import (
     Unavailable,
     UsageError,
 )
-from coord.model import KeyValue
 from coord.ops import Delete, Get, Put, Txn
-from coord.program import run_blocking
-from coord.recipes.blocking.topic import Topic
+from coord.recipes._blocking.topic import Topic
 from coord.recipes.topic import AsyncTopic, Message, Publisher, Reader, TopicKeys
-from tests.unit.recipes.direct import DirectPort, Place
-from tests.unit.recipes.test_registry import Looped
+from tests.recipes.registry.test_registry import Looped
+from tests.support.direct_backend import DirectBackend, Place
 
 KEYS = TopicKeys("t")
 
@@ -39,7 +39,7 @@ def place() -> Place:
 
 
 @pytest.fixture
-def client(place: Place) -> DirectPort:
+def client(place: Place) -> DirectBackend:
     return place.client()
 
 
@@ -136,7 +136,7 @@ def test_old_messages_are_trimmed(place: Place, client: Any) -> None:
     assert len(client.requests) == 1, "nothing is old"
 
 
-class Losing(DirectPort):
+class Losing(DirectBackend):
     """The answers to its next `lost` commits are lost. `meanwhile` is called after each of these commits."""
 
     def __init__(self, place: Place, number: int) -> None:
@@ -333,7 +333,7 @@ def test_on_asyncio() -> None:
     asyncio.run(program())
 
 
-def test_close_ends_an_iteration_that_reads_kept_messages(place: Place, client: DirectPort) -> None:
+def test_close_ends_an_iteration_that_reads_kept_messages(place: Place, client: DirectBackend) -> None:
     subscription = Topic(client, "t").subscribe(from_revision=1)
     client.troubles.append(Unavailable("the server restarts"))
     client.while_waiting.append(subscription.close)

@@ -7,12 +7,12 @@ from typing import Any, TypeVar
 
 import pytest
 
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import Refused, Status
 from coord.server.entry_pb2 import Envelope
 from coord.server.machine import txn as validate
 from coord.server.machine.apply import StateMachine
 from coord.server.storage.backend import MemoryBackend
-from coord.statuses import Refused, Status
-from coord.wire import rpc_pb2 as pb
 
 T = TypeVar("T")
 

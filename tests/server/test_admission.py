@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
+from coord._wire.rpc_pb2 import AlarmRequest, DeleteRangeRequest, LeaseRevokeRequest, RequestOp, TxnRequest
+from coord._wire.statuses import NO_SPACE, Refused
 from coord.server.entry_pb2 import Login
-from coord.statuses import NO_SPACE, Refused
-from coord.wire.rpc_pb2 import AlarmRequest, DeleteRangeRequest, LeaseRevokeRequest, RequestOp, TxnRequest
-from tests.unit.server.test_replica import Bench, put, run
+from tests.server.test_replica import Bench, put, run
 
 
 def test_with_low_space_only_alarms_revocations_and_logins_of_root_are_accepted() -> None:

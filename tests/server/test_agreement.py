@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from coord._wire.rpc_pb2 import HashKVResponse, ResponseHeader
+from coord._wire.statuses import COMPACTED, FUTURE_REVISION, UNAVAILABLE, Status
 from coord.server.machine.apply import UNKNOWN_MEMBER, comparable_hashes, find_corrupt_members
-from coord.statuses import COMPACTED, FUTURE_REVISION, UNAVAILABLE, Status
-from coord.wire.rpc_pb2 import HashKVResponse, ResponseHeader
 
 GONE = Status(UNAVAILABLE, "nobody listens there")
 

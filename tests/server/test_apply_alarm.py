@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coord.statuses import CORRUPT, NO_SPACE
-from coord.wire import rpc_pb2 as pb
-from tests.unit.server.machine import Machine, op_delete, op_put, op_range, refusal
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import CORRUPT, NO_SPACE
+from tests.server.machine import Machine, op_delete, op_put, op_range, refusal
 
 GET, ACTIVATE, DEACTIVATE = (pb.AlarmRequest.AlarmAction.Value(name) for name in ("GET", "ACTIVATE", "DEACTIVATE"))
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.entry_pb2 import Envelope, MembershipChange
-from coord.server.invariant import InvariantBroken
-from coord.statuses import (
+from coord._wire import rpc_pb2 as pb
+from coord._wire.mvcc_pb2 import KeyValue
+from coord._wire.rpc_pb2 import Member
+from coord._wire.statuses import (
     COMPACTED,
     FUTURE_REVISION,
     KEY_NOT_FOUND,
@@ -16,10 +17,9 @@ from coord.statuses import (
     MEMBER_NOT_LEARNER,
     PEER_URLS_EXIST,
 )
-from coord.wire import rpc_pb2 as pb
-from coord.wire.mvcc_pb2 import KeyValue
-from coord.wire.rpc_pb2 import Member
-from tests.unit.server.machine import CLUSTER, MEMBER, TERM, Machine, refusal
+from coord.server.entry_pb2 import Envelope, MembershipChange
+from coord.server.invariant import InvariantBroken
+from tests.server.machine import CLUSTER, MEMBER, TERM, Machine, refusal
 
 
 @pytest.fixture

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coord.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE
-from coord.wire import rpc_pb2 as pb
-from tests.unit.server.machine import Machine, refusal
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE
+from tests.server.machine import Machine, refusal
 
 
 @pytest.fixture

@@ -6,11 +6,11 @@ import random
 
 import pytest
 
+from coord._wire import rpc_pb2 as pb
+from coord._wire.mvcc_pb2 import KeyValue
+from coord._wire.statuses import Refused
 from coord.server.machine import ranges
-from coord.statuses import Refused
-from coord.wire import rpc_pb2 as pb
-from coord.wire.mvcc_pb2 import KeyValue
-from tests.unit.server.machine import Machine, finish
+from tests.server.machine import Machine, finish
 
 Range = pb.RangeRequest
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from coord._wire import rpc_pb2 as pb
+from coord._wire.status import error
+from coord._wire.statuses import COMPACTED, FUTURE_REVISION, KEY_NOT_FOUND, LEASE_NOT_FOUND
 from coord.errors import OutcomeUnknown
 from coord.server.machine import txn
-from coord.statuses import COMPACTED, FUTURE_REVISION, KEY_NOT_FOUND, LEASE_NOT_FOUND
-from coord.wire import rpc_pb2 as pb
-from coord.wire.status import error
-from tests.unit.server.machine import Machine, exists, op_delete, op_put, op_range, op_txn, refusal
+from tests.server.machine import Machine, exists, op_delete, op_put, op_range, op_txn, refusal
 
 Compare = pb.Compare
 

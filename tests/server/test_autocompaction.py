@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from coord._wire.statuses import COMPACTED, NO_LEADER, NO_SPACE, Refused
 from coord.server.local import configuration
 from coord.server.member.housekeeping import AutoCompactor, PeriodicPolicy, RevisionPolicy, make_compaction_policy
 from coord.server.member.pending import Pending
 from coord.server.settings.config import ConfigError, ServerConfig
-from coord.statuses import COMPACTED, NO_LEADER, NO_SPACE, Refused
 
 
 class Server:

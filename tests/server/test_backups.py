@@ -19,8 +19,8 @@ from coord.server.embedded import EmbeddedServer
 from coord.server.member import backups
 from coord.server.member.snapshots import restore, tree_parts
 from coord.server.settings.config import ServerConfig
-from tests.servers import Port
-from tests.waiting import until
+from tests.support.servers import Port
+from tests.support.waiting import until
 
 
 class Site:

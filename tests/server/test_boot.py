@@ -13,6 +13,16 @@ from typing import Any
 
 import pytest
 
+from coord._wire import rpc_pb2
+from coord._wire.rpc_pb2 import (
+    CompactionRequest,
+    LeaseGrantRequest,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+)
+from coord._wire.statuses import Refused
 from coord.server.consensus import Entry, HardState, SnapshotMetadata
 from coord.server.entry_pb2 import MembershipChange
 from coord.server.machine.apply import StateMachine
@@ -26,18 +36,8 @@ from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import Bucket, LmdbBackend
 from coord.server.storage.files import RealFiles
 from coord.server.storage.wal import Metadata, Recovered
-from coord.statuses import Refused
-from coord.wire import rpc_pb2
-from coord.wire.rpc_pb2 import (
-    CompactionRequest,
-    LeaseGrantRequest,
-    PutRequest,
-    PutResponse,
-    RangeRequest,
-    RangeResponse,
-)
-from tests.faulty_files import failing
-from tests.unit.storage.test_formats import unpack
+from tests.server.storage.test_formats import unpack
+from tests.support.faulty_files import failing
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -11,7 +11,8 @@ import h2.events
 import h2.settings
 import pytest
 
-from coord import statuses
+from coord._wire import methods, rpc_pb2, statuses
+from coord._wire.statuses import Refused, Status
 from coord.server import http2
 from coord.server.http2 import KeepalivePolicy
 from coord.server.member.pending import Pending
@@ -19,9 +20,7 @@ from coord.server.runtime.scheduler import Scheduler
 from coord.server.transport import grpc_server
 from coord.server.transport.grpc_server import GrpcServer, StreamCall
 from coord.server.transport.handler_table import ClientDisconnected, Context, Row, Stream, Table
-from coord.statuses import Refused, Status
-from coord.wire import methods, rpc_pb2
-from tests.unit.http2.peer import HEADERS, Client
+from tests.server.http2.peer import HEADERS, Client
 
 LIMIT = 1000
 PUT = rpc_pb2.PutRequest(key=b"k", value=b"v")

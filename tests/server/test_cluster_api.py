@@ -9,12 +9,12 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from coord._wire import rpc_pb2
+from coord._wire.statuses import FUTURE_REVISION, TIMED_OUT, Refused
 from coord.server.api.cluster import ClusterApi
 from coord.server.member.pending import Pending
 from coord.server.settings.config import ServerConfig
-from coord.statuses import FUTURE_REVISION, TIMED_OUT, Refused
-from coord.wire import rpc_pb2
-from tests.unit.server.machine import Machine
+from tests.server.machine import Machine
 
 OWN, URLS = 1, ["http://127.0.0.1:1"]
 

@@ -11,6 +11,9 @@ import bcrypt
 import jwt
 import pytest
 
+from coord._wire import lock_pb2, methods
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import Refused
 from coord.server.api.auth import AuthApi, Authenticator
 from coord.server.api.concurrency import ConcurrencyApi
 from coord.server.api.kv import KvApi
@@ -18,11 +21,8 @@ from coord.server.api.lease import LeaseApi
 from coord.server.member.credentials import JsonWebTokens, Passwords
 from coord.server.member.pending import Pending
 from coord.server.transport.handler_table import Context, Identity
-from coord.statuses import Refused
-from coord.wire import lock_pb2, methods
-from coord.wire import rpc_pb2 as pb
-from tests.unit.server.test_handlers import Bench, run
-from tests.unit.server.test_table import FakeCall, FakeStream
+from tests.server.test_handlers import Bench, run
+from tests.server.test_table import FakeCall, FakeStream
 
 RIGHT = bcrypt.hashpw(b"right", bcrypt.gensalt(4))
 

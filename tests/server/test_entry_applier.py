@@ -7,15 +7,15 @@ from typing import Any, cast
 
 import pytest
 
+from coord._wire import rpc_pb2 as pb
+from coord._wire.auth_pb2 import Permission
+from coord._wire.statuses import COMPACTED, FUTURE_REVISION, PERMISSION_DENIED_STATUS, Status
 from coord.server.consensus import NORMAL, Consensus, Entry
 from coord.server.entry_pb2 import Envelope
 from coord.server.member import commands
 from coord.server.member.replica import EntryApplier
-from coord.statuses import COMPACTED, FUTURE_REVISION, PERMISSION_DENIED_STATUS, Status
-from coord.wire import rpc_pb2 as pb
-from coord.wire.auth_pb2 import Permission
-from tests.unit.server.machine import TERM, Machine, exists, op_delete, op_put, op_range, op_txn
-from tests.unit.server.test_replica import IDENTITY, Bench, run, turn
+from tests.server.machine import TERM, Machine, exists, op_delete, op_put, op_range, op_txn
+from tests.server.test_replica import IDENTITY, Bench, run, turn
 
 REQUEST = 5
 EVERYTHING = (b"\0", b"\0")

@@ -8,6 +8,8 @@ from typing import cast
 
 import pytest
 
+from coord._wire.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from coord._wire.statuses import Refused
 from coord.server.consensus import ConfState, SnapshotMetadata
 from coord.server.member.boot import open_member
 from coord.server.member.flusher import MAX_PENDING_BYTES, Flusher, FlushingBackend
@@ -15,9 +17,7 @@ from coord.server.member.journal import MemoryJournal, WorkerThread
 from coord.server.member.metrics import Metrics
 from coord.server.settings.config import ServerConfig
 from coord.server.storage.files import BackendFailed, BackendFull
-from coord.statuses import Refused
-from coord.wire.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
-from tests.unit.server.test_replica import run
+from tests.server.test_replica import run
 
 
 class FakeJob:

@@ -7,7 +7,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from coord import statuses
+from coord._wire import auth_pb2, methods, statuses
+from coord._wire import rpc_pb2 as pb
+from coord._wire.methods import Kind, Method
+from coord._wire.statuses import Refused
 from coord.server.api.auth import Authenticator
 from coord.server.api.concurrency import ConcurrencyApi
 from coord.server.api.kv import KvApi
@@ -15,13 +18,9 @@ from coord.server.api.lease import LeaseApi
 from coord.server.machine import txn
 from coord.server.member.pending import Pending
 from coord.server.transport.handler_table import Context
-from coord.statuses import Refused
-from coord.wire import auth_pb2, methods
-from coord.wire import rpc_pb2 as pb
-from coord.wire.methods import Kind, Method
-from tests.unit.server.test_credentials import enable_users
-from tests.unit.server.test_handlers import Bench, run
-from tests.unit.server.test_table import FakeCall, FakeStream
+from tests.server.test_credentials import enable_users
+from tests.server.test_handlers import Bench, run
+from tests.server.test_table import FakeCall, FakeStream
 
 PUT = {"request_put": {"key": b"k"}}
 LEADER = {"name": b"k", "key": b"k/7", "rev": 1, "lease": 7}

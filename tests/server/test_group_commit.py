@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from coord.server.member.proposals import DELAY_SECONDS, MAX_DELAYS, MIN_SIBLINGS, GroupCommit
-from tests.unit.server.test_replica import IDENTITY, Bench, put, run, turn
+from tests.server.test_replica import IDENTITY, Bench, put, run, turn
 
 
 class Timer:

@@ -11,7 +11,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from coord import statuses
+from coord._wire import methods, statuses
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import Refused, Status
 from coord.server.api.cluster import ClusterApi
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
@@ -25,10 +27,7 @@ from coord.server.member.pending import Pending
 from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import Bucket
 from coord.server.transport.handler_table import ANONYMOUS, Context, Table
-from coord.statuses import Refused, Status
-from coord.wire import methods
-from coord.wire import rpc_pb2 as pb
-from tests.unit.server.test_table import FakeCall
+from tests.server.test_table import FakeCall
 
 
 class Bench:

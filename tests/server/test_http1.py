@@ -10,13 +10,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 from unittest.mock import Mock
 
+from coord._wire import methods, rpc_pb2
+from coord._wire.statuses import STOPPED, USER_EMPTY, Refused, Status
 from coord.server.member.pending import Pending
 from coord.server.transport.gateway import Gateway
 from coord.server.transport.handler_table import Context, Row, Table
 from coord.server.transport.http1 import BodyTooLarge, Exchange, Handler, HttpConnection
 from coord.server.transport.web import Access, web_handler
-from coord.statuses import STOPPED, USER_EMPTY, Refused, Status
-from coord.wire import methods, rpc_pb2
 
 Play = Callable[["Bench"], Awaitable[None]]
 BEGIN = b"POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n"

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from coord._wire import rpc_pb2 as pb
 from coord.server.api.lease import LeaseApi
 from coord.server.member.boot import open_member
 from coord.server.settings.config import ServerConfig
 from coord.server.transport.handler_table import ANONYMOUS, Context
-from coord.wire import rpc_pb2 as pb
-from tests.unit.server.machine import Machine
-from tests.unit.server.test_table import FakeCall
+from tests.server.machine import Machine
+from tests.server.test_table import FakeCall
 
 
 def granted_and_proposed(config: ServerConfig, ttl: int) -> tuple[int, pb.LeaseGrantRequest]:

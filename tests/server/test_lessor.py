@@ -4,9 +4,9 @@ import random
 
 import pytest
 
+from coord._wire.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, Refused
 from coord.server.machine.lessor import MAX_TTL, Lessor
 from coord.server.storage.backend import Bucket, MemoryBackend
-from coord.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, Refused
 
 
 @pytest.fixture

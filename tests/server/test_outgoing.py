@@ -17,7 +17,7 @@ from coord.server.proxy.tcp import TcpGateway
 from coord.server.settings.config import Security, Url, parse_url
 from coord.server.transport import addresses
 from coord.server.transport.listeners import Certificates
-from tests.servers import Port
+from tests.support.servers import Port
 
 PLAIN = Certificates(Security())
 

@@ -17,6 +17,7 @@ from unittest.mock import Mock, patch
 import grpc
 import pytest
 
+from coord._wire.rpc_pb2 import Member, PutRequest
 from coord.server import server as server_module
 from coord.server.entry_pb2 import Envelope, MembershipChange
 from coord.server.member import commands
@@ -28,9 +29,8 @@ from coord.server.raft.core import RESPONSES, Kind, Message
 from coord.server.server import Server
 from coord.server.settings import flags
 from coord.server.transport.grpc_server import GrpcServer
-from coord.wire.rpc_pb2 import Member, PutRequest
-from tests.authority import Authority
-from tests.servers import Port
+from tests.support.authority import Authority
+from tests.support.servers import Port
 
 STRANGER = 77
 TERM = 50

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from coord import statuses
+from coord._wire import statuses
+from coord._wire.statuses import Refused
 from coord.server.consensus import Entry
 from coord.server.member.commands import Identity
 from coord.server.peer_pb2 import HashRequest
@@ -17,8 +18,7 @@ from coord.server.peers.links import HASH, Dialer, PeerEvents, Peers
 from coord.server.raft.core import Kind, Message
 from coord.server.settings.config import Security
 from coord.server.transport.listeners import Certificates
-from coord.statuses import Refused
-from tests.unit.server.test_peer_port import listener, until
+from tests.server.test_peer_port import listener, until
 
 
 def _ignore(*_: Any) -> None:

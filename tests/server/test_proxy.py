@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from coord._wire import methods
+from coord._wire import rpc_pb2 as pb
+from coord._wire.mvcc_pb2 import Event, KeyValue
+from coord._wire.statuses import Refused
 from coord.server.proxy import cache, watches
 from coord.server.proxy.members import MEMBER_LOST, Metadata
-from coord.statuses import Refused
-from coord.wire import methods
-from coord.wire import rpc_pb2 as pb
-from coord.wire.mvcc_pb2 import Event, KeyValue
 
 
 async def settle() -> None:

@@ -8,6 +8,16 @@ from typing import Any, cast
 
 import pytest
 
+from coord._wire.rpc_pb2 import LeaseRevokeRequest, PutRequest
+from coord._wire.statuses import (
+    KEY_NOT_FOUND,
+    REQUEST_TOO_LARGE,
+    STOPPED,
+    TIMED_OUT,
+    TOO_MANY_REQUESTS,
+    Refused,
+    Status,
+)
 from coord.server.consensus import NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
 from coord.server.entry_pb2 import Envelope
 from coord.server.invariant import InvariantBroken
@@ -20,8 +30,6 @@ from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import make_raft_driver
 from coord.server.member.replica import Replica
 from coord.server.storage.wal import Metadata, Recovered
-from coord.statuses import KEY_NOT_FOUND, REQUEST_TOO_LARGE, STOPPED, TIMED_OUT, TOO_MANY_REQUESTS, Refused, Status
-from coord.wire.rpc_pb2 import LeaseRevokeRequest, PutRequest
 
 IDENTITY = Identity(0x11, 0x22)
 

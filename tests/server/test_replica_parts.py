@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from coord._wire.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest
+from coord._wire.statuses import LEASE_NOT_FOUND, NOT_LEADER, STOPPED, TOO_MANY_REQUESTS, Refused
 from coord.server.machine.apply import StateMachine
 from coord.server.machine.lessor import Lessor
 from coord.server.member.housekeeping import MAX_REVOCATIONS, TICK_SECONDS, CompactionRunner, LeaseExpiry, PauseDetector
@@ -15,8 +17,6 @@ from coord.server.member.metrics import Metrics
 from coord.server.member.pending import Pending
 from coord.server.member.proposals import NoSpaceAlarm, Quota, cost, max_cost
 from coord.server.storage.backend import MemoryBackend
-from coord.statuses import LEASE_NOT_FOUND, NOT_LEADER, STOPPED, TOO_MANY_REQUESTS, Refused
-from coord.wire.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:

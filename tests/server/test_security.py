@@ -14,8 +14,8 @@ import pytest
 from coord.server.settings.config import Security, ServerConfig
 from coord.server.transport.listeners import CertificateError, Certificates, address_mismatch, matches_host
 from coord.server.transport.self_signed import add_certificates
-from tests.authority import Authority
-from tests.chains import Chains
+from tests.support.authority import Authority
+from tests.support.certificate_chains import Chains
 
 CA = "--peer-trusted-ca-file"
 

@@ -1,6 +1,6 @@
 """Damaged and hostile snapshots are refused without a trace, or give a data directory that a server can use.
 
-``COORD_FUZZ_INPUTS=100000 pytest -s tests/unit/server/test_snapshot_fuzzing.py`` tries more inputs.
+``COORD_FUZZ_INPUTS=100000 pytest -s tests/server/test_snapshot_fuzzing.py`` tries more inputs.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from random import Random
 import pytest
 
 import coord
+from coord._wire.rpc_pb2 import RangeRequest, RangeResponse
 from coord.server.embedded import EmbeddedServer
 from coord.server.machine.apply import StateMachine
 from coord.server.member.snapshots import SnapshotRefused, open_snapshot, read_status, restore
@@ -23,7 +24,6 @@ from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import LmdbBackend
 from coord.server.storage.bbolt import PAGE
 from coord.server.storage.files import RealFiles
-from coord.wire.rpc_pb2 import RangeRequest, RangeResponse
 
 INPUTS = int(os.environ.get("COORD_FUZZ_INPUTS", "300"))
 

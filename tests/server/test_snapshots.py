@@ -1,4 +1,4 @@
-"""Snapshots in etcd's format, without servers. Whether etcd reads them is tested in tests/process/test_snapshots.py."""
+"""Snapshots in etcd's format, without servers. tests/e2e checks that etcd reads them."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from coord._wire.auth_pb2 import User
 from coord.server.member.snapshots import SnapshotRefused, open_snapshot, read_status, restore, tree_parts
 from coord.server.mvcc.store import Store
 from coord.server.settings.config import ServerConfig
 from coord.server.storage import bbolt
 from coord.server.storage.backend import Bucket, LmdbBackend, MemoryBackend
 from coord.server.storage.files import RealFiles
-from coord.wire.auth_pb2 import User
 
 
 def snapshot_of(backend: MemoryBackend) -> bytes:

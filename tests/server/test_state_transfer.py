@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from coord._wire.rpc_pb2 import Member
 from coord.server.consensus import NORMAL, ConfState, Entry, HardState, SnapshotMetadata
 from coord.server.member import network
 from coord.server.member.boot import check_consistency
@@ -20,7 +21,6 @@ from coord.server.peers.state_transfer import RESUME_SECONDS, Position, state_pa
 from coord.server.storage.backend import Bucket, LmdbBackend
 from coord.server.storage.files import DataDir, RealFiles
 from coord.server.storage.wal import Metadata, Wal
-from coord.wire.rpc_pb2 import Member
 
 FILES = RealFiles()
 MAP_SIZE = 1 << 24

@@ -15,6 +15,10 @@ from google.protobuf import json_format
 from hypothesis import example, given
 from hypothesis import strategies as some
 
+from coord._wire import hpack, methods
+from coord._wire.frames import PREFACE, frame, request
+from coord._wire.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
+from coord._wire.statuses import Refused
 from coord.server.http2 import KeepalivePolicy
 from coord.server.settings import flags
 from coord.server.settings.config import ConfigError
@@ -22,11 +26,7 @@ from coord.server.transport import gateway, http1
 from coord.server.transport.grpc_server import GrpcServer
 from coord.server.transport.handler_table import Row, Table
 from coord.server.transport.web import Access, web_handler
-from coord.statuses import Refused
-from coord.wire import hpack, methods
-from coord.wire.frames import PREFACE, frame, request
-from coord.wire.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
-from tests.unit.http2.peer import HEADERS, Client, Network
+from tests.server.http2.peer import HEADERS, Client, Network
 
 TABLE = Table([Row(methods.KV_PUT, lambda ctx, request: b"")])
 

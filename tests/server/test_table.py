@@ -9,7 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from coord import statuses
+from coord._wire import methods, rpc_pb2, statuses
+from coord._wire.statuses import Refused, Status
 from coord.server.member.pending import Pending
 from coord.server.transport.handler_table import (
     ANONYMOUS,
@@ -21,8 +22,6 @@ from coord.server.transport.handler_table import (
     Table,
     decode,
 )
-from coord.statuses import Refused, Status
-from coord.wire import methods, rpc_pb2
 
 BAD = b"\x0a\xff"
 PUT = rpc_pb2.PutRequest(key=b"k", value=b"v").SerializeToString()

@@ -10,14 +10,14 @@ from typing import Any, cast
 
 import pytest
 
+from coord._wire import frames
 from coord.server.http2 import KeepalivePolicy
 from coord.server.settings.config import Security, Url
 from coord.server.transport import listeners
 from coord.server.transport.grpc_server import GrpcServer
 from coord.server.transport.handler_table import Table
 from coord.server.transport.listeners import Certificates
-from coord.wire import frames
-from tests.authority import Authority
+from tests.support.authority import Authority
 
 CLIENTS = 50
 

@@ -11,6 +11,8 @@ from typing import Any, cast
 
 import pytest
 
+from coord._wire import rpc_pb2
+from coord._wire.statuses import Refused
 from coord.server.entry_pb2 import MembershipChange
 from coord.server.machine.members import decode_members
 from coord.server.member.boot import open_member
@@ -24,8 +26,6 @@ from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import FULL, Bucket, FlushJob
 from coord.server.storage.files import BackendFull, StorageError
 from coord.server.transport.handler_table import Context
-from coord.statuses import Refused
-from coord.wire import rpc_pb2
 
 BEHIND = 9
 """Id of the member that fetches the state."""

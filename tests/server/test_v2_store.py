@@ -1,4 +1,4 @@
-"""What the comparison with etcd in tests/process/test_v2.py cannot show: restarts, exact times, limits and alarms."""
+"""What the comparison with etcd in tests/e2e cannot show: restarts, exact times, limits and alarms."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from coord import statuses
+from coord._wire import rpc_pb2 as pb
+from coord._wire import statuses
+from coord._wire.statuses import Refused
 from coord.server.entry_pb2 import V2Command
 from coord.server.member.proposals import cost
 from coord.server.storage.backend import Bucket
 from coord.server.v2 import store
 from coord.server.v2.store import Code, V2Error, Watcher
-from coord.statuses import Refused
-from coord.wire import rpc_pb2 as pb
-from tests.unit.server.machine import Machine
+from tests.server.machine import Machine
 
 
 def apply(machine: Machine, action: str, key: str = "", **fields: Any) -> Any:

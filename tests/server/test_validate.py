@@ -6,9 +6,8 @@ import random
 
 import pytest
 
-from coord.server.machine import txn as validate
-from coord.server.member import commands
-from coord.statuses import (
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import (
     DUPLICATE_KEY,
     INVALID_SORT_OPTION,
     KEY_NOT_FOUND,
@@ -17,8 +16,9 @@ from coord.statuses import (
     TOO_MANY_OPS,
     VALUE_PROVIDED,
 )
-from coord.wire import rpc_pb2 as pb
-from tests.unit.server.machine import exists, op_delete, op_put, op_range, op_txn, refusal
+from coord.server.machine import txn as validate
+from coord.server.member import commands
+from tests.server.machine import exists, op_delete, op_put, op_range, op_txn, refusal
 
 
 def txn(success=(), failure=(), compare=()) -> pb.TxnRequest:

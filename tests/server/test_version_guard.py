@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from coord._wire.rpc_pb2 import AuthRoleAddRequest
+from coord._wire.statuses import Refused
 from coord.server.entry_pb2 import Envelope
 from coord.server.member import version_guard
 from coord.server.member.boot import open_member
@@ -15,9 +17,7 @@ from coord.server.peers.links import Introduction
 from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import FORMAT
 from coord.server.version import DATA_VERSION
-from coord.statuses import Refused
-from coord.wire.rpc_pb2 import AuthRoleAddRequest
-from tests.unit.server.test_transfer_ends import added, run
+from tests.server.test_transfer_ends import added, run
 
 LEARNER = 9
 

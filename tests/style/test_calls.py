@@ -26,19 +26,19 @@ BANS = (
     Ban(
         "time.sleep",
         "wait for a condition: port.sleep in programs, Mailbox.wait(seconds) in threads, until(...) in tests",
-        "tests.process",  # processes give no event to wait for
+        "tests.e2e.support",  # processes give no event to wait for
         "benchmarks",  # lets a server settle before it is measured
         "tools",  # a demo that people watch
         "deploy",  # likewise
-        "coord.client.fork",  # runs while no other thread can: there is nothing to wait on
+        "coord._client.fork",  # runs while no other thread can: there is nothing to wait on
         "coord.integrations._grpc_channel",  # gRPC reports the state of a blocking channel only when polled
-        "coord.local",  # a server that starts in another process can only be asked again and again
+        "coord._client.local_server",  # a server that starts in another process can only be asked again and again
     ),
     Ban(
         "threading.Event",
-        "coord.waiting.Mailbox: Ctrl-C is noticed whenever it comes, and a signal handler may post",
-        "coord.client.connection",  # pauses between two attempts, and may wake many
-        "coord.client.fork",  # open but for the moment of a fork
+        "coord._core.waiting.Mailbox: Ctrl-C is noticed whenever it comes, and a signal handler may post",
+        "coord._client.connection.connection",  # pauses between two attempts, and may wake many
+        "coord._client.fork",  # open but for the moment of a fork
         "coord.server",  # the main thread runs a loop, which handles signals itself
         "coord.testing",
         "tests",
@@ -49,8 +49,8 @@ BANS = (
         "print",
         "logging in the library, structlog in the server, coord.cli.output in commands",
         "coord.cli",  # the command's output is its product
-        "tests.simulator.runner",  # a command as well
-        "tests.raft_simulator.runner",  # likewise
+        "tests.simulation.recipes.simulator.runner",  # a command as well
+        "tests.simulation.raft.runner",  # likewise
         "examples",
         "deploy",
         "tests",
@@ -60,14 +60,14 @@ BANS = (
     Ban(
         "logging.basicConfig",
         "nothing: the application configures logging; the server uses coord.server.logs",
-        "tests.process",  # child processes there are applications
+        "tests.e2e.support",  # child processes there are applications
     ),
     Ban("asyncio.get_event_loop", "asyncio.get_running_loop()"),
     Ban(
         "asyncio.run_coroutine_threadsafe",
         "loop.call_soon_threadsafe with a plain callback",
         "tests",
-        "coord.client.port",  # the keeper's thread has the loop start an endpoint; it logs how that ended
+        "coord._client.backend",  # the keeper's thread has the loop start an endpoint; it logs how that ended
     ),
     Ban("os.system", "subprocess with an argument list"),
     Ban("pickle.loads", "a versioned format of our own", "tests"),
@@ -146,7 +146,7 @@ def test_statements():
 def test_the_rules_can_fail():
     assert list(banned_calls(sample("import time\ntime.sleep(1)\n")))
     assert list(banned_calls(sample("from time import sleep\n")))
-    assert not list(banned_calls(sample("import time\ntime.sleep(1)\n", "tests.process.test_kill")))
+    assert not list(banned_calls(sample("import time\ntime.sleep(1)\n", "tests.e2e.support.test_kill")))
     assert list(banned_calls(sample("import threading\nthreading.Event().wait()\n", "coord.recipes.x")))
     assert list(banned_calls(sample("print(1)\n")))
     assert not list(banned_calls(sample("print(1)\n", "coord.cli.output")))

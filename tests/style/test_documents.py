@@ -10,13 +10,13 @@ import pytest
 import typer.main
 
 from coord import errors
+from coord._wire.methods import METHODS
 from coord.cli.main import app
 from coord.errors import CoordError
 from coord.server.proxy.command import FLAGS as PROXY_FLAGS
 from coord.server.settings.flags import FLAGS
-from coord.wire.methods import METHODS
-from tests import compatibility
 from tests.conformance.differences import DIFFERENCES
+from tests.support import compatibility
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -61,7 +61,7 @@ def test_table_of_server_flags_is_complete() -> None:
 
 
 def test_page_on_compatibility_is_complete() -> None:
-    """After a change run ``python -m tests.compatibility``."""
+    """After a change run ``python -m tests.support.compatibility``."""
     assert compatibility.PAGE.read_text(encoding="utf-8") == compatibility.document()
     for each in DIFFERENCES:
         assert set(each.about) <= set(METHODS) | set(compatibility.PATHS)

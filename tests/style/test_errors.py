@@ -10,7 +10,7 @@ from tests.style.sources import Source, library, report, sample
 KINDS = {name: kind for name, kind in vars(errors).items() if isinstance(kind, type) and issubclass(kind, CoordError)}
 MAKERS = {"loss_type": LeaseLost, "wire_status.error": RequestError}
 """Other calls that make an error of these arguments."""
-OWN = {"write", "sent"}  # arguments of `coord.wire.status.error` itself
+OWN = {"write", "sent"}  # arguments of `coord._wire.status.error` itself
 
 
 def undeclared(source: Source) -> Iterator[str]:

@@ -30,7 +30,7 @@ def test_generated_messages_are_up_to_date(tmp_path):
     subprocess.run([ROOT / "tools" / "generate_protos.sh", tmp_path], check=True, env=environment)
     made = sorted(path.relative_to(tmp_path) for path in tmp_path.rglob("*_pb2.py*"))
     kept = sorted(
-        path.relative_to(ROOT) for folder in ("wire", "server") for path in (ROOT / "coord" / folder).glob("*_pb2.py*")
+        path.relative_to(ROOT) for folder in ("_wire", "server") for path in (ROOT / "coord" / folder).glob("*_pb2.py*")
     )
     assert made == kept
     assert [path for path in made if (tmp_path / path).read_text() != (ROOT / path).read_text()] == []
@@ -43,7 +43,7 @@ def test_messages_belong_to_packages_of_our_own():
 
 
 def test_blocking_classes_are_up_to_date():
-    """If this fails, run tools/generate_blocking.py."""
-    command = [sys.executable, str(ROOT / "tools" / "generate_blocking.py"), "--check"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    """If this fails, run `python -m tools.generate`."""
+    command = [sys.executable, "-m", "tools.generate", "--check"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")

@@ -55,7 +55,9 @@ def test_the_pytest_plugin_loads_nothing_else():
 
 def test_a_lock_loads_no_other_recipe():
     loaded = loaded_by("import coord\nwith coord.connect('http://127.0.0.1:1') as client: coord.lock, client.lock('x')")
-    assert {name for name in loaded if name.startswith("coord.recipes.blocking.")} == {"coord.recipes.blocking.lock"}
+    assert {name for name in loaded if name.startswith("coord.recipes._blocking.")} == {
+        "coord.recipes._blocking.locks.lock"
+    }
     assert not loaded & {"tenacity", "pydantic"}
 
 
@@ -70,7 +72,7 @@ def test_the_command_starts_without_the_server():
 def test_import_says_nothing():
     """No warning of any kind, on any supported runtime of protobuf and grpc."""
     done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", "import coord, coord.server.__main__, coord.wire.rpc_pb2"],
+        [sys.executable, "-W", "error", "-c", "import coord, coord.server.__main__, coord._wire.rpc_pb2"],
         capture_output=True,
         text=True,
         cwd=ROOT,

@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.style.sources import library, report
 
-SHELLS = {"AsyncConnection", "AsyncHub", "AsyncPort", "AsyncMailbox"}
+SHELLS = {"AsyncConnection", "AsyncHub", "AsyncBackend", "AsyncMailbox"}
 """Inside of the client: they differ because a loop and a thread do."""
 
 RENAMED = {"__enter__": "__aenter__", "__exit__": "__aexit__", "__iter__": "__aiter__", "__next__": "__anext__"}
@@ -78,7 +78,7 @@ def drift(blocking: type, asynchronous: type) -> list[str]:
 
 def test_twins_have_the_same_names_and_signatures():
     pairs = twins()
-    assert ("coord.recipes._guard:Held", "coord.recipes._guard:AsyncHeld") in pairs
+    assert ("coord.recipes._base.guard:Guard", "coord.recipes._base.guard:AsyncGuard") in pairs
     report([offence for one, other in pairs for offence in drift(load(one), load(other))])
 
 
@@ -99,7 +99,7 @@ def test_types_for_annotations_are_public():
     offered = {getattr(coord, name) for name in coord.__all__ if inspect.isclass(getattr(coord, name))}
     made = {
         value._load()
-        for value in vars(importlib.import_module("coord.recipes.blocking").Recipes).values()
+        for value in vars(importlib.import_module("coord.recipes._blocking").Recipes).values()
         if hasattr(value, "_load")
     }
     report([f"coord does not offer {kind.__name__}" for kind in made if inspect.isclass(kind) and kind not in offered])

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from coord import Client
-from coord.client.client import AsyncClient
+from coord._client.client import AsyncClient
 
 KINDS = ("blocking", "asyncio")
 

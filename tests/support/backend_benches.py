@@ -1,4 +1,4 @@
-"""Benches of the two real ports, for scenarios that are written once: ``bench.run(scenario(bench))``."""
+"""Benches of the two real backends, for scenarios that are written once: ``bench.run(scenario(bench))``."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ import threading
 from collections.abc import Coroutine, Iterator
 from typing import Any
 
-from coord.client import calls
-from coord.client.address import Endpoint
-from coord.client.blocking.connection import Connection
-from coord.client.connection import AsyncConnection
-from coord.client.endpoints import Settings
-from coord.client.lease_session import Session
-from coord.client.port import AsyncPort, BlockingPort
-from coord.clock import now
-from coord.program import run_blocking
+from coord._client import calls
+from coord._client._blocking.connection.connection import Connection
+from coord._client.backend import AsyncBackend, BlockingBackend
+from coord._client.connection.address import Endpoint
+from coord._client.connection.connection import AsyncConnection
+from coord._client.connection.endpoints import Settings
+from coord._client.keepalive.session import Session
+from coord._core.clock import now
+from coord._core.coroutines import run_blocking
 
 KINDS = ("blocking", "asyncio")
 PATIENCE = 7.0
-"""Less than `coord.client.port` sleeps at the most, so that a wake-up that was missed is not overlooked."""
+"""Less than `coord._client.backend` sleeps at the most, so that a wake-up that was missed is not overlooked."""
 
 
 class ThreadJob:
@@ -64,25 +64,25 @@ class BlockingBench:
     def __init__(self, *targets: str, namespace: bytes = b"") -> None:
         settings = Settings(tuple(Endpoint(target) for target in targets))
         self.connections = [Connection(settings), Connection(settings)]
-        self.port = BlockingPort(self.connections[0], namespace=namespace)
-        self.other = BlockingPort(self.connections[1], namespace=namespace)
+        self.backend = BlockingBackend(self.connections[0], namespace=namespace)
+        self.other = BlockingBackend(self.connections[1], namespace=namespace)
 
     def run(self, scenario: Coroutine[Any, Any, Any]) -> Any:
         try:
             return run_blocking(scenario)
         finally:
-            for port, connection in zip((self.port, self.other), self.connections, strict=True):
-                port.close()
+            for backend, connection in zip((self.backend, self.other), self.connections, strict=True):
+                backend.close()
                 connection.close()
 
     def spawn(self, program: Coroutine[Any, Any, Any]) -> ThreadJob:
         return ThreadJob(program)
 
     async def lose(self, session: Session) -> None:
-        self.port.keeper.lose(session, "withdrawn")
+        self.backend.keeper.lose(session, "withdrawn")
 
     async def close(self) -> None:
-        self.port.close()
+        self.backend.close()
         self.connections[0].close()
 
     async def compact(self, revision: int) -> None:
@@ -108,23 +108,23 @@ class AsyncBench:
 
     async def _run(self, scenario: Coroutine[Any, Any, Any]) -> Any:
         self.connections = [AsyncConnection(self._settings), AsyncConnection(self._settings)]
-        self.port = AsyncPort(self.connections[0], namespace=self._namespace)
-        self.other = AsyncPort(self.connections[1], namespace=self._namespace)
+        self.backend = AsyncBackend(self.connections[0], namespace=self._namespace)
+        self.other = AsyncBackend(self.connections[1], namespace=self._namespace)
         try:
             return await scenario
         finally:
-            for port, connection in zip((self.port, self.other), self.connections, strict=True):
-                await port.close()
+            for backend, connection in zip((self.backend, self.other), self.connections, strict=True):
+                await backend.close()
                 await connection.close()
 
     def spawn(self, program: Coroutine[Any, Any, Any]) -> TaskJob:
         return TaskJob(program)
 
     async def lose(self, session: Session) -> None:
-        self.port.keeper.lose(session, "withdrawn")
+        self.backend.keeper.lose(session, "withdrawn")
 
     async def close(self) -> None:
-        await self.port.close()
+        await self.backend.close()
         await self.connections[0].close()
 
     async def compact(self, revision: int) -> None:

@@ -1,19 +1,19 @@
-"""What every port must do, as scenarios that run over any of them: blocking, asyncio, simulated.
+"""What every backend must do, as scenarios that run over any of them: blocking, asyncio, simulated.
 
-A test module makes a bench for its port (see `Bench`) and runs each scenario with it::
+A test module makes a bench for its backend (see `Bench`) and runs each scenario with it::
 
     @pytest.mark.parametrize("name", SCENARIOS)
     def test_contract(name, bench):
         bench.run(SCENARIOS[name](bench))
 
-Scenarios await nothing but ports, jobs and the bench, so they run without a loop over ports that never suspend.
+Scenarios await nothing but backends, jobs and the bench, so they run without a loop over backends that never suspend.
 """
 
 from __future__ import annotations
 
-from tests import port_scenarios_ownership
-from tests.port_scenarios import SCENARIOS, Bench, Job, Scenario
+from tests.support import backend_scenarios_ownership as backend_scenarios_ownership
+from tests.support.backend_scenarios import SCENARIOS, Bench, Job, Scenario
 
-assert port_scenarios_ownership.SCENARIOS is SCENARIOS  # its scenarios are entered by importing it
+assert backend_scenarios_ownership.SCENARIOS is SCENARIOS  # its scenarios are entered by importing it
 
 __all__ = ["SCENARIOS", "Bench", "Job", "Scenario"]

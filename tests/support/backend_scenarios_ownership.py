@@ -1,4 +1,4 @@
-"""The port contract, second half: sessions, tickets, declared keys, closing."""
+"""The backend contract, second half: sessions, tickets, declared keys, closing."""
 
 from __future__ import annotations
 
@@ -6,21 +6,21 @@ import gc
 from collections.abc import Coroutine
 from typing import Any
 
+from coord._core.backend import Backend, Session, Ticket, WatchTarget
+from coord._core.model import LeaseState, TxnResult
 from coord.errors import ClosedError, LeaseLost
-from coord.model import LeaseState, TxnResult
 from coord.ops import Get, Join, Txn, delete, missing, put
-from coord.port import Port, Session, Ticket, WatchTarget
-from tests.port_scenarios import SCENARIOS, Bench, eventually, raised, read, scenario, soon, write
+from tests.support.backend_scenarios import SCENARIOS, Bench, eventually, raised, read, scenario, soon, write
 
 
-async def lease_of(port: Port, key: bytes) -> int:
-    found = await port.range(Get(key), deadline=soon(port))
+async def lease_of(backend: Backend, key: bytes) -> int:
+    found = await backend.range(Get(key), deadline=soon(backend))
     return 0 if found.first is None else found.first.lease
 
 
-async def claim(port: Port, ticket: Ticket, value: bytes = b"") -> TxnResult:
+async def claim(backend: Backend, ticket: Ticket, value: bytes = b"") -> TxnResult:
     request = Txn((missing(ticket.key),), (put(ticket.key, value, lease=ticket.session.lease),))
-    return await port.claim(ticket, request, deadline=soon(port))
+    return await backend.claim(ticket, request, deadline=soon(backend))
 
 
 async def gone(bench: Bench, key: bytes) -> None:
@@ -39,19 +39,19 @@ class Guard:
 
 @scenario
 async def a_granted_lease_is_not_renewed(bench: Bench) -> None:
-    port = bench.port
-    lease = await port.grant(0.5, deadline=soon(port))
-    await port.txn(Txn(then=(put(b"granted", b"v", lease=lease),)), deadline=soon(port))
-    assert await lease_of(port, b"granted") == lease
+    backend = bench.backend
+    lease = await backend.grant(0.5, deadline=soon(backend))
+    await backend.txn(Txn(then=(put(b"granted", b"v", lease=lease),)), deadline=soon(backend))
+    assert await lease_of(backend, b"granted") == lease
     await gone(bench, b"granted")
 
 
 @scenario
 async def a_session_is_shared_by_time_to_live(bench: Bench) -> None:
-    port = bench.port
-    session = await port.session(5, deadline=soon(port))
-    assert (await port.session(5, deadline=soon(port))).lease == session.lease
-    assert (await port.session(6, deadline=soon(port))).lease != session.lease
+    backend = bench.backend
+    session = await backend.session(5, deadline=soon(backend))
+    assert (await backend.session(5, deadline=soon(backend))).lease == session.lease
+    assert (await backend.session(6, deadline=soon(backend))).lease != session.lease
     assert session.state is LeaseState.HELD
     assert session.cause == ""
     assert 0 < session.remaining() <= session.ttl
@@ -60,20 +60,20 @@ async def a_session_is_shared_by_time_to_live(bench: Bench) -> None:
 
 @scenario
 async def a_session_outlives_its_time_to_live(bench: Bench) -> None:
-    port = bench.port
-    session = await port.session(2, deadline=soon(port))
-    ticket = port.ticket(session, b"s/name")
-    await claim(port, ticket)
-    await port.sleep(until=port.now() + 2.5 * session.ttl, session=session)
+    backend = bench.backend
+    session = await backend.session(2, deadline=soon(backend))
+    ticket = backend.ticket(session, b"s/name")
+    await claim(backend, ticket)
+    await backend.sleep(until=backend.now() + 2.5 * session.ttl, session=session)
     assert session.state is LeaseState.HELD
     assert await read(bench.other, ticket.key) is not None
-    await port.withdraw(ticket)
+    await backend.withdraw(ticket)
 
 
 @scenario
 async def a_lost_session_stays_lost_and_the_next_is_new(bench: Bench) -> None:
-    port = bench.port
-    session = await port.session(5, deadline=soon(port))
+    backend = bench.backend
+    session = await backend.session(5, deadline=soon(backend))
     await bench.lose(session)
     assert session.state is LeaseState.LOST
     assert session.cause
@@ -81,7 +81,7 @@ async def a_lost_session_stays_lost_and_the_next_is_new(bench: Bench) -> None:
     error = await raised(_checked(session))
     assert isinstance(error, LeaseLost)
     assert (error.lease, error.cause) == (session.lease, session.cause)
-    fresh = await port.session(5, deadline=soon(port))
+    fresh = await backend.session(5, deadline=soon(backend))
     assert fresh.lease != session.lease
     assert session.state is LeaseState.LOST
 
@@ -92,9 +92,9 @@ async def _checked(session: Session) -> None:
 
 @scenario
 async def loss_is_told_once_and_can_be_untold(bench: Bench) -> None:
-    port = bench.port
+    backend = bench.backend
     told: list[str] = []
-    session = await port.session(5, deadline=soon(port))
+    session = await backend.session(5, deadline=soon(backend))
     session.on_lost(lambda: told.append("before"))
     forget = session.on_lost(lambda: told.append("never"))
     forget()
@@ -110,9 +110,9 @@ async def loss_is_told_once_and_can_be_untold(bench: Bench) -> None:
 
 @scenario
 async def losing_a_session_takes_its_keys_along(bench: Bench) -> None:
-    session = await bench.port.session(5, deadline=soon(bench.port))
-    ticket = bench.port.ticket(session, b"s/name")
-    await claim(bench.port, ticket)
+    session = await bench.backend.session(5, deadline=soon(bench.backend))
+    ticket = bench.backend.ticket(session, b"s/name")
+    await claim(bench.backend, ticket)
     await bench.lose(session)
     await gone(bench, ticket.key)
 
@@ -122,100 +122,100 @@ async def losing_a_session_takes_its_keys_along(bench: Bench) -> None:
 
 @scenario
 async def tickets_are_never_the_same(bench: Bench) -> None:
-    session = await bench.port.session(5, deadline=soon(bench.port))
-    keys = {bench.port.ticket(session, b"t/name").key for _ in range(20)}
+    session = await bench.backend.session(5, deadline=soon(bench.backend))
+    keys = {bench.backend.ticket(session, b"t/name").key for _ in range(20)}
     assert len(keys) == 20
     assert all(key.startswith(b"t/name/%x-" % session.lease) for key in keys)
 
 
 @scenario
 async def a_claim_puts_the_key_under_the_lease(bench: Bench) -> None:
-    session = await bench.port.session(5, deadline=soon(bench.port))
-    ticket = bench.port.ticket(session, b"t/name")
-    done = await claim(bench.port, ticket, b"me")
+    session = await bench.backend.session(5, deadline=soon(bench.backend))
+    ticket = bench.backend.ticket(session, b"t/name")
+    done = await claim(bench.backend, ticket, b"me")
     assert done.succeeded
     assert await read(bench.other, ticket.key) == b"me"
     assert await lease_of(bench.other, ticket.key) == session.lease
-    assert await bench.port.withdraw(ticket)
+    assert await bench.backend.withdraw(ticket)
 
 
 @scenario
 async def joining_counts_who_was_there_and_finds_what_it_did_before(bench: Bench) -> None:
-    port = bench.port
-    session = await port.session(5, deadline=soon(port))
+    backend = bench.backend
+    session = await backend.session(5, deadline=soon(backend))
     for is_first in (True, False):
-        ticket = port.ticket(session, b"t/name")
+        ticket = backend.ticket(session, b"t/name")
         request = Join(ticket.key, b"me", session.lease, b"t/name/", b"t/name0")
-        joined = await port.claim(ticket, request, deadline=soon(port))
+        joined = await backend.claim(ticket, request, deadline=soon(backend))
         assert joined.first is is_first
-        found = (await bench.other.range(Get(ticket.key), deadline=soon(port))).first
+        found = (await bench.other.range(Get(ticket.key), deadline=soon(backend))).first
         assert found is not None
         assert (found.value, found.lease, found.create_revision) == (b"me", session.lease, joined.fence)
-        again = await port.claim(ticket, request._replace(value=b"you"), deadline=soon(port))
+        again = await backend.claim(ticket, request._replace(value=b"you"), deadline=soon(backend))
         assert again == (joined.fence, False)
         assert await read(bench.other, ticket.key) == b"me"
 
 
 @scenario
 async def nothing_is_claimed_under_a_lost_session(bench: Bench) -> None:
-    port = bench.port
-    session = await port.session(5, deadline=soon(port))
-    ticket = port.ticket(session, b"t/name")
+    backend = bench.backend
+    session = await backend.session(5, deadline=soon(backend))
+    ticket = backend.ticket(session, b"t/name")
     await bench.lose(session)
-    assert isinstance(await raised(claim(port, ticket)), LeaseLost)
+    assert isinstance(await raised(claim(backend, ticket)), LeaseLost)
     assert await read(bench.other, ticket.key) is None
 
 
 @scenario
 async def withdrawing_removes_the_key(bench: Bench) -> None:
-    session = await bench.port.session(5, deadline=soon(bench.port))
-    ticket = bench.port.ticket(session, b"t/name")
-    await claim(bench.port, ticket)
-    assert await bench.port.withdraw(ticket)
+    session = await bench.backend.session(5, deadline=soon(bench.backend))
+    ticket = bench.backend.ticket(session, b"t/name")
+    await claim(bench.backend, ticket)
+    assert await bench.backend.withdraw(ticket)
     assert await read(bench.other, ticket.key) is None
-    assert await bench.port.withdraw(ticket)
+    assert await bench.backend.withdraw(ticket)
 
 
 @scenario
 async def several_are_withdrawn_together(bench: Bench) -> None:
-    session = await bench.port.session(5, deadline=soon(bench.port))
-    tickets = [bench.port.ticket(session, b"t/%d" % number) for number in range(3)]
+    session = await bench.backend.session(5, deadline=soon(bench.backend))
+    tickets = [bench.backend.ticket(session, b"t/%d" % number) for number in range(3)]
     for ticket in tickets[:2]:
-        await claim(bench.port, ticket)
+        await claim(bench.backend, ticket)
     before = await write(bench.other, b"t/probe")
-    assert await bench.port.withdraw(*tickets)
+    assert await bench.backend.withdraw(*tickets)
     for ticket in tickets:
         assert await read(bench.other, ticket.key) is None
     assert await write(bench.other, b"t/probe") == before + 2, "in one transaction"
-    assert await bench.port.withdraw()
+    assert await bench.backend.withdraw()
 
 
 @scenario
 async def withdrawing_what_was_never_claimed_does_nothing(bench: Bench) -> None:
-    session = await bench.port.session(5, deadline=soon(bench.port))
+    session = await bench.backend.session(5, deadline=soon(bench.backend))
     before = await write(bench.other, b"t/probe")
-    assert await bench.port.withdraw(bench.port.ticket(session, b"t/name"))
+    assert await bench.backend.withdraw(bench.backend.ticket(session, b"t/name"))
     assert await write(bench.other, b"t/probe") == before + 1
 
 
 @scenario
 async def withdrawing_under_a_lost_session_does_not_raise(bench: Bench) -> None:
-    session = await bench.port.session(5, deadline=soon(bench.port))
-    ticket = bench.port.ticket(session, b"t/name")
-    await claim(bench.port, ticket)
+    session = await bench.backend.session(5, deadline=soon(bench.backend))
+    ticket = bench.backend.ticket(session, b"t/name")
+    await claim(bench.backend, ticket)
     await bench.lose(session)
-    await bench.port.withdraw(ticket)
+    await bench.backend.withdraw(ticket)
     await gone(bench, ticket.key)
 
 
 @scenario
 async def a_ticket_leaves_with_its_guard(bench: Bench) -> None:
-    session = await bench.port.session(5, deadline=soon(bench.port))
-    ticket = bench.port.ticket(session, b"t/name")
-    await claim(bench.port, ticket)
+    session = await bench.backend.session(5, deadline=soon(bench.backend))
+    ticket = bench.backend.ticket(session, b"t/name")
+    await claim(bench.backend, ticket)
     guard = Guard()
-    bench.port.hold(ticket, guard)
-    await bench.port.sleep(until=bench.port.now() + 0.3)
+    bench.backend.hold(ticket, guard)
+    await bench.backend.sleep(until=bench.backend.now() + 0.3)
     assert await read(bench.other, ticket.key) is not None
     del guard
     gc.collect()
@@ -227,57 +227,57 @@ async def a_ticket_leaves_with_its_guard(bench: Bench) -> None:
 
 @scenario
 async def a_guard_has_a_ticket_until_its_limit(bench: Bench) -> None:
-    port = bench.port
-    session = await port.session(5, deadline=soon(port))
-    ticket, guard = port.ticket(session, b"t/name"), Guard()
-    await claim(port, ticket)
-    port.hold(ticket, guard)
+    backend = bench.backend
+    session = await backend.session(5, deadline=soon(backend))
+    ticket, guard = backend.ticket(session, b"t/name"), Guard()
+    await claim(backend, ticket)
+    backend.hold(ticket, guard)
     told: list[str] = []
-    assert port.limit(ticket, port.now() + 60, lambda: told.append("never"))
-    assert port.limit(ticket, port.now() + 0.3, lambda: told.append("over"))
+    assert backend.limit(ticket, backend.now() + 60, lambda: told.append("never"))
+    assert backend.limit(ticket, backend.now() + 0.3, lambda: told.append("over"))
     assert await read(bench.other, ticket.key) is not None
     await gone(bench, ticket.key)
     assert told == ["over"]
-    assert not port.limit(ticket, port.now() + 60, lambda: None)
+    assert not backend.limit(ticket, backend.now() + 60, lambda: None)
 
 
 @scenario
 async def a_spent_ticket_is_not_withdrawn(bench: Bench) -> None:
-    port = bench.port
-    session = await port.session(5, deadline=soon(port))
-    ticket, guard = port.ticket(session, b"t/name"), Guard()
-    await claim(port, ticket)
-    port.hold(ticket, guard)
-    sent = port.now()
-    await port.txn(Txn(then=(delete(ticket.key),)), deadline=soon(port))
-    port.spent(ticket, sent=sent)
-    await write(port, ticket.key, b"of somebody else")
+    backend = bench.backend
+    session = await backend.session(5, deadline=soon(backend))
+    ticket, guard = backend.ticket(session, b"t/name"), Guard()
+    await claim(backend, ticket)
+    backend.hold(ticket, guard)
+    sent = backend.now()
+    await backend.txn(Txn(then=(delete(ticket.key),)), deadline=soon(backend))
+    backend.spent(ticket, sent=sent)
+    await write(backend, ticket.key, b"of somebody else")
     del guard
     gc.collect()
-    await port.withdraw(ticket)
+    await backend.withdraw(ticket)
     assert await read(bench.other, ticket.key) is not None
 
 
 @scenario
 async def a_declared_key_is_kept_and_changed_and_withdrawn(bench: Bench) -> None:
-    declared = bench.port.declare(b"d/k", b"1", ttl=5)
-    lease = await declared.settled(deadline=soon(bench.port))
+    declared = bench.backend.declare(b"d/k", b"1", ttl=5)
+    lease = await declared.settled(deadline=soon(bench.backend))
     assert await read(bench.other, b"d/k") == b"1"
     assert await lease_of(bench.other, b"d/k") == lease
     declared.update(b"2")
-    await declared.settled(deadline=soon(bench.port))
+    await declared.settled(deadline=soon(bench.backend))
     assert await read(bench.other, b"d/k") == b"2"
     await declared.withdraw()
     await gone(bench, b"d/k")
-    assert isinstance(await raised(declared.settled(deadline=soon(bench.port))), ClosedError)
+    assert isinstance(await raised(declared.settled(deadline=soon(bench.backend))), ClosedError)
 
 
 @scenario
 async def a_declared_key_comes_back_after_a_loss(bench: Bench) -> None:
-    port = bench.port
-    declared = port.declare(b"d/k", b"1", ttl=5)
-    lease = await declared.settled(deadline=soon(port))
-    session = await port.session(5, deadline=soon(port))
+    backend = bench.backend
+    declared = backend.declare(b"d/k", b"1", ttl=5)
+    lease = await declared.settled(deadline=soon(backend))
+    session = await backend.session(5, deadline=soon(backend))
     assert session.lease == lease
     await bench.lose(session)
 
@@ -285,7 +285,7 @@ async def a_declared_key_comes_back_after_a_loss(bench: Bench) -> None:
         return await lease_of(bench.other, b"d/k") not in (0, lease)
 
     await eventually(bench, condition, "the key is back")
-    assert await declared.settled(deadline=soon(port)) == await lease_of(bench.other, b"d/k")
+    assert await declared.settled(deadline=soon(backend)) == await lease_of(bench.other, b"d/k")
     await declared.withdraw()
 
 
@@ -294,14 +294,14 @@ async def a_declared_key_comes_back_after_a_loss(bench: Bench) -> None:
 
 @scenario
 async def closing_takes_every_key_along(bench: Bench) -> None:
-    port = bench.port
-    declared = port.declare(b"c/declared", b"1", ttl=5)
-    await declared.settled(deadline=soon(port))
-    session = await port.session(7, deadline=soon(port))
-    ticket = port.ticket(session, b"c/name")
-    await claim(port, ticket)
+    backend = bench.backend
+    declared = backend.declare(b"c/declared", b"1", ttl=5)
+    await declared.settled(deadline=soon(backend))
+    session = await backend.session(7, deadline=soon(backend))
+    ticket = backend.ticket(session, b"c/name")
+    await claim(backend, ticket)
     guard = Guard()
-    port.hold(ticket, guard)
+    backend.hold(ticket, guard)
     await bench.close()
     assert await read(bench.other, b"c/declared") is None
     assert await read(bench.other, ticket.key) is None
@@ -311,45 +311,45 @@ async def closing_takes_every_key_along(bench: Bench) -> None:
 
 @scenario
 async def a_close_is_told_once_and_afterwards_at_once(bench: Bench) -> None:
-    port = bench.port
+    backend = bench.backend
     told: list[str] = []
-    port.on_close(lambda: told.append("first"))
-    forget = port.on_close(lambda: told.append("forgotten"))
+    backend.on_close(lambda: told.append("first"))
+    forget = backend.on_close(lambda: told.append("forgotten"))
     forget()
     await bench.close()
     await bench.close()
-    port.on_close(lambda: told.append("late"))
+    backend.on_close(lambda: told.append("late"))
     assert [each for each in told if each != "first"] == ["late"]
     assert "first" in told
 
 
 @scenario
 async def nothing_works_after_closing(bench: Bench) -> None:
-    port = bench.port
-    session = await port.session(5, deadline=soon(port))
-    declared = port.declare(b"c/k", b"1", ttl=5)
+    backend = bench.backend
+    session = await backend.session(5, deadline=soon(backend))
+    declared = backend.declare(b"c/k", b"1", ttl=5)
     await bench.close()
     verbs: list[Coroutine[Any, Any, Any]] = [
-        port.range(Get(b"c/k"), deadline=soon(port)),
-        port.txn(Txn(then=(put("c/k", "x"),)), deadline=soon(port)),
-        port.session(5, deadline=soon(port)),
-        port.sleep(until=port.now() + 1),
-        declared.settled(deadline=soon(port)),
-        _declared(port),
-        _watched(port),
+        backend.range(Get(b"c/k"), deadline=soon(backend)),
+        backend.txn(Txn(then=(put("c/k", "x"),)), deadline=soon(backend)),
+        backend.session(5, deadline=soon(backend)),
+        backend.sleep(until=backend.now() + 1),
+        declared.settled(deadline=soon(backend)),
+        _declared(backend),
+        _watched(backend),
     ]
     for verb in verbs:
         assert isinstance(await raised(verb), ClosedError), verb
-    assert isinstance(await raised(claim(port, port.ticket(session, b"c/m"))), (LeaseLost, ClosedError))
+    assert isinstance(await raised(claim(backend, backend.ticket(session, b"c/m"))), (LeaseLost, ClosedError))
 
 
-async def _declared(port: Port) -> None:
-    port.declare(b"c/l", b"1", ttl=5)
+async def _declared(backend: Backend) -> None:
+    backend.declare(b"c/l", b"1", ttl=5)
 
 
-async def _watched(port: Port) -> None:
-    watching = port.watch([WatchTarget(b"c/k")], from_revision=1)
-    await watching.next(deadline=soon(port))
+async def _watched(backend: Backend) -> None:
+    watching = backend.watch([WatchTarget(b"c/k")], from_revision=1)
+    await watching.next(deadline=soon(backend))
 
 
 __all__ = ["SCENARIOS"]

@@ -22,8 +22,8 @@ import pytest
 from _pytest.runner import call_and_report
 
 from coord.errors import OutcomeUnknown
-from tests.servers import CLUSTER, ROOT
-from tests.troubled import MISFORTUNES, TroubledCluster
+from tests.support.faulty_cluster import MISFORTUNES, FaultyCluster
+from tests.support.servers import CLUSTER, ROOT
 
 REPLAYS: Final = 5
 
@@ -34,7 +34,7 @@ _COUNTED: Final = {*MISFORTUNES, "troubled", "replays"}
 
 _CONFORMANCE: Final = ROOT / "tests" / "conformance"
 _AS_USERS: Final = re.compile(r"^import coord$", re.MULTILINE)
-_OWN_WRITES: Final = (("recipes/_guard.py", "run"), ("recipes/stm.py", "_commit"))
+_OWN_WRITES: Final = (("recipes/_base/guard.py", "run"), ("recipes/stm.py", "_commit"))
 
 
 def kind_of(item: pytest.Item) -> str:
@@ -113,7 +113,7 @@ class Misfortune:
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self, item: Any) -> Any:
         server = item.funcargs.get("server")
-        troubled = isinstance(server, TroubledCluster) and item.path.is_relative_to(_CONFORMANCE)
+        troubled = isinstance(server, FaultyCluster) and item.path.is_relative_to(_CONFORMANCE)
         if troubled:
             item.user_properties.append(("troubled", 1))
             server.trouble()
@@ -123,8 +123,8 @@ class Misfortune:
             if troubled:
                 server.peace()
             if kind_of(item) == CLUSTER:
-                item.user_properties.extend((TroubledCluster.suffered - self._told).items())
-                self._told = TroubledCluster.suffered.copy()
+                item.user_properties.extend((FaultyCluster.suffered - self._told).items())
+                self._told = FaultyCluster.suffered.copy()
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         """What the cluster suffered, and what passed meanwhile."""

@@ -1,6 +1,6 @@
 """Writes docs/compatibility.md from the tables that tests check against real servers.
 
-python -m tests.compatibility
+python -m tests.support.compatibility
 """
 
 from __future__ import annotations
@@ -8,18 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
+from coord._wire.methods import DEFRAGMENT, KV_RANGE_STREAM, METHODS, SNAPSHOT
 from coord.server.settings.flags import FLAGS, GATES, Support
-from coord.wire.methods import DEFRAGMENT, KV_RANGE_STREAM, METHODS, SNAPSHOT
 from tests.conformance.differences import BY_CASE, CRASH, DIFFERENCES, Difference
-from tests.etcd_suites import FAILING, NOT_APPLICABLE
+from tests.e2e.etcd_suites import FAILING, NOT_APPLICABLE
 
-PAGE = Path(__file__).parents[1] / "docs" / "compatibility.md"
+PAGE = Path(__file__).parents[2] / "docs" / "compatibility.md"
 
 _TEXT = """\
 # Compatibility with etcd
 
-The server behaves like etcd 3.7, with the exceptions on this page. `python -m tests.compatibility` writes the page from
-the tables that the project's tests check with both servers.
+The server behaves like etcd 3.7, with the exceptions on this page. `python -m tests.support.compatibility` writes the
+page from the tables that the project's tests check with both servers.
 
 ## Calls
 
@@ -64,9 +64,9 @@ Where releases of etcd differ, the server behaves like the newest one.
 
 ## etcd's own tests
 
-`python -m tests.etcd_suites --all` runs the suites `common` and `e2e` of etcd 3.7 with this server, and prints how many
-tests of each pass: at the last count 81 of 82 and 165 of 180. Some have tight time limits and need an idle machine.
-These fail:
+`python -m tests.e2e.etcd_suites --all` runs the suites `common` and `e2e` of etcd 3.7 with this server, and prints how
+many tests of each pass: at the last count 81 of 82 and 165 of 180. Some have tight time limits and need an idle
+machine. These fail:
 
 | tests | reason |
 |---|---|

@@ -1,4 +1,4 @@
-"""A port without network, threads or loop: every request is done at once, and waiting moves the clock.
+"""A backend without network, threads or loop: every request is done at once, and waiting moves the clock.
 
 So programs run on it to their end, blocking and under asyncio alike, and a test says what happens while one waits.
 """
@@ -10,20 +10,20 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from coord.client.keeper import Keeper
-from coord.client.lease_session import Commit, Grant, Renew, Request, Revoke
-from coord.client.lease_session import Session as KeptSession
-from coord.client.port import PortBase
+from coord._client.backend import BackendBase
+from coord._client.keepalive.keeper import Keeper
+from coord._client.keepalive.session import Commit, Grant, Renew, Request, Revoke
+from coord._client.keepalive.session import Session as KeptSession
+from coord._core.backend import Session
+from coord._core.model import DeleteResult, LeaseInfo, RangeResult
+from coord._core.waiting import Listen, OneShotEvent
 from coord.errors import CallTimeout, ClosedError, CoordError
-from coord.model import DeleteResult, LeaseInfo, RangeResult
 from coord.ops import Delete, Get, Txn
-from coord.port import Session
-from coord.recipes.blocking.register import Registration
-from coord.recipes.register import Check, Instance
-from coord.waiting import Listen, OneShotEvent
-from tests.simulator.clock import ManualClock
-from tests.simulator.server import SimServer
-from tests.simulator.watch import SimHub
+from coord.recipes._blocking.registry.register import Registration
+from coord.recipes.registry.register import Check, Instance
+from tests.simulation.recipes.simulator.clock import ManualClock
+from tests.simulation.recipes.simulator.server import SimServer
+from tests.simulation.recipes.simulator.watch import SimHub
 
 T = TypeVar("T")
 
@@ -52,16 +52,16 @@ class Place:
     def __init__(self) -> None:
         self.clock = ManualClock()
         self.server = SimServer(self.clock.now)
-        self.clients: list[DirectPort] = []
+        self.clients: list[DirectBackend] = []
 
-    def client(self) -> DirectPort:
-        made = DirectPort(self, len(self.clients) + 1)
+    def client(self) -> DirectBackend:
+        made = DirectBackend(self, len(self.clients) + 1)
         self.clients.append(made)
         return made
 
 
-class DirectPort(PortBase):
-    """One client's port, which is its own client for the recipes' APIs.
+class DirectBackend(BackendBase):
+    """One client's backend, which is its own client for the recipes' APIs.
 
     Attributes:
         requests: everything asked of the server by calls, in order.
@@ -84,7 +84,7 @@ class DirectPort(PortBase):
         self._closing = OneShotEvent()
 
     @property
-    def port(self) -> DirectPort:
+    def _backend(self) -> DirectBackend:
         return self
 
     @property
@@ -144,10 +144,10 @@ class DirectPort(PortBase):
     def sessions(self) -> list[KeptSession]:
         return list(self._own_keeper._sessions)
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         raise AssertionError(f"{name}: nothing runs in the background here")
 
-    # --- what a port brings
+    # --- what a backend brings
 
     async def _wait(
         self,
@@ -227,4 +227,5 @@ def registration_of(client: Any, instance: Instance, ttl: float = 10, check: Che
         more |= {"check": check.call, "check_every": check.every, "check_timeout": check.timeout}
         more["check_failures"] = check.failures
     facts = {name: getattr(instance, name) for name in ("metadata", "weight", "zone", "id", "layout")}
-    return kind(client, instance.service, instance.address, ttl=ttl, **facts, **more).keep()
+    made = kind(client, instance.service, instance.address, ttl=ttl, **facts, **more)
+    return made if hasattr(made, "__aenter__") else made.open()

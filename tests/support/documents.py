@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 DOCUMENTS = {
     path: programs
     for path in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]

@@ -12,7 +12,7 @@ import threading
 
 import pytest
 
-from tests import golang
+from tests.support import golang
 
 SECONDS = 20.0
 

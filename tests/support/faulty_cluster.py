@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from coord import Client
-from tests.servers import CLUSTER, LastingThread, ServerProcess, leader_of
+from tests.support.servers import CLUSTER, LastingThread, ServerProcess, leader_of
 
 SIZE: Final = 3
 QUICK: Final = ("--heartbeat-interval=50", "--election-timeout=500")
@@ -33,7 +33,7 @@ FROZEN: Final = (0.5, 2.0)
 _WHOLE_SECONDS: Final = 60.0
 
 
-class TroubledCluster(ServerProcess):
+class FaultyCluster(ServerProcess):
     """A cluster that tests take for one server: its endpoint names all members.
 
     What is done to the server is done to all members at once, except `restart` and `crash`, which the leader alone

@@ -4,7 +4,7 @@ Each folder of `tests/etcd` is a Go module that pins one release. A program is b
 needed, which takes half a minute; the modules come through Go's module proxy. `tests/etcd/kubernetes` pins an API
 server of Kubernetes, which takes minutes to build; only `make kubernetes` needs it.
 
-    python -m tests.golang 3.7 3.6      # builds these releases now
+    python -m tests.support.golang 3.7 3.6      # builds these releases now
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 MODULES = ROOT / "tests" / "etcd"
 BUILT = ROOT / ".etcd"
 PACKAGES = {

@@ -5,7 +5,7 @@
         server.kill()              # SIGKILL
         server.start()             # again, same data directory and port
 
-etcd 3.5 and newer are built with Go (`tests/golang.py`), 3.4 is Debian's. A server that is missing raises
+etcd 3.5 and newer are built with Go (`tests/support/golang.py`), 3.4 is Debian's. A server that is missing raises
 `ServerMissing`; the fixtures of `tests/conftest.py` skip the test then, or fail it in CI.
 """
 
@@ -31,14 +31,14 @@ from typing import IO
 import grpc
 
 import coord
+from coord._wire import rpc_pb2
 from coord.errors import CoordError
-from coord.wire import rpc_pb2
-from tests import golang
+from tests.support import golang
 
 KINDS = ("bundled", "etcd37", "etcd36", "etcd35", "etcd34")
 ETCD = "etcd"  # the newest release that is here: 3.7, or without Go Debian's 3.4
-CLUSTER = "cluster"  # of bundled ones, only where it is asked for: see tests/troubled.py
-ROOT = Path(__file__).resolve().parents[1]
+CLUSTER = "cluster"  # of bundled ones, only where it is asked for: see tests/support/faulty_cluster.py
+ROOT = Path(__file__).resolve().parents[2]
 
 # Below the kernel's default ephemeral range (32768-60999): no outgoing connection can take a port between its choice
 # and the server's bind, nor while a killed server is down.

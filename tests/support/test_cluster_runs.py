@@ -7,16 +7,18 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown
 from coord.ops import Txn
-from coord.program import run_blocking
-from coord.recipes._common import Retrier
-from coord.recipes._guard import OwnedTxn
-from tests.misfortune import LUCK, counts, is_about_recipes, is_own_write, kills, too_lucky
-from tests.servers import ROOT
+from coord.recipes._base.guard import OwnedTxn
+from coord.recipes._base.retry import Retrier
+from tests.support.cluster_runs import LUCK, counts, is_about_recipes, is_own_write, kills, too_lucky
+from tests.support.servers import ROOT
 
 
-class BrokenPort:
+class BrokenBackend:
+    timeout = None
+
     """Every transaction fails with the given error."""
 
     def __init__(self, error: CoordError) -> None:
@@ -37,18 +39,18 @@ def raised(work: Any) -> CoordError:
 
 def test_unknown_outcomes_of_own_writes_are_excused() -> None:
     for error, excused in ((OutcomeUnknown("?"), True), (CallTimeout("late"), False)):
-        port: Any = BrokenPort(error)
-        guard: Any = SimpleNamespace(port=port, proof=(), check=lambda: None)
-        assert is_own_write(raised(port.txn())) == excused
+        backend: Any = BrokenBackend(error)
+        guard: Any = SimpleNamespace(backend=backend, proof=(), check=lambda: None)
+        assert is_own_write(raised(backend.txn())) == excused
         assert is_own_write(raised(OwnedTxn(guard).run(timeout=1.0))) == excused
-        assert is_own_write(ExceptionGroup("tasks", [raised(port.txn())])) == excused
+        assert is_own_write(ExceptionGroup("tasks", [raised(backend.txn())])) == excused
 
 
 def test_unknown_outcomes_of_recipes_are_not_excused() -> None:
-    port: Any = BrokenPort(OutcomeUnknown("?"))
-    error = raised(Retrier(port, 0.0).resolve(Txn()))
+    backend: Any = BrokenBackend(OutcomeUnknown("?"))
+    error = raised(Retrier(backend, 0.0).resolve(Txn()))
     assert not is_own_write(error)
-    assert not is_own_write(ExceptionGroup("tasks", [error, raised(port.txn())]))
+    assert not is_own_write(ExceptionGroup("tasks", [error, raised(backend.txn())]))
 
 
 def test_runs_with_too_few_failures_are_rejected() -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.process.load.deliveries import Answer, Change, Told, Written, faults, lost
-from tests.process.load.lifetimes import Renewal, ended_early, out_of_turn
+from tests.e2e.load.deliveries import Answer, Change, Told, Written, faults, lost
+from tests.e2e.load.lifetimes import Renewal, ended_early, out_of_turn
 
 A1, A2, B2, A4, B5 = (
     Change(b"a", 1, b"x", 1, 1),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.process.registers import FOREVER, Call, is_linearizable
+from tests.e2e.support.registers import FOREVER, Call, is_linearizable
 
 
 def write(value: str, began: float, ended: float) -> Call:

@@ -1,6 +1,6 @@
 """A client of the v2 API, and random histories that compare this server with etcd 3.4.
 
-    python -m tests.v2 --histories 500
+    python -m tests.support.v2_client --histories 500
 
 Both servers get the same requests. Status, headers and the bytes of the body must be the same, except for Raft's
 index and term, the cluster id, and clock times. Listings that etcd sends in random order are compared after sorting.
@@ -21,8 +21,8 @@ from random import Random
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
-from tests.servers import ServerProcess, running
-from tests.waiting import PATIENCE, until
+from tests.support.servers import ServerProcess, running
+from tests.support.waiting import PATIENCE, until
 
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coord import ops
+from coord._core.keys import EVERYTHING, prefix_end
+from coord._core.model import Alarm, DeleteResult, Header, Joined, KeyValue, PutResult, RangeResult, TxnResult
+from coord._wire import convert, mvcc_pb2, rpc_pb2
 from coord.errors import ServerBug
-from coord.keys import EVERYTHING, prefix_end
-from coord.model import Alarm, DeleteResult, Header, Joined, KeyValue, PutResult, RangeResult, TxnResult
 from coord.ops import Attribute, Compare, Get, Order, Relation, Target, Txn
-from coord.wire import convert, mvcc_pb2, rpc_pb2
 
 HEADER = rpc_pb2.ResponseHeader(cluster_id=2**64 - 1, member_id=2, revision=3, raft_term=4)
 

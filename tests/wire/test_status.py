@@ -6,9 +6,9 @@ import pickle
 
 import pytest
 
-from coord import errors, statuses
-from coord.statuses import Refused, Status
-from coord.wire import status
+from coord import errors
+from coord._wire import status, statuses
+from coord._wire.statuses import Refused, Status
 
 WITHOUT_EFFECT = [
     # The request was not proposed: a write may be repeated.
@@ -153,7 +153,7 @@ def test_certificate_errors_are_permanent() -> None:
 
 
 def test_every_declared_status_is_translated() -> None:
-    """A new status in `coord.statuses` must not fall through to "unknown outcome"."""
+    """A new status in `coord._wire.statuses` must not fall through to "unknown outcome"."""
     for name, found in vars(statuses).items():
         if isinstance(found, Status) and found.code not in (statuses.UNAVAILABLE, statuses.CANCELLED):
             assert not status.row(found).open, name

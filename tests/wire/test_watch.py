@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from coord.client.watch_machine import SendCancel, SendCreate, to_message
-from coord.keys import EVERYTHING
-from coord.model import Event, EventKind, Header, KeyValue
-from coord.wire import mvcc_pb2, rpc_pb2
-from coord.wire.watch import WatchReply, create_request, read_reply
+from coord._client.watch.machine import SendCancel, SendCreate, to_message
+from coord._core.keys import EVERYTHING
+from coord._core.model import EventKind, Header, KeyValue, WatchEvent
+from coord._wire import mvcc_pb2, rpc_pb2
+from coord._wire.watch import WatchReply, create_request, read_reply
 
 NO_PUT = rpc_pb2.WatchCreateRequest.NOPUT
 NO_DELETE = rpc_pb2.WatchCreateRequest.NODELETE
@@ -51,8 +51,8 @@ def test_events_are_converted_without_the_namespace() -> None:
         Header(1, 2, 9, 4),
         6,
         events=[
-            Event(EventKind.PUT, KeyValue(b"k", b"2", 5, 9, 2, 3), KeyValue(b"k", b"1", 5, 5, 1)),
-            Event(EventKind.DELETE, KeyValue(b"l", mod_revision=9)),
+            WatchEvent(EventKind.PUT, KeyValue(b"k", b"2", 5, 9, 2, 3), KeyValue(b"k", b"1", 5, 5, 1)),
+            WatchEvent(EventKind.DELETE, KeyValue(b"l", mod_revision=9)),
         ],
     )
 

@@ -1,7 +1,7 @@
 """Calls and streams to a cluster: choose an endpoint, connect, log in, send, and try again where that is safe.
 
 `AsyncConnection` is for the tasks of one event loop; `Connection`, for threads, is generated from it. They only do the
-input and output. `coord.client.endpoints` decides what comes next.
+input and output. `coord._client.connection.endpoints` decides what comes next.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar
 
 from coord import events
-from coord.client import fork
-from coord.client.address import Endpoint
-from coord.client.calls import Call
-from coord.client.endpoints import (
+from coord._client import fork
+from coord._client.calls import Call
+from coord._client.connection.address import Endpoint
+from coord._client.connection.endpoints import (
     Core,
     Failed,
     Pending,
@@ -26,17 +26,17 @@ from coord.client.endpoints import (
     read_response,
     requested_delay,
 )
-from coord.client.history import History
-from coord.client.http2 import IDLE_SECONDS, TIMED_OUT, Broken, ClientClosed
-from coord.client.retry import Failure
-from coord.client.transport_asyncio import AsyncPool, AsyncRawStream, AsyncWaker
-from coord.client.transport_threads import Pool
-from coord.clock import now
+from coord._client.connection.history import History
+from coord._client.connection.retry import Failure
+from coord._client.http2.exchange import IDLE_SECONDS, TIMED_OUT, Broken, ClientClosed
+from coord._client.http2.transport_asyncio import AsyncPool, AsyncRawStream, AsyncWaker
+from coord._client.http2.transport_threads import Pool
+from coord._core.clock import now
+from coord._core.waiting import AsyncMailbox, async_acquire_lock, async_in_thread, async_mutex
+from coord._wire import convert, methods, status
+from coord._wire.methods import Method
+from coord._wire.statuses import AUTH_FAILED, UNAVAILABLE, Status
 from coord.errors import ClosedError, CoordError, UsageError
-from coord.statuses import AUTH_FAILED, UNAVAILABLE, Status
-from coord.waiting import AsyncMailbox, async_acquire_lock, async_in_thread, async_mutex
-from coord.wire import convert, methods, status
-from coord.wire.methods import Method
 
 T = TypeVar("T")
 
@@ -131,7 +131,7 @@ class AsyncConnection(_AsyncOwner):
 
         Args:
             call: What to send, and how to read the response.
-            deadline: Instant of `coord.clock.now` at which all attempts end; None for no limit.
+            deadline: Instant of `coord._core.clock.now` at which all attempts end; None for no limit.
             once: Make a single attempt.
             endpoint: Ask only this endpoint.
 

@@ -18,12 +18,12 @@ import threading
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
-from coord.client import fork
-from coord.client.address import Endpoint, Tls
-from coord.client.http2 import KEEPALIVE_TIMEOUT_SECONDS, C, Exchange, Headers, ProtocolError
-from coord.clock import now
-from coord.waiting import AsyncMailbox
-from coord.wire.status import NOT_ACCEPTED, NOT_TRUSTED
+from coord._client import fork
+from coord._client.connection.address import Endpoint, Tls
+from coord._client.http2.exchange import KEEPALIVE_TIMEOUT_SECONDS, C, Exchange, Headers, ProtocolError
+from coord._core.clock import now
+from coord._core.waiting import AsyncMailbox
+from coord._wire.status import NOT_ACCEPTED, NOT_TRUSTED
 
 _READ_BYTES: Final = 1 << 16
 

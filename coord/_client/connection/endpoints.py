@@ -1,10 +1,10 @@
 """The decisions of a connection: which endpoint, how long, what to do after a failure. No input or output.
 
-`coord.client.connection` asks `Core` before each attempt and reports the result. The core remembers
+`coord._client.connection.connection` asks `Core` before each attempt and reports the result. The core remembers
 
 - which endpoints answer (`Endpoints`),
 - the user's token (`Login`),
-- the newest state of the cluster that was seen (`coord.client.history`).
+- the newest state of the cluster that was seen (`coord._client.connection.history`).
 
 All methods are fast and may be called from any thread.
 """
@@ -24,18 +24,20 @@ from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import DecodeError
 
-from coord import events, statuses
-from coord.client import fork, retry
-from coord.client.address import Endpoint, Password, Tls
-from coord.client.calls import Call
-from coord.client.history import History, Mark
-from coord.client.http2 import Broken
-from coord.client.retry import Attempts, Failure, Retry
-from coord.clock import now
+from coord import events
+from coord._client import fork
+from coord._client.calls import Call
+from coord._client.connection import retry
+from coord._client.connection.address import Endpoint, Password, Tls
+from coord._client.connection.history import History, Mark
+from coord._client.connection.retry import Attempts, Failure, Retry
+from coord._client.http2.exchange import Broken
+from coord._core.clock import now
+from coord._wire import status as wire_status
+from coord._wire import statuses
+from coord._wire.methods import Method
+from coord._wire.statuses import Status
 from coord.errors import AuthenticationFailed, ClosedError, CoordError, HistoryLost, UsageError
-from coord.statuses import Status
-from coord.wire import status as wire_status
-from coord.wire.methods import Method
 
 if TYPE_CHECKING:
     import tenacity
@@ -178,7 +180,7 @@ class Core:
         login: User and token.
         anonymous: Whether no user was given, so that requests need no token.
         closed: Set by `close` of the connection.
-        generation: The process that uses it, see `coord.client.fork`.
+        generation: The process that uses it, see `coord._client.fork`.
     """
 
     def __init__(self, settings: Settings, history: History | None, rng: random.Random | None = None) -> None:

@@ -12,11 +12,11 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from coord.client import calls
-from coord.client.blocking.connection import Connection
-from coord.client.endpoints import Settings
-from coord.client.history import History
-from coord.clock import now
+from coord._client import calls
+from coord._client._blocking.connection.connection import Connection
+from coord._client.connection.endpoints import Settings
+from coord._client.connection.history import History
+from coord._core.clock import now
 from coord.errors import CoordError
 
 logger = logging.getLogger("coord.connection")

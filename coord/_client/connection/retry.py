@@ -1,27 +1,21 @@
 """The retry policy of calls: after each failure, `Attempts` decides whether and when to try again. No I/O.
 
 Reads are retried until the deadline. A write is retried only if it certainly was not executed (see
-`coord.wire.status`), or if it is idempotent. Otherwise it ends with `OutcomeUnknown`.
+`coord._wire.status`), or if it is idempotent. Otherwise it ends with `OutcomeUnknown`.
 """
 
 from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Final
 
-from coord import statuses
-from coord.client.address import Endpoint
-from coord.errors import CallTimeout, RequestError, UsageError
-from coord.model import DEFAULT, LONGEST_TIMEOUT, Default
-from coord.statuses import Status
-from coord.wire import status as wire_status
-
-Timeout = float | timedelta | None | Default
-
-NO_WAIT: Final = 1.0
-"""Seconds for the single attempt with ``timeout=0``. It does not wait for a recovery, but a request takes some time."""
+from coord._client.connection.address import Endpoint
+from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
+from coord._wire import status as wire_status
+from coord._wire import statuses
+from coord._wire.statuses import Status
+from coord.errors import CallTimeout, RequestError
 
 DELAY_FIRST: Final = 0.025  # seconds before an endpoint is tried again
 DELAY_LIMIT: Final = 1.0  # maximum seconds between attempts: a restarted server is found this quickly
@@ -72,29 +66,12 @@ def limits(timeout: Timeout, default: float | None, now: float) -> tuple[float |
     Raises:
         UsageError: If the timeout is negative or not a number.
     """
-    wanted = seconds(timeout, default)
+    wanted = timeout_seconds(timeout, default)
     if wanted is None:
         return None, False
     if wanted == 0:
         return now + NO_WAIT, True
     return now + wanted, False
-
-
-def seconds(timeout: Timeout, default: float | None) -> float | None:
-    """A timeout in seconds; None for no limit.
-
-    Raises:
-        UsageError: If it is negative or not a number.
-    """
-    if timeout is DEFAULT:
-        return default
-    if timeout is None:
-        return None
-    if isinstance(timeout, timedelta):
-        timeout = timeout.total_seconds()
-    if not isinstance(timeout, (int, float)) or isinstance(timeout, bool) or not timeout >= 0:
-        raise UsageError(f"timeout must be seconds (0 or more), a timedelta or None, not {timeout!r}")
-    return None if timeout >= LONGEST_TIMEOUT else float(timeout)
 
 
 class Attempts:

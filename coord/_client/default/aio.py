@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager
 
-from coord import sync
-from coord.client.background import AsyncHandle, Program
-from coord.client.client import AsyncClient
-from coord.client.port import AsyncPort
-from coord.defaults import (
+from coord._api.aio_methods import AsyncRecipes
+from coord._client.backend import AsyncBackend
+from coord._client.background import AsyncHandle, Program
+from coord._client.client import AsyncClient
+from coord._client.default import blocking as sync
+from coord._client.default.settings import (
     DefaultClientChoice,
     chosen_client,
     client_choices,
@@ -19,7 +20,9 @@ from coord.defaults import (
     newest_choice,
     same_keys,
 )
-from coord.recipes import AsyncRecipes
+
+connect = AsyncClient
+"""Create a client: ``async with coord.aio.connect() as client``."""
 
 
 def _running_loop() -> asyncio.AbstractEventLoop:
@@ -102,7 +105,7 @@ async def application_client(url: str | None, namespace: str | None) -> AsyncIte
 
 
 class AsyncDefaultClient(AsyncRecipes):
-    """The recipes, on the client that is the default at the time of each call; see `coord.sync.DefaultClient`."""
+    """The recipes, on the client that is the default at the time of each call."""
 
     def __repr__(self) -> str:
         return "<the default client>"
@@ -111,25 +114,25 @@ class AsyncDefaultClient(AsyncRecipes):
         return default_client()
 
     @property
-    def port(self) -> AsyncPort:
-        """See `AsyncClient.port`."""
-        return self._client().port
+    def _backend(self) -> AsyncBackend:
+        """See `AsyncClient._backend`."""
+        return self._client()._backend
 
     @property
     def timeout(self) -> float | None:
         """See `AsyncClient.timeout`."""
         return self._client().timeout
 
-    def background(self, program: Program, *, name: str) -> AsyncHandle:
+    def _background(self, program: Program, *, name: str) -> AsyncHandle:
         """See `AsyncClient.background`."""
-        return self._client().background(program, name=name)
+        return self._client()._background(program, name=name)
 
 
 default = AsyncDefaultClient()
 
 
 class _BoundOnFirstUse(AsyncDefaultClient):
-    """Like `coord.sync._BoundOnFirstUse`, but bound again in each event loop."""
+    """Like `coord._client.default.blocking._BoundOnFirstUse`, but bound again in each event loop."""
 
     _bound: tuple[asyncio.AbstractEventLoop, AsyncClient] | None = None
 

@@ -7,15 +7,14 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from coord import _child_hooks, _exit_handlers, inheritance
-from coord.client import retry
-from coord.client.address import Password, Tls
-from coord.client.background import Handle, Program
-from coord.client.blocking.client import Client
-from coord.client.port import BlockingPort
-from coord.client.retry import Timeout
-from coord.connection_url import endpoints_from_environment, is_embedded, same_server
-from coord.defaults import (
+from coord import _child_hooks, _exit_handlers
+from coord._api.methods import Recipes
+from coord._client._blocking.client import Client
+from coord._client.backend import BlockingBackend
+from coord._client.background import Handle, Program
+from coord._client.connection.address import Password, Tls
+from coord._client.default import inheritance
+from coord._client.default.settings import (
     DefaultClientChoice,
     chosen_client,
     client_choices,
@@ -27,9 +26,10 @@ from coord.defaults import (
     settings_of,
     url_of,
 )
+from coord._client.server_address import endpoints_from_environment, is_embedded, same_server
+from coord._core.durations import Timeout, timeout_seconds
+from coord._core.model import DEFAULT
 from coord.errors import UsageError
-from coord.model import DEFAULT
-from coord.recipes.blocking import Recipes
 
 connect = Client
 """Creates a client: ``with coord.connect() as client``."""
@@ -65,7 +65,7 @@ def configure(
     with _lock:
         settings = merged(configured, url=url, namespace=namespace, user=user, password=password, tls=tls)
         if timeout is not DEFAULT:
-            settings["timeout"] = retry.seconds(timeout, None)
+            settings["timeout"] = timeout_seconds(timeout, None)
         used = clients_in_use()
         if settings == (merged(configured) if used else configured):
             return
@@ -222,18 +222,18 @@ class DefaultClient(Recipes):
         return default_client()
 
     @property
-    def port(self) -> BlockingPort:
-        """See `Client.port`."""
-        return self._client().port
+    def _backend(self) -> BlockingBackend:
+        """See `Client._backend`."""
+        return self._client()._backend
 
     @property
     def timeout(self) -> float | None:
         """See `Client.timeout`."""
         return self._client().timeout
 
-    def background(self, program: Program, *, name: str) -> Handle:
+    def _background(self, program: Program, *, name: str) -> Handle:
         """See `Client.background`."""
-        return self._client().background(program, name=name)
+        return self._client()._background(program, name=name)
 
 
 default = DefaultClient()

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from typing import Any, Final
 
-from coord.connection_url import endpoints_from_environment, same_server
+from coord._client.server_address import endpoints_from_environment, same_server
 from coord.errors import NotConfigured
 
 _exported: Final[dict[str, tuple[str | None, str]]] = {}

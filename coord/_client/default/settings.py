@@ -1,18 +1,15 @@
-"""Settings and registry of the default clients, shared by `coord.sync` and `coord.aio_client`."""
+"""Settings and registry of the default clients, blocking and asyncio."""
 
 from __future__ import annotations
 
-import inspect
 import weakref
 from collections.abc import Callable
-from typing import Any, Final, Generic, ParamSpec, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
-from coord.connection_url import endpoints_from_environment, namespace_from_environment, same_server
-from coord.keys import to_bytes
+from coord._client.server_address import endpoints_from_environment, namespace_from_environment, same_server
+from coord._core.keys import to_bytes
 
 C = TypeVar("C")
-P = ParamSpec("P")
-R = TypeVar("R")
 
 configured: Final[dict[str, Any]] = {}
 """The arguments of `coord.configure`, with which default clients are created. Empty if it was not called."""
@@ -99,21 +96,3 @@ def merged(known: dict[str, Any], **given: Any) -> dict[str, Any]:
     settings = {"namespace": namespace_from_environment(), **known}
     settings |= {name: value for name, value in given.items() if value is not None}
     return settings | {"namespace": to_bytes(settings["namespace"])}
-
-
-def bound_at_call(method: Callable[P, R], client: Callable[[], Any]) -> Callable[P, R]:
-    """A recipe of the default client as a function. What it returns keeps the client that `client` returns.
-
-    Otherwise a lock that is acquired on one server could be released on another, and a queue's consumer would connect
-    anew after the default client was closed.
-    """
-    make: Any = method.__func__  # type: ignore[attr-defined]  # it is a bound method
-
-    def function(*args: P.args, **kwargs: P.kwargs) -> R:
-        result: R = make(client(), *args, **kwargs)
-        return result
-
-    function.__name__ = function.__qualname__ = make.__name__
-    function.__doc__ = make.__doc__
-    function.__signature__ = inspect.signature(method)  # type: ignore[attr-defined]  # for help()
-    return function

@@ -1,7 +1,7 @@
 """The client's side of an HTTP/2 connection that carries gRPC calls, without sockets.
 
-`Exchange` turns calls into bytes to send, and received bytes into responses. `coord.client.dialing` has the same inside
-TLS, and the two transports, for threads and for asyncio, move the bytes.
+`Exchange` turns calls into bytes to send, and received bytes into responses. `coord._client.connection.dialing` has the
+same inside TLS, and the two transports, for threads and for asyncio, move the bytes.
 
 Sources: RFC 9113; gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md.
 """
@@ -18,12 +18,10 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 from urllib.parse import unquote
 
-from coord import statuses
-from coord.client.address import Endpoint
-from coord.clock import now
-from coord.statuses import Status
-from coord.wire import frames, status
-from coord.wire.frames import (
+from coord._client.connection.address import Endpoint
+from coord._core.clock import now
+from coord._wire import frames, status, statuses
+from coord._wire.frames import (
     DATA,
     END_HEADERS,
     END_STREAM,
@@ -35,7 +33,8 @@ from coord.wire.frames import (
     PREFIX_BYTES,
     call_headers,
 )
-from coord.wire.hpack import LIST_BYTES, BadHeaders, Decoder, Header
+from coord._wire.hpack import LIST_BYTES, BadHeaders, Decoder, Header
+from coord._wire.statuses import Status
 
 CONNECT_SECONDS: Final = 2.0
 """Time for connecting, up to the server's SETTINGS frame. A frozen server accepts connections and never sends it."""

@@ -14,11 +14,10 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
-from coord import statuses
-from coord.client import fork
-from coord.client.address import Endpoint, Tls
-from coord.client.dialing import Dialer, Untrusted, connect, not_made
-from coord.client.http2 import (
+from coord._client import fork
+from coord._client.connection.address import Endpoint, Tls
+from coord._client.connection.dialing import Dialer, Untrusted, connect, not_made
+from coord._client.http2.exchange import (
     CONNECT_SECONDS,
     DEAD_SERVER,
     HEALTH_CHECK,
@@ -41,10 +40,10 @@ from coord.client.http2 import (
     health_check_failed,
     reason,
 )
-from coord.clock import now
-from coord.statuses import Status
-from coord.waiting import AsyncMailbox
-from coord.wire import status
+from coord._core.clock import now
+from coord._core.waiting import AsyncMailbox
+from coord._wire import status, statuses
+from coord._wire.statuses import Status
 
 _CLOSED_BY_SERVER: Final = getattr(select, "POLLRDHUP", 0)  # Linux; elsewhere only broken connections are noticed
 
@@ -55,7 +54,7 @@ _GRACE_SECONDS: Final = 1.0
 """More time for the answers of calls that timed out while the loop was blocked, at most."""
 
 AsyncWaker = AsyncMailbox
-"""Ends a task's wait for a response; the counterpart of `coord.client.transport_threads.Waker`."""
+"""Ends a task's wait for a response; the counterpart of `coord._client.http2.transport_threads.Waker`."""
 
 
 class AsyncPool:
@@ -88,7 +87,7 @@ class AsyncPool:
                 _close_all(self._open)
 
     async def call(self, path: str, message: bytes, until: float | None, metadata: Metadata | None) -> bytes | Status:
-        """See `coord.client.transport_threads.Pool.call`.
+        """See `coord._client.http2.transport_threads.Pool.call`.
 
         Raises:
             Broken: If there was no answer.
@@ -447,7 +446,7 @@ class AsyncRawStream:
         until: float | None,
         waker: AsyncWaker,
     ) -> None:
-        """Open it, see `coord.client.transport_threads.RawStream`.
+        """Open it, see `coord._client.http2.transport_threads.RawStream`.
 
         Raises:
             Broken: If the connection ended.
@@ -462,7 +461,7 @@ class AsyncRawStream:
         self._connection.send(self._stream, message)
 
     async def receive(self, until: float | None = None) -> bytes | Status | None:
-        """See `coord.client.transport_threads.RawStream.receive`.
+        """See `coord._client.http2.transport_threads.RawStream.receive`.
 
         Raises:
             Broken: If the connection ended, or the time of the stream is over.

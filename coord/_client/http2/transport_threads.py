@@ -17,11 +17,19 @@ import weakref
 from collections import deque
 from typing import Final
 
-from coord import statuses
-from coord.client import fork
-from coord.client.address import Endpoint, Tls
-from coord.client.dialing import NO_ADDRESS, Address, Dialer, SocketAddress, Untrusted, new_socket, no_host, not_made
-from coord.client.http2 import (
+from coord._client import fork
+from coord._client.connection.address import Endpoint, Tls
+from coord._client.connection.dialing import (
+    NO_ADDRESS,
+    Address,
+    Dialer,
+    SocketAddress,
+    Untrusted,
+    new_socket,
+    no_host,
+    not_made,
+)
+from coord._client.http2.exchange import (
     DEAD_SERVER,
     HEALTH_CHECK,
     IDLE_SECONDS,
@@ -47,11 +55,11 @@ from coord.client.http2 import (
     not_connected,
     reason,
 )
-from coord.clock import now
+from coord._core.clock import now
+from coord._core.waiting import Mailbox, next_sleep
+from coord._wire import status, statuses
+from coord._wire.statuses import Status
 from coord.errors import UsageError
-from coord.statuses import Status
-from coord.waiting import Mailbox, next_sleep
-from coord.wire import status
 
 _FORKED: Final = "a signal handler forked the process during a call of its parent"
 
@@ -569,7 +577,7 @@ class Connector:
 
     Attributes:
         closed: Whether the socket was closed.
-        generation: The process that made it, see `coord.client.fork`.
+        generation: The process that made it, see `coord._client.fork`.
     """
 
     __slots__ = ("__weakref__", "_aborted", "_closing", "_mailbox", "_socket", "closed", "generation")

@@ -17,7 +17,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from coord.client.lease_session import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request, Session
+from coord._client.keepalive.session import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request, Session
+from coord._core.model import KeyValue, LeaseState, TxnResult
+from coord._wire.statuses import INVALID_ARGUMENT
 from coord.errors import (
     TRANSIENT,
     CallTimeout,
@@ -29,9 +31,7 @@ from coord.errors import (
     RequestRefused,
     RequestTooLarge,
 )
-from coord.model import KeyValue, LeaseState, TxnResult
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
-from coord.statuses import INVALID_ARGUMENT
 
 logger = logging.getLogger("coord.keeper")
 
@@ -95,7 +95,7 @@ class Declaration:
     def __repr__(self) -> str:
         return f"<Declaration {self.key!r} {self.stage.name} lease={self.lease or 0:x}>"
 
-    # --- for the port, in any thread
+    # --- for the backend, in any thread
 
     @property
     def lease(self) -> int | None:

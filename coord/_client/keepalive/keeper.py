@@ -1,8 +1,8 @@
 """The keeper of a client: renews its leases, keeps declared keys in place and deletes keys that nobody uses any more.
 
-`Keeper` is a state machine without I/O. It owns the sessions (`coord.client.lease_session`), the declared keys
-(`coord.client.declarations`) and the `Ledger`, which knows every other key that the client may have in the store. A
-driver sends its requests: `coord.client.keeper_thread`, or the simulator in the tests.
+`Keeper` is a state machine without I/O. It owns the sessions (`coord._client.keepalive.session`), the declared keys
+(`coord._client.keepalive.declarations`) and the `Ledger`, which knows every other key that the client may have in the
+store. A driver sends its requests: `coord._client.keepalive.thread`, or the simulator in the tests.
 """
 
 from __future__ import annotations
@@ -19,11 +19,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from coord import clock as ownership_clock
-from coord.client.declarations import Declaration, Stage
-from coord.client.lease_session import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Phase, Request, Session
+from coord._client.keepalive.declarations import Declaration, Stage
+from coord._client.keepalive.session import (
+    SERVER_REQUEST_TIMEOUT,
+    Backoff,
+    Commit,
+    KeeperContext,
+    Phase,
+    Request,
+    Session,
+)
+from coord._core import clock as ownership_clock
+from coord._core.model import LeaseState
 from coord.errors import TRANSIENT, ClosedError, CoordError, ForkedError, LeaseLost, UsageError
-from coord.model import LeaseState
 from coord.ops import Delete, Txn
 
 logger = logging.getLogger("coord.keeper")
@@ -54,7 +62,7 @@ class Keeper:
 
     **For the driver.** Call `poll`, and send all requests that it returns at once and in parallel: one after the other,
     a slow request would delay a renewal. Give each up at its `deadline`. Report each exactly once with `on_done`, with
-    its result (see `Request` in `coord.client.lease_session`) or with a `CoordError` whose type says whether the
+    its result (see `Request` in `coord._client.keepalive.session`) or with a `CoordError` whose type says whether the
     request may have been carried out. Poll again at `next_wake`, or as soon as `wake` is called.
 
     **Threads.** `poll`, `on_done` and `close` belong to the one thread of the driver. All callbacks run there too,
@@ -386,7 +394,7 @@ class Ledger:
     names it is in flight. An etcd server that is never compacted visits all deleted keys below a name, 22 ns each. With
     a new key each time, a lock that was taken a hundred thousand times would take 2 ms longer than at first.
 
-    **Threads.** The port calls the first group of methods from any thread; they take the keeper's lock. The keeper
+    **Threads.** The backend calls the first group of methods from any thread; they take the keeper's lock. The keeper
     calls the second group and holds it.
     """
 
@@ -408,10 +416,10 @@ class Ledger:
         """A copy of all tickets, oldest first."""
         return list(self._tickets.values())
 
-    # --- for the port, in any thread
+    # --- for the backend, in any thread
 
     def new_ticket(self, session: Session, name: bytes, *, again: bool = False, holder: object = None) -> Ticket:
-        """Make a ticket for a key below `name`; see `coord.port.Port.ticket`."""
+        """Make a ticket for a key below `name`; see `coord._core.backend.Backend.ticket`."""
         with self._context.lock:
             prefix = b"%s/%x-" % (name, session.lease)
             reusable = self._reusable.get(prefix) if again else None
@@ -594,7 +602,7 @@ class TicketOwner(enum.Enum):
 
 @dataclass(slots=True, eq=False, repr=False)
 class Ticket:
-    """See `coord.port.Ticket`. The other attributes are for the ledger.
+    """See `coord._core.backend.Ticket`. The other attributes are for the ledger.
 
     Attributes:
         reuse_prefix: What the key begins with if it may be used again; None if it may not.

@@ -1,8 +1,8 @@
-"""One lease that is kept alive: the state machine behind `coord.port.Session`.
+"""One lease that is kept alive: the state machine behind `coord._core.backend.Session`.
 
 A `Session` requests a lease, renews it when half of its time to live has passed, and revokes it in the end. It does no
-I/O: `Session.poll` returns the requests that are due, and `Session.done` takes their results. `coord.client.keeper`
-drives it.
+I/O: `Session.poll` returns the requests that are due, and `Session.done` takes their results.
+`coord._client.keepalive.keeper` drives it.
 
 The local clock decides whether the lease still exists. Its time to live counts from the moment at which the last
 acknowledged renewal was *sent*. The server started to count later, so a lease that is HELD here exists there. This
@@ -22,8 +22,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
+from coord._core.model import LeaseGrant, LeaseState
 from coord.errors import TRANSIENT, ClosedError, CoordError, LeaseExists, LeaseLost, LeaseNotFound, OutcomeUnknown
-from coord.model import LeaseGrant, LeaseState
 from coord.ops import Txn
 
 MARGIN_FRACTION = 0.05  # of the TTL; a clock that runs 5 % fast or slow breaks locks in other ways too
@@ -46,7 +46,7 @@ class Phase(enum.Enum):
 
 
 class Session:
-    """See `coord.port.Session`. May be used from any thread.
+    """See `coord._core.backend.Session`. May be used from any thread.
 
     Attributes:
         lease: Lease id.
@@ -410,7 +410,7 @@ class Requester(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A request that the keeper wants to be sent; see `coord.client.keeper.Keeper` for how.
+    """A request that the keeper wants to be sent; see `coord._client.keepalive.keeper.Keeper` for how.
 
     Attributes:
         requester: Gets the result.
@@ -425,7 +425,7 @@ class Request:
 
 @dataclass(slots=True, eq=False)
 class Grant(Request):
-    """Grant lease `lease` with `ttl` seconds. The result is a `coord.model.LeaseGrant`.
+    """Grant lease `lease` with `ttl` seconds. The result is a `coord._core.model.LeaseGrant`.
 
     The client chooses the id, so that it can revoke a lease whose grant was never answered.
     """
@@ -452,7 +452,7 @@ class Revoke(Request):
 class Commit(Request):
     """Commit `txn`: the deletion of tickets, or the put or deletion of a declared key.
 
-    The result is a `coord.model.TxnResult`.
+    The result is a `coord._core.model.TxnResult`.
     """
 
     txn: Txn

@@ -24,18 +24,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from coord import _exit_handlers, clock
-from coord.client import calls, fork
-from coord.client.blocking.connection import Connection
-from coord.client.calls import Call
-from coord.client.endpoints import Settings
-from coord.client.history import History
-from coord.client.keeper import Keeper
-from coord.client.lease_session import Commit, Grant, Renew, Request, Revoke
-from coord.client.transport_threads import Waker, check_poll
+from coord import _exit_handlers
+from coord._client import calls, fork
+from coord._client._blocking.connection.connection import Connection
+from coord._client.calls import Call
+from coord._client.connection.endpoints import Settings
+from coord._client.connection.history import History
+from coord._client.http2.transport_threads import Waker, check_poll
+from coord._client.keepalive.keeper import Keeper
+from coord._client.keepalive.session import Commit, Grant, Renew, Request, Revoke
+from coord._core import clock
+from coord._wire import methods, status
+from coord._wire.statuses import Status
 from coord.errors import ClosedError, CoordError, HistoryLost, Unavailable
-from coord.statuses import Status
-from coord.wire import methods, status
 
 T = TypeVar("T")
 logger = logging.getLogger("coord.keeper")
@@ -298,7 +299,7 @@ class RequestSender:
         self._renewals, self._writes = _Workers(None), _Workers(WRITES_MAX)
 
     def send(self, call: Call[T], deadline: float, done: Done) -> None:
-        """Start one attempt. It ends at `deadline`, an instant of `coord.clock.now`. For one thread only."""
+        """Start one attempt. It ends at `deadline`, an instant of `coord._core.clock.now`. For one thread only."""
         workers = self._renewals if call.method is methods.LEASE_KEEP_ALIVE else self._writes
         if not workers.submit(partial(self._attempt, call, deadline, done)):
             self._attempt(call, min(deadline, clock.now() + INLINE_SECONDS), done)

@@ -2,7 +2,7 @@
 
 `WatchMachine` decides what to send, when to reopen the stream and from which revision, what to deliver, and what has
 failed. It knows nothing of threads, event loops, sockets or protobuf. Each input takes the current time and returns the
-actions that the caller has to carry out in order; see `coord.client.watch_stream`.
+actions that the caller has to carry out in order; see `coord._client.watch.stream`.
 
 What a watcher is guaranteed, across restarts, failovers and lost connections:
 
@@ -30,8 +30,12 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from coord import statuses
-from coord.client import calls
+from coord._client import calls
+from coord._core.keys import namespaced
+from coord._core.model import EventKind, KeyValue, TxnResult, WatchBatch, WatchEvent
+from coord._core.waiting import Post
+from coord._wire import rpc_pb2, statuses
+from coord._wire.watch import cancel_request, create_request
 from coord.errors import (
     TRANSIENT,
     AuthenticationFailed,
@@ -46,15 +50,10 @@ from coord.errors import (
     Unavailable,
     WatchLost,
 )
-from coord.keys import namespaced
-from coord.model import Event, EventKind, KeyValue, TxnResult, WatchBatch
 from coord.ops import Get, Txn
-from coord.waiting import Post
-from coord.wire import rpc_pb2
-from coord.wire.watch import cancel_request, create_request
 
 if TYPE_CHECKING:
-    from coord.wire.watch import WatchReply
+    from coord._wire.watch import WatchReply
 
 
 CAPACITY = 16 * 1024 * 1024
@@ -77,7 +76,7 @@ _FIRST_DELAY = 0.05
 _LONGEST_DELAY = 2.0
 _MAX_LOGINS = 3
 
-_EVENT_OVERHEAD = 300  # approximate size of an Event and its KeyValue, without key and value
+_EVENT_OVERHEAD = 300  # approximate size of an WatchEvent and its KeyValue, without key and value
 
 
 # --- What a watcher asks for, and the actions of the machine
@@ -183,7 +182,7 @@ class Verify:
 
     key: bytes
     revision: int
-    change: Event | None = None
+    change: WatchEvent | None = None
 
 
 Action = OpenStream | CloseStream | SendCreate | SendCancel | Deliver | Ready | Fail | Verify
@@ -460,7 +459,7 @@ class WatchMachine:
         self._reauthenticate = False
         self._cluster_id = 0
         self._highest_revision = 0  # highest revision in any reply
-        self._newest_change: Event | None = None  # the newest change that any watcher has seen
+        self._newest_change: WatchEvent | None = None  # the newest change that any watcher has seen
         self._history_unverified = False  # the stream was lost; the store may have been restored since
         self.last_error: CoordError | None = None
         self.has_paused = False
@@ -471,7 +470,7 @@ class WatchMachine:
         """Start a watcher. The token must not be in use."""
         self._watchers[token] = _Watcher(token, spec, spec.from_revision, spec.capacity)
         if spec.newest is not None:
-            self._remember(Event(EventKind.PUT, spec.newest))
+            self._remember(WatchEvent(EventKind.PUT, spec.newest))
         self._queue.append(token)
         return self._proceed(now)
 
@@ -695,7 +694,7 @@ class WatchMachine:
         self._history_unverified = False
         return [Verify(watcher.spec.key, self._highest_revision, self._newest_change)]
 
-    def _remember(self, change: Event) -> None:
+    def _remember(self, change: WatchEvent) -> None:
         if self._newest_change is None or change.item.mod_revision > self._newest_change.item.mod_revision:
             self._newest_change = change
 

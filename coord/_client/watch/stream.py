@@ -1,7 +1,7 @@
 """Runs the watch stream of a client, which all of its watches share.
 
 `BlockingHub` runs the program in a thread, `AsyncHub` in a task. It carries out the actions of the state machine in
-`coord.client.watch_machine`, and gives it the responses and the time.
+`coord._client.watch.machine`, and gives it the responses and the time.
 
 Only this program calls the state machine. Readers append their calls to a queue (`_queued_steps`) and wake the program.
 So they need no lock, and a watch can be opened in a signal handler and ended by the garbage collector.
@@ -18,13 +18,12 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from coord import clock
-from coord.client import fork
-from coord.client.blocking.connection import Connection, Stream
-from coord.client.connection import AsyncConnection, AsyncStream
-from coord.client.endpoints import StreamEnded
-from coord.client.transport_threads import Waker
-from coord.client.watch_machine import (
+from coord._client import fork
+from coord._client._blocking.connection.connection import Connection, Stream
+from coord._client.connection.connection import AsyncConnection, AsyncStream
+from coord._client.connection.endpoints import StreamEnded
+from coord._client.http2.transport_threads import Waker
+from coord._client.watch.machine import (
     REQUIRE_LEADER,
     Action,
     CloseStream,
@@ -42,12 +41,13 @@ from coord.client.watch_machine import (
     is_history_kept,
     to_message,
 )
+from coord._core import clock
+from coord._core.coroutines import run_blocking
+from coord._core.model import ConnectionState, TxnResult
+from coord._core.waiting import AsyncMailbox
+from coord._wire import methods
+from coord._wire.watch import read_reply
 from coord.errors import ClosedError, CoordError, ForkedError, HistoryLost, Unavailable, WatchLost
-from coord.model import ConnectionState, TxnResult
-from coord.program import run_blocking
-from coord.waiting import AsyncMailbox
-from coord.wire import methods
-from coord.wire.watch import read_reply
 
 logger = logging.getLogger("coord.watch")
 
@@ -66,7 +66,7 @@ async def _awaited(value: Any) -> Any:
 
 
 class _Hub:
-    """Shared by the blocking and asyncio hubs. See `coord.client.port.Hub`."""
+    """Shared by the blocking and asyncio hubs. See `coord._client.backend.Hub`."""
 
     def __init__(self, connection: Connection | AsyncConnection, *, namespace: bytes, authenticated: bool) -> None:
         self._connection = connection

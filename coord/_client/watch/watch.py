@@ -8,13 +8,14 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Final, Literal, Self
 
-from coord import clock
-from coord.client.port import PortBase, Watching
-from coord.client.retry import NO_WAIT, Timeout, seconds
-from coord.client.watch_machine import WatchSpec
+from coord._client.backend import BackendBase, Watching
+from coord._client.watch.machine import WatchSpec
+from coord._core import clock
+from coord._core.coroutines import run_async
+from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
+from coord._core.keys import EVERYTHING
+from coord._core.model import DEFAULT, EventKind, WatchBatch, WatchEvent
 from coord.errors import ClosedError, Compacted, UsageError
-from coord.keys import EVERYTHING
-from coord.model import DEFAULT, Event, EventKind, WatchBatch
 from coord.ops import Get, span
 
 OnCompacted = Literal["resync", "raise"]
@@ -59,14 +60,14 @@ class WatchReader:
         wants_puts: Puts are to be delivered.
     """
 
-    def __init__(self, port: PortBase, spec: WatchSpec, on_compacted: OnCompacted) -> None:
+    def __init__(self, backend: BackendBase, spec: WatchSpec, on_compacted: OnCompacted) -> None:
         if on_compacted not in _POLICIES:
             raise UsageError(f"on_compacted is one of {', '.join(_POLICIES)}, not {on_compacted!r}")
-        self._port = port
+        self._backend = backend
         self._spec = spec
         self._resyncs = on_compacted == "resync"
         self._stale = False  # the next revision was compacted: the range must be read again
-        self._watching: Watching = port.watching([spec])
+        self._watching: Watching = backend.watching([spec])
         self.revision = max(0, spec.from_revision - 1)
         self.closed = False
         self.wants_puts = spec.puts
@@ -98,10 +99,10 @@ class WatchReader:
         if deadline is not None and deadline <= clock.now():
             # Allow time for one request, or polling with timeout=0 would never succeed.
             deadline = clock.now() + NO_WAIT
-        found = await self._port.range(Get(self._spec.key, self._spec.range_end), deadline=deadline)
+        found = await self._backend.range(Get(self._spec.key, self._spec.range_end), deadline=deadline)
         revision = found.header.revision
         self._watching.close()
-        self._watching = self._port.watching([replace(self._spec, from_revision=revision + 1, newest=found.newest)])
+        self._watching = self._backend.watching([replace(self._spec, from_revision=revision + 1, newest=found.newest)])
         if self.closed:
             self._watching.close()
             raise ClosedError("the watch was closed")
@@ -125,17 +126,17 @@ class WatchBase:
 
     def __init__(
         self,
-        port: PortBase,
+        backend: BackendBase,
         spec: WatchSpec,
         *,
         on_compacted: OnCompacted,
         timeout: float | timedelta | None,
         opening: float | None,
     ) -> None:
-        self._silence = seconds(timeout, None)
+        self._silence = timeout_seconds(timeout, None)
         self._opening = opening if self._silence is None else self._silence
         self._spec = spec
-        self._reader = WatchReader(port, spec, on_compacted)
+        self._reader = WatchReader(backend, spec, on_compacted)
 
     def __repr__(self) -> str:
         state = "closed" if self._reader.closed else "open"
@@ -152,7 +153,7 @@ class WatchBase:
         return self._reader.lag
 
     def _until(self, timeout: Timeout) -> float | None:
-        wanted = seconds(timeout, self._silence)
+        wanted = timeout_seconds(timeout, self._silence)
         return None if wanted is None else clock.now() + wanted
 
 
@@ -168,7 +169,7 @@ class AsyncWatch(WatchBase):
     async def __aenter__(self) -> Self:
         until = None if self._opening is None else clock.now() + self._opening
         try:
-            await self._reader.start(until)
+            await run_async(self._reader.start(until))
         except BaseException:
             self._reader.close()
             raise
@@ -205,9 +206,9 @@ class AsyncWatch(WatchBase):
             PermissionDenied, AuthenticationFailed, WatchLost: If the server ended the watch.
             ClosedError: If the watch or the client was closed.
         """
-        return await self._reader.next(self._until(timeout))
+        return await run_async(self._reader.next(self._until(timeout)))
 
-    async def events(self) -> AsyncIterator[Event]:
+    async def events(self) -> AsyncIterator[WatchEvent]:
         """Iterate over single events instead of batches.
 
         After a compaction, each existing key is reported as one PUT, unless the watch has ``puts=False``. Keys that
@@ -222,8 +223,8 @@ class AsyncWatch(WatchBase):
         self._reader.close()
 
 
-def _events_of(batch: WatchBatch, reader: WatchReader) -> Iterator[Event]:
+def _events_of(batch: WatchBatch, reader: WatchReader) -> Iterator[WatchEvent]:
     yield from batch.events
     if reader.wants_puts:  # existing keys, after a compaction
         for item in batch.items:
-            yield Event(EventKind.PUT, item)
+            yield WatchEvent(EventKind.PUT, item)

@@ -13,7 +13,9 @@ from base64 import b64decode
 from collections.abc import Callable
 from typing import Any, Final
 
-from coord import statuses
+from coord._wire import auth_pb2, methods, rpc_pb2, statuses
+from coord._wire.methods import Kind, Method
+from coord._wire.statuses import Refused
 from coord.server.entry_pb2 import Login
 from coord.server.logs import logger
 from coord.server.machine.auth import ROOT
@@ -23,9 +25,6 @@ from coord.server.member.pending import Pending
 from coord.server.member.replica import Replica
 from coord.server.transport.grpc_server import after, pending_for
 from coord.server.transport.handler_table import ANONYMOUS, Context, Identity, Row, Rule
-from coord.statuses import Refused
-from coord.wire import auth_pb2, methods, rpc_pb2
-from coord.wire.methods import Kind, Method
 
 _log = logger(__name__)
 

@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from coord._wire import methods, rpc_pb2
+from coord._wire.statuses import BAD_MEMBER_URLS, FUTURE_REVISION, Refused
 from coord.server.member.commands import member_id
 from coord.server.member.member import Member
 from coord.server.member.network import Reconfiguration
@@ -19,8 +21,6 @@ from coord.server.peers.links import HASH, PROMOTE
 from coord.server.settings.config import parse_url
 from coord.server.transport.grpc_server import after, pending_for
 from coord.server.transport.handler_table import Context, Row, Rule
-from coord.statuses import BAD_MEMBER_URLS, FUTURE_REVISION, Refused
-from coord.wire import methods, rpc_pb2
 
 _FUTURE: Final = 2**63 - 1
 _CATCH_UP_SECONDS: Final = 2.0

@@ -13,14 +13,14 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from typing import Any, Final
 
+from coord._wire import election_pb2, lock_pb2, methods, mvcc_pb2, rpc_pb2
+from coord._wire.methods import Kind, Method
+from coord._wire.statuses import COMPACTED, UNKNOWN, Refused, Status
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
 from coord.server.member.pending import Pending
 from coord.server.mvcc.watchers import WatchHub
 from coord.server.transport.handler_table import Context, Identity, Row, Stream
-from coord.statuses import COMPACTED, UNKNOWN, Refused, Status
-from coord.wire import election_pb2, lock_pb2, methods, mvcc_pb2, rpc_pb2
-from coord.wire.methods import Kind, Method
 
 _LEASE_SECONDS: Final = 60  # of a caller without a lease
 

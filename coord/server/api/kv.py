@@ -9,6 +9,8 @@ import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
+from coord._wire import methods, rpc_pb2
+from coord._wire.statuses import NO_SPACE, Refused
 from coord.server.api.auth import when_permitted
 from coord.server.machine import txn as validate
 from coord.server.machine.auth import Caller
@@ -19,8 +21,6 @@ from coord.server.mvcc.store import varint
 from coord.server.runtime.steps import STEP, WAIT, Steps
 from coord.server.transport.grpc_server import after, is_congested, per_connection
 from coord.server.transport.handler_table import Context, Row, Rule, Stream
-from coord.statuses import NO_SPACE, Refused
-from coord.wire import methods, rpc_pb2
 
 T = TypeVar("T")
 

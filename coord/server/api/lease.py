@@ -9,14 +9,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from coord._wire import methods, rpc_pb2
+from coord._wire.methods import Method
+from coord._wire.statuses import TIMED_OUT, USER_EMPTY, Refused
 from coord.server.member.pending import Pending
 from coord.server.member.replica import Replica, answer_as_leader, renew_lease
 from coord.server.peers.links import LEASE_RENEW, LEASE_TIME_TO_LIVE
 from coord.server.transport.grpc_server import after, pending_for
 from coord.server.transport.handler_table import Context, Identity, Row, Rule, Stream
-from coord.statuses import TIMED_OUT, USER_EMPTY, Refused
-from coord.wire import methods, rpc_pb2
-from coord.wire.methods import Method
 
 _POSITIVE = 2**63 - 1
 

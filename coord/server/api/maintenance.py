@@ -12,6 +12,8 @@ from hashlib import sha256
 from itertools import chain
 from typing import Any, Final
 
+from coord._wire import methods, rpc_pb2
+from coord._wire.statuses import INVALID_DOWNGRADE_VERSION, NO_LEADER, WRONG_DOWNGRADE_VERSION, Refused
 from coord.server.member.journal import run_in_thread
 from coord.server.member.member import Member
 from coord.server.member.snapshots import tree_parts
@@ -19,8 +21,6 @@ from coord.server.storage.bbolt import first_pages
 from coord.server.transport.grpc_server import pending_for, per_connection
 from coord.server.transport.handler_table import Context, Row, Rule, Stream
 from coord.server.version import ETCD_VERSION, STORAGE_VERSION
-from coord.statuses import INVALID_DOWNGRADE_VERSION, NO_LEADER, WRONG_DOWNGRADE_VERSION, Refused
-from coord.wire import methods, rpc_pb2
 
 # A client may set an alarm with an unknown type.
 ALARM_NAMES: dict[int, str] = {number: name for name, number in rpc_pb2.AlarmType.items()}

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
+from coord._wire.methods import Kind
 from coord.server.member.backups import Backups
 from coord.server.member.member import Member
 from coord.server.member.metrics import Histogram, process_numbers
 from coord.server.transport.handler_table import Table
 from coord.server.version import ETCD_VERSION
-from coord.wire.methods import Kind
 
 Labels = dict[str, str]
 Sample = tuple[Labels, float]

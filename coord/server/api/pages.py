@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from coord._wire import rpc_pb2
+from coord._wire.statuses import STOPPED, Refused
 from coord.server.api.maintenance import ALARM_NAMES
 from coord.server.api.metrics import metrics_text
 from coord.server.member.backups import Backups
@@ -18,8 +20,6 @@ from coord.server.member.member import Member
 from coord.server.transport.handler_table import Table
 from coord.server.transport.web import Page, PageMaker, Query
 from coord.server.version import ETCD_VERSION, STORAGE_VERSION
-from coord.statuses import STOPPED, Refused
-from coord.wire import rpc_pb2
 
 Check = Callable[[], Awaitable[str]]
 """Returns why the server is unhealthy, or an empty string."""

@@ -13,12 +13,12 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+from coord._wire import methods, rpc_pb2
+from coord._wire.statuses import INVALID_ARGUMENT, PERMISSION_DENIED, UNAUTHENTICATED, Refused
 from coord.server.member.replica import Replica
 from coord.server.mvcc.watchers import WatchHub, WatchQuota, WatchStream
 from coord.server.transport.grpc_server import per_connection
 from coord.server.transport.handler_table import Context, Identity, Row, Rule, Stream
-from coord.statuses import INVALID_ARGUMENT, PERMISSION_DENIED, UNAUTHENTICATED, Refused
-from coord.wire import methods, rpc_pb2
 
 # Spreads the progress notifications of streams that were opened at the same time.
 _JITTER = 0.1

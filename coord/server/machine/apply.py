@@ -14,6 +14,10 @@ from collections.abc import Callable, Generator, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
 
+from coord._wire import mvcc_pb2
+from coord._wire import rpc_pb2 as pb
+from coord._wire.rpc_pb2 import HashKVResponse
+from coord._wire.statuses import COMPACTED, CORRUPT, FUTURE_REVISION, LEASE_NOT_FOUND, NO_SPACE, Refused, Status
 from coord.server.entry_pb2 import Envelope, Login
 from coord.server.invariant import invariant
 from coord.server.machine import ranges
@@ -26,10 +30,6 @@ from coord.server.mvcc.watchers import WatchHub
 from coord.server.runtime.steps import STEP
 from coord.server.storage.backend import Backend, Bucket
 from coord.server.v2.store import V2Store, v2_cost
-from coord.statuses import COMPACTED, CORRUPT, FUTURE_REVISION, LEASE_NOT_FOUND, NO_SPACE, Refused, Status
-from coord.wire import mvcc_pb2
-from coord.wire import rpc_pb2 as pb
-from coord.wire.rpc_pb2 import HashKVResponse
 
 _MAX_RANGES_AT_ONCE: Final = 4
 """Ranges that a read-only transaction may read without yielding. Each of them is small; see `ranges.is_large`."""

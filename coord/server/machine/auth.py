@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any, Final, Protocol
 
-from coord import statuses
+from coord._wire import rpc_pb2 as pb
+from coord._wire import statuses
+from coord._wire.auth_pb2 import Permission, Role, User, UserAddOptions
+from coord._wire.statuses import Refused
 from coord.server.entry_pb2 import Envelope, Login
 from coord.server.machine.lessor import Lessor
 from coord.server.machine.ranges import OPEN_END, bounds
 from coord.server.storage.backend import Backend, Bucket
-from coord.statuses import Refused
-from coord.wire import rpc_pb2 as pb
-from coord.wire.auth_pb2 import Permission, Role, User, UserAddOptions
 
 ROOT: Final = "root"
 """The user that must exist while authentication is enabled, and the role that permits everything."""

@@ -17,10 +17,10 @@ from typing import Any, Final
 
 from sortedcontainers import SortedList, SortedSet
 
+from coord._wire.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, Refused
 from coord.server.invariant import invariant
 from coord.server.mvcc.store import read_varint, varint
 from coord.server.storage.backend import Backend, Bucket
-from coord.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, Refused
 
 MAX_TTL: Final = 9_000_000_000
 REVOKE_RETRY_SECONDS: Final = 3.0

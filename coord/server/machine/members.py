@@ -8,10 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from coord.server.consensus import ConfState
-from coord.server.entry_pb2 import MemberAttributes, MembershipChange
-from coord.server.storage.backend import Backend, Bucket
-from coord.statuses import (
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import (
     MEMBER_EXISTS,
     MEMBER_NOT_FOUND,
     MEMBER_NOT_LEARNER,
@@ -19,7 +17,9 @@ from coord.statuses import (
     PEER_URLS_EXIST,
     Refused,
 )
-from coord.wire import rpc_pb2 as pb
+from coord.server.consensus import ConfState
+from coord.server.entry_pb2 import MemberAttributes, MembershipChange
+from coord.server.storage.backend import Backend, Bucket
 
 _REMOVED: Final = b"removed/"
 

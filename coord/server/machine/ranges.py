@@ -15,6 +15,8 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import UNIMPLEMENTED, Refused, Status
 from coord.server.mvcc.store import (
     REVISION_KEY_LEN,
     Store,
@@ -26,8 +28,6 @@ from coord.server.mvcc.store import (
     without_value,
 )
 from coord.server.runtime.steps import STEP
-from coord.statuses import UNIMPLEMENTED, Refused, Status
-from coord.wire import rpc_pb2 as pb
 
 SLICE: Final = 1000
 """Keys that are processed in one step. This takes about 2 ms."""

@@ -13,12 +13,9 @@ from bisect import bisect_right
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from coord.server.machine import ranges
-from coord.server.machine.lessor import Lessor
-from coord.server.machine.ranges import bounds
-from coord.server.mvcc.store import REVISION_KEY_LEN, Store, record_lease, record_value
-from coord.server.runtime.steps import STEP
-from coord.statuses import (
+from coord._wire import mvcc_pb2
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import (
     COMPACTED,
     DUPLICATE_KEY,
     FUTURE_REVISION,
@@ -32,8 +29,11 @@ from coord.statuses import (
     Refused,
     Status,
 )
-from coord.wire import mvcc_pb2
-from coord.wire import rpc_pb2 as pb
+from coord.server.machine import ranges
+from coord.server.machine.lessor import Lessor
+from coord.server.machine.ranges import bounds
+from coord.server.mvcc.store import REVISION_KEY_LEN, Store, record_lease, record_value
+from coord.server.runtime.steps import STEP
 
 Compare = pb.Compare
 

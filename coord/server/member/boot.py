@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from coord._wire.rpc_pb2 import Member as MemberMessage
 from coord.errors import CoordError
 from coord.server.consensus import CONF_CHANGE, NORMAL, Entry, SnapshotMetadata
 from coord.server.entry_pb2 import MembershipChange
@@ -39,7 +40,6 @@ from coord.server.storage.backend import Backend, Bucket, LmdbBackend, MemoryBac
 from coord.server.storage.files import DataDir, Files, RealFiles, StorageError, make_directories
 from coord.server.storage.wal import Metadata, Recovered, Wal
 from coord.server.transport.listeners import Certificates
-from coord.wire.rpc_pb2 import Member as MemberMessage
 
 _log = logger(__name__)
 

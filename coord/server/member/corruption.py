@@ -11,6 +11,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from coord._wire.rpc_pb2 import CORRUPT, AlarmRequest, HashKVResponse
+from coord._wire.statuses import STOPPED, Refused, Status
 from coord.errors import CoordError
 from coord.server.logs import logger
 from coord.server.machine.apply import UNKNOWN_MEMBER, comparable_hashes, find_corrupt_members
@@ -18,8 +20,6 @@ from coord.server.member.network import Network
 from coord.server.member.replica import Replica
 from coord.server.peer_pb2 import HashRequest
 from coord.server.peers.links import HASH
-from coord.statuses import STOPPED, Refused, Status
-from coord.wire.rpc_pb2 import CORRUPT, AlarmRequest, HashKVResponse
 
 _log = logger(__name__)
 

@@ -19,9 +19,9 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
+from coord._wire.statuses import INVALID_ARGUMENT, PASSWORD_TOO_LONG, UNKNOWN, Refused, Status
 from coord.server.logs import logger
 from coord.server.settings.config import ConfigError, parse_duration
-from coord.statuses import INVALID_ARGUMENT, PASSWORD_TOO_LONG, UNKNOWN, Refused, Status
 
 _log = logger(__name__)
 

@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 
+from coord._wire.statuses import STOPPED, Refused
 from coord.server.consensus import ConfState, SnapshotMetadata
 from coord.server.logs import logger
 from coord.server.member.housekeeping import Periodic
@@ -22,7 +23,6 @@ from coord.server.member.metrics import Metrics
 from coord.server.member.pending import Pending
 from coord.server.storage.backend import FlushJob
 from coord.server.storage.files import BackendFull
-from coord.statuses import STOPPED, Refused
 
 _log = logger(__name__)
 

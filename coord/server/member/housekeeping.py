@@ -12,6 +12,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol
 
+from coord._wire.rpc_pb2 import CompactionRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest
+from coord._wire.statuses import COMPACTED, LEASE_NOT_FOUND, NOT_LEADER, STOPPED, Refused
 from coord.server.entry_pb2 import V2Command
 from coord.server.logs import logger
 from coord.server.machine.apply import StateMachine
@@ -22,8 +24,6 @@ from coord.server.member.pending import Pending
 from coord.server.mvcc.store import WAITING
 from coord.server.mvcc.watchers import WatchHub
 from coord.server.v2.store import V2Store
-from coord.statuses import COMPACTED, LEASE_NOT_FOUND, NOT_LEADER, STOPPED, Refused
-from coord.wire.rpc_pb2 import CompactionRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest
 
 _log = logger(__name__)
 

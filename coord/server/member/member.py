@@ -7,6 +7,8 @@ import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
+from coord._wire.rpc_pb2 import NOSPACE
+from coord._wire.statuses import FAILED_PRECONDITION, RESOURCE_EXHAUSTED, STOPPED, UNAVAILABLE, Refused, Status
 from coord.server.entry_pb2 import MemberAttributes
 from coord.server.invariant import invariant
 from coord.server.logs import logger
@@ -35,8 +37,6 @@ from coord.server.member.replica import Replica
 from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import Bucket, LmdbBackend, MemoryBackend, SnapshotReader
 from coord.server.storage.files import DataDir, StorageError
-from coord.statuses import FAILED_PRECONDITION, RESOURCE_EXHAUSTED, STOPPED, UNAVAILABLE, Refused, Status
-from coord.wire.rpc_pb2 import NOSPACE
 
 _log = logger(__name__)
 

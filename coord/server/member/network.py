@@ -18,7 +18,24 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from coord import statuses
+from coord._wire import statuses
+from coord._wire.methods import Method
+from coord._wire.rpc_pb2 import Member
+from coord._wire.statuses import (
+    BAD_LEADER_TRANSFEREE,
+    LEADER_TRANSFER_TIMED_OUT,
+    LEARNER_NOT_READY,
+    MEMBER_NOT_FOUND,
+    MEMBER_NOT_LEARNER,
+    NO_LEADER,
+    NOT_ENOUGH_STARTED,
+    NOT_LEADER,
+    TIMED_OUT,
+    TOO_MANY_LEARNERS,
+    UNHEALTHY,
+    Refused,
+    Status,
+)
 from coord.server.consensus import Role, SnapshotMetadata
 from coord.server.entry_pb2 import MembershipChange
 from coord.server.logs import logger
@@ -36,23 +53,6 @@ from coord.server.raft.core import Kind, Message
 from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY, Bucket, LmdbBackend
 from coord.server.storage.files import DataDir, Files, StorageError
 from coord.server.storage.wal import Wal
-from coord.statuses import (
-    BAD_LEADER_TRANSFEREE,
-    LEADER_TRANSFER_TIMED_OUT,
-    LEARNER_NOT_READY,
-    MEMBER_NOT_FOUND,
-    MEMBER_NOT_LEARNER,
-    NO_LEADER,
-    NOT_ENOUGH_STARTED,
-    NOT_LEADER,
-    TIMED_OUT,
-    TOO_MANY_LEARNERS,
-    UNHEALTHY,
-    Refused,
-    Status,
-)
-from coord.wire.methods import Method
-from coord.wire.rpc_pb2 import Member
 
 _log = logger(__name__)
 

@@ -20,7 +20,9 @@ from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any, Final, TypeAlias
 
-from coord import statuses
+from coord._wire import statuses
+from coord._wire.rpc_pb2 import AlarmRequest, AlarmType
+from coord._wire.statuses import Refused, Status
 from coord.server.consensus import CONF_CHANGE, Consensus, Entry
 from coord.server.logs import logger
 from coord.server.machine.auth import ROOT
@@ -30,8 +32,6 @@ from coord.server.member.journal import Journal
 from coord.server.member.pending import Pending
 from coord.server.raft.core import Kind, Message
 from coord.server.v2.store import v2_cost
-from coord.statuses import Refused, Status
-from coord.wire.rpc_pb2 import AlarmRequest, AlarmType
 
 _log = logger(__name__)
 

@@ -16,7 +16,9 @@ from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
-from coord import statuses
+from coord._wire import statuses
+from coord._wire.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse
+from coord._wire.statuses import NO_LEADER, NOT_LEADER, Refused
 from coord.server.consensus import CONF_CHANGE, NORMAL, Consensus, Entry, ReadState, Ready
 from coord.server.entry_pb2 import Envelope, MembershipChange
 from coord.server.logs import logger
@@ -40,8 +42,6 @@ from coord.server.member.proposals import (
 from coord.server.runtime.environment import Environment
 from coord.server.runtime.scheduler import Scheduler
 from coord.server.transport.grpc_server import after, pending_for
-from coord.statuses import NO_LEADER, NOT_LEADER, Refused
-from coord.wire.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse
 
 T = TypeVar("T")
 

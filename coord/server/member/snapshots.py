@@ -20,6 +20,8 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from coord._wire.mvcc_pb2 import KeyValue
+from coord._wire.rpc_pb2 import Member
 from coord.errors import CoordError
 from coord.server.machine.apply import StateMachine
 from coord.server.machine.members import conf_state_of, decode_members
@@ -37,8 +39,6 @@ from coord.server.settings.config import ServerConfig
 from coord.server.storage import bbolt
 from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, Bucket, LmdbBackend, MemoryBackend, SnapshotReader
 from coord.server.version import STORAGE_VERSION
-from coord.wire.mvcc_pb2 import KeyValue
-from coord.wire.rpc_pb2 import Member
 
 PART_BYTES: Final = 1 << 18
 """Size of the parts in which a file is made. Each takes a few milliseconds."""

@@ -26,10 +26,10 @@ from typing import Final, NamedTuple, TypeAlias
 
 from sortedcontainers import SortedList
 
+from coord._wire.statuses import COMPACTED, FUTURE_REVISION, Refused
 from coord.server.invariant import DEEP, invariant
 from coord.server.runtime.steps import STEP
 from coord.server.storage.backend import Backend, Bucket
-from coord.statuses import COMPACTED, FUTURE_REVISION, Refused
 
 INITIAL_REVISION: Final = 1
 """The revision of an empty store."""

@@ -25,6 +25,7 @@ from itertools import groupby
 from typing import Final, Generic, Protocol, TypeVar
 from zlib import crc32
 
+from coord._wire.statuses import WATCH_COMPACTED, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE
 from coord.server.invariant import invariant
 from coord.server.mvcc.store import (
     REVISION_KEY_LEN,
@@ -36,7 +37,6 @@ from coord.server.mvcc.store import (
     revision_key,
     varint,
 )
-from coord.statuses import WATCH_COMPACTED, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE
 
 W = TypeVar("W")
 

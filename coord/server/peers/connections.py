@@ -14,11 +14,11 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from coord._wire.statuses import RESOURCE_EXHAUSTED, Refused, Status
 from coord.server.settings.config import parse_url
 from coord.server.transport import addresses
 from coord.server.transport.http1 import Exchange
 from coord.server.transport.listeners import CertificateError, Certificates
-from coord.statuses import RESOURCE_EXHAUSTED, Refused, Status
 
 UPGRADE: Final = "coord-raft"
 

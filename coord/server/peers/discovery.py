@@ -19,14 +19,14 @@ from urllib.parse import urlsplit
 
 import grpc
 
+from coord._wire import methods, rpc_pb2
+from coord._wire.statuses import AUTH_NOT_ENABLED
 from coord.errors import CoordError
 from coord.server.logs import logger
 from coord.server.member.commands import member_id
 from coord.server.peers.links import Dialer
 from coord.server.settings.config import Discovery, ServerConfig, parse_members, parse_url
 from coord.server.transport.listeners import Certificates
-from coord.statuses import AUTH_NOT_ENABLED
-from coord.wire import methods, rpc_pb2
 
 _log = logger(__name__)
 

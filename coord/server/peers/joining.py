@@ -12,6 +12,7 @@ from typing import Final
 
 import grpc
 
+from coord._wire.rpc_pb2 import Member
 from coord.server.logs import logger
 from coord.server.member.boot import BootRefused, RunningCluster, initial_identity
 from coord.server.member.commands import Identity
@@ -20,7 +21,6 @@ from coord.server.peers.links import MEMBERS, Dialer
 from coord.server.runtime.environment import Environment
 from coord.server.settings.config import ServerConfig
 from coord.server.transport.listeners import Certificates
-from coord.wire.rpc_pb2 import Member
 
 _log = logger(__name__)
 

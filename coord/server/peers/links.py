@@ -27,7 +27,10 @@ from urllib.parse import quote, unquote
 import grpc
 from google.protobuf.message import DecodeError
 
-from coord import statuses
+from coord._wire import rpc_pb2, statuses
+from coord._wire.methods import Kind as CallKind
+from coord._wire.methods import Method
+from coord._wire.statuses import Refused, Status
 from coord.server import peer_pb2
 from coord.server.consensus import ConfState, Entry, SnapshotMetadata
 from coord.server.logs import logger
@@ -40,10 +43,6 @@ from coord.server.settings.config import parse_url
 from coord.server.transport.listeners import Certificates
 from coord.server.transport.tunnel import TlsChannel
 from coord.server.version import DATA_VERSION
-from coord.statuses import Refused, Status
-from coord.wire import rpc_pb2
-from coord.wire.methods import Kind as CallKind
-from coord.wire.methods import Method
 
 _log = logger(__name__)
 

@@ -10,10 +10,10 @@ import contextlib
 import time
 from typing import Final
 
+from coord._wire.statuses import Refused
 from coord.server.member.member import Member
 from coord.server.peer_pb2 import MembersRequest
 from coord.server.peers.links import MEMBERS
-from coord.statuses import Refused
 
 _INTERVAL_SECONDS: Final = 2.0
 _TIMEOUT_SECONDS: Final = 5.0

@@ -12,7 +12,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from coord import statuses
+from coord._wire import statuses
+from coord._wire.rpc_pb2 import MemberPromoteResponse
+from coord._wire.statuses import Refused, Status
 from coord.server.logs import logger
 from coord.server.member.journal import run_in_thread
 from coord.server.member.network import Network, Reconfiguration
@@ -28,8 +30,6 @@ from coord.server.transport.handler_table import Context, Row, Stream
 from coord.server.transport.http1 import Exchange
 from coord.server.transport.listeners import client_address
 from coord.server.transport.web import PLAIN, not_found
-from coord.statuses import Refused, Status
-from coord.wire.rpc_pb2 import MemberPromoteResponse
 
 _log = logger(__name__)
 

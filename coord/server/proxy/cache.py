@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass
 from typing import Any
 
-from coord.keys import EVERYTHING
+from coord._core.keys import EVERYTHING
+from coord._wire import methods, rpc_pb2
+from coord._wire.methods import Method
 from coord.server.proxy.namespace import parts
-from coord.wire import methods, rpc_pb2
-from coord.wire.methods import Method
 
 ENTRIES_MAX = 1024
 RESPONSE_BYTES_MAX = 128 * 1024

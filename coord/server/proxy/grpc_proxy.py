@@ -13,7 +13,8 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
-from coord import statuses
+from coord._wire import methods, statuses
+from coord._wire.methods import METHODS, Kind, Method
 from coord.server.http2 import KeepalivePolicy
 from coord.server.logs import logger
 from coord.server.proxy.cache import ReadCache
@@ -25,8 +26,6 @@ from coord.server.transport.grpc_server import GrpcServer, pending_for
 from coord.server.transport.handler_table import Context, Health, Row, Stream, Table
 from coord.server.transport.listeners import Certificates
 from coord.server.transport.web import Access, Page, PageMaker, Query, web_handler
-from coord.wire import methods
-from coord.wire.methods import METHODS, Kind, Method
 
 _log = logger(__name__)
 

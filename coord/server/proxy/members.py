@@ -15,15 +15,14 @@ from typing import Any
 
 import grpc
 
-from coord import statuses
+from coord._wire import methods, rpc_pb2, statuses
+from coord._wire.methods import Method
+from coord._wire.statuses import Refused, Status
 from coord.server.logs import logger
 from coord.server.peers.links import Dialer
 from coord.server.settings.config import Url, parse_url
 from coord.server.transport import addresses
 from coord.server.transport.listeners import Certificates
-from coord.statuses import Refused, Status
-from coord.wire import methods, rpc_pb2
-from coord.wire.methods import Method
 
 _log = logger(__name__)
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from coord.keys import namespaced
+from coord._core.keys import namespaced
 
 
 def add_prefix(prefix: bytes, request: Any) -> None:

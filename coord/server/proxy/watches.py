@@ -18,12 +18,12 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 
-from coord import statuses
+from coord._wire import statuses
+from coord._wire.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse
+from coord._wire.statuses import Refused, Status
 from coord.server.mvcc.watchers import INVALID_ID
 from coord.server.proxy.members import MEMBER_LOST, Metadata
 from coord.server.transport.handler_table import Stream
-from coord.statuses import Refused, Status
-from coord.wire.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse
 
 OpenStream = Callable[[Callable[[], Awaitable[Any]], Metadata], AsyncGenerator[WatchResponse, None]]
 """Opens a watch stream to a member; see `coord.server.proxy.members.Members.stream`."""

@@ -11,9 +11,9 @@ from collections import deque
 from inspect import GEN_RUNNING, getgeneratorstate
 from typing import Any, Final, TypeVar
 
+from coord._wire.statuses import STOPPED, Refused
 from coord.server.member.pending import Pending
 from coord.server.runtime.steps import STEP, WAIT, Steps
-from coord.statuses import STOPPED, Refused
 
 T = TypeVar("T")
 

@@ -25,15 +25,14 @@ from typing import Any, TypeVar
 from google.protobuf import json_format
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
-from coord import statuses
+from coord._wire import methods, statuses
+from coord._wire.methods import Kind, Method
+from coord._wire.statuses import Refused, Status
 from coord.server.member.pending import Pending
 from coord.server.transport import listeners
 from coord.server.transport.grpc_server import DEADLINE_EXCEEDED, RequestHeaders
 from coord.server.transport.handler_table import ClientDisconnected, Context, Row, Rule, Table
 from coord.server.transport.http1 import BodyTooLarge, Exchange
-from coord.statuses import Refused, Status
-from coord.wire import methods
-from coord.wire.methods import Kind, Method
 
 T = TypeVar("T")
 

@@ -22,7 +22,11 @@ from functools import partial
 from time import perf_counter
 from typing import Any, TypeVar
 
-from coord import statuses
+from coord._wire import frames, statuses
+from coord._wire.frames import PREFACE, PREFIX, PREFIX_BYTES
+from coord._wire.hpack import Header
+from coord._wire.methods import Kind
+from coord._wire.statuses import Refused, Status
 from coord.server.http2 import STREAM_WINDOW, Connection, KeepalivePolicy, Stream
 from coord.server.logs import logger
 from coord.server.member.pending import Chained, Pending
@@ -31,11 +35,6 @@ from coord.server.transport import listeners
 from coord.server.transport.handler_table import ClientDisconnected, Context, Row, Table, decode
 from coord.server.transport.http1 import Handler, HttpConnection
 from coord.server.transport.listeners import Certificates
-from coord.statuses import Refused, Status
-from coord.wire import frames
-from coord.wire.frames import PREFACE, PREFIX, PREFIX_BYTES
-from coord.wire.hpack import Header
-from coord.wire.methods import Kind
 
 _log = logger(__name__)
 

@@ -19,13 +19,12 @@ from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
 
-from coord import statuses
+from coord._wire import rpc_pb2, statuses
+from coord._wire.methods import METHODS, Kind, Method
+from coord._wire.statuses import Refused, Status
 from coord.server.logs import logger
 from coord.server.member.metrics import Histogram
 from coord.server.member.pending import Chained, Pending
-from coord.statuses import Refused, Status
-from coord.wire import rpc_pb2
-from coord.wire.methods import METHODS, Kind, Method
 
 _log = logger(__name__)
 

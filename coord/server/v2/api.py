@@ -12,6 +12,7 @@ from base64 import b64decode
 from functools import partial
 from urllib.parse import quote
 
+from coord._wire.statuses import STOPPED, Refused
 from coord.server.machine.auth import ROOT
 from coord.server.member.credentials import Passwords
 from coord.server.member.member import Member
@@ -22,7 +23,6 @@ from coord.server.transport.web import PLAIN, method_not_allowed, not_found
 from coord.server.v2.cluster import HttpError, MembersApi, StatsApi
 from coord.server.v2.keys import KeysApi, send_error
 from coord.server.v2.store import Code, V2Error
-from coord.statuses import STOPPED, Refused
 
 
 class V2Api:

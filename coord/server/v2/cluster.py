@@ -11,7 +11,8 @@ import time
 from statistics import fmean, pstdev
 from typing import Any, Final
 
-from coord import statuses
+from coord._wire import rpc_pb2, statuses
+from coord._wire.statuses import Refused
 from coord.server.api.cluster import ClusterApi
 from coord.server.member.member import Member
 from coord.server.member.metrics import Appends
@@ -19,8 +20,6 @@ from coord.server.transport.gateway import HttpCall
 from coord.server.transport.handler_table import Context
 from coord.server.transport.http1 import BodyTooLarge, Exchange
 from coord.server.v2.keys import JSON, timestamp, to_json
-from coord.statuses import Refused
-from coord.wire import rpc_pb2
 
 _MAX_BODY_BYTES: Final = 1 << 16
 _COUNTED_ACTIONS: Final = ("get", "set", "delete", "update", "create", "compareAndSwap", "compareAndDelete")

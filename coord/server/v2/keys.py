@@ -17,12 +17,12 @@ from operator import attrgetter
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
+from coord._wire.statuses import REQUEST_TOO_LARGE, Refused
 from coord.server.entry_pb2 import V2Command, V2Event, V2Node
 from coord.server.member.replica import Replica
 from coord.server.settings.flags import FALSE, TRUE
 from coord.server.transport.http1 import BodyTooLarge, Exchange, Headers
 from coord.server.v2.store import Code, Listing, V2Error, Watcher, is_hidden
-from coord.statuses import REQUEST_TOO_LARGE, Refused
 
 JSON: Final = ("Content-Type", "application/json")
 

@@ -21,9 +21,9 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
+from coord._wire.statuses import UNKNOWN, Refused, Status
 from coord.server.entry_pb2 import V2Command, V2Event, V2Node
 from coord.server.storage.backend import Backend, Bucket
-from coord.statuses import UNKNOWN, Refused, Status
 
 INITIAL_INDEX: Final = 3
 """The index of a new etcd, which has stored its own member and version by then."""

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from coord import Client
-from coord.client.client import AsyncClient
-from coord.client.history import SUSPENDED_SECONDS, HealthMonitor
+from coord._client.client import AsyncClient
+from coord._client.connection.history import SUSPENDED_SECONDS, HealthMonitor
+from coord._core.model import ConnectionState, Health
 from coord.errors import CoordError, LeaseLost, LocalServerError, Unavailable
-from coord.model import ConnectionState, Health
-from tests.unit.client.keeper_driver import ManualDriver
+from tests.client.keepalive.keeper_driver import ManualDriver
 
 NEW, CONNECTED, SUSPENDED, LOST, RECONNECTED = ConnectionState
 

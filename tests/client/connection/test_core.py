@@ -5,18 +5,17 @@ from __future__ import annotations
 
 import pytest
 
-from coord import statuses
-from coord.client import endpoints as module
-from coord.client.address import Endpoint
-from coord.client.calls import Call
-from coord.client.endpoints import Core, Pending, Settings
-from coord.client.retry import Failure
+from coord._client.calls import Call
+from coord._client.connection import endpoints as module
+from coord._client.connection.address import Endpoint
+from coord._client.connection.endpoints import Core, Pending, Settings
+from coord._client.connection.retry import Failure
+from coord._core.model import ConnectionState
+from coord._wire import methods, statuses
+from coord._wire import status as wire_status
+from coord._wire.statuses import Status
 from coord.errors import ClosedError, CoordError, HistoryLost, OutcomeUnknown
-from coord.model import ConnectionState
-from coord.statuses import Status
-from coord.wire import methods
-from coord.wire import status as wire_status
-from tests.simulator.clock import ManualClock
+from tests.simulation.recipes.simulator.clock import ManualClock
 
 ENDPOINT = Endpoint("a:1")
 CUT_OFF = Status(statuses.CANCELLED, "Channel closed!")

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from coord.client import dialing
-from coord.client.dialing import Address
-from coord.client.http2 import TimedOut, reason
-from coord.client.transport_threads import Connector
-from coord.clock import now
-from coord.waiting import Mailbox
+from coord._client.connection import dialing
+from coord._client.connection.dialing import Address
+from coord._client.http2.exchange import TimedOut, reason
+from coord._client.http2.transport_threads import Connector
+from coord._core.clock import now
+from coord._core.waiting import Mailbox
 
 Dial = Callable[[str], socket.socket]
 

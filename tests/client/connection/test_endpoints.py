@@ -7,8 +7,8 @@ from collections import Counter
 
 import pytest
 
-from coord.client.address import Endpoint
-from coord.client.endpoints import REST_FIRST, REST_LIMIT, Endpoints
+from coord._client.connection.address import Endpoint
+from coord._client.connection.endpoints import REST_FIRST, REST_LIMIT, Endpoints
 from coord.errors import UsageError
 
 A, B, C = (Endpoint(name) for name in ("a:1", "b:1", "c:1"))

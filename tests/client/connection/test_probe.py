@@ -3,9 +3,9 @@
 import pytest
 
 import coord
-from coord.client import history
-from tests.any_client import KINDS, any_client
-from tests.waiting import until
+from coord._client.connection import history
+from tests.support.any_client import KINDS, any_client
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -7,10 +7,21 @@ from datetime import timedelta
 
 import pytest
 
-from coord import statuses
-from coord.client import retry
-from coord.client.address import Endpoint
-from coord.client.retry import DELAY_FIRST, DELAY_LIMIT, MAX_LOGINS, NO_WAIT, TIME_LEFT_MINIMUM, Attempts, Failure
+from coord._client.connection import retry
+from coord._client.connection.address import Endpoint
+from coord._client.connection.retry import (
+    DELAY_FIRST,
+    DELAY_LIMIT,
+    MAX_LOGINS,
+    TIME_LEFT_MINIMUM,
+    Attempts,
+    Failure,
+)
+from coord._core.durations import NO_WAIT, Timeout
+from coord._core.model import DEFAULT
+from coord._wire import statuses
+from coord._wire.status import CONNECT_TIMED_OUT, NOT_TRUSTED, unreached
+from coord._wire.statuses import Status
 from coord.errors import (
     AuthenticationFailed,
     CallTimeout,
@@ -22,9 +33,6 @@ from coord.errors import (
     Unavailable,
     UsageError,
 )
-from coord.model import DEFAULT
-from coord.statuses import Status
-from coord.wire.status import CONNECT_TIMED_OUT, NOT_TRUSTED, unreached
 
 A, B = Endpoint("a:1"), Endpoint("b:1")
 REFUSED = unreached("Connection refused")
@@ -196,7 +204,7 @@ def test_unanswered_attempts_are_counted() -> None:
         (timedelta(minutes=1), (160.0, False)),
     ],
 )
-def test_timeouts(timeout: retry.Timeout, expected: tuple[float | None, bool]) -> None:
+def test_timeouts(timeout: Timeout, expected: tuple[float | None, bool]) -> None:
     assert retry.limits(timeout, 7.0, 100.0) == expected
 
 

@@ -15,17 +15,16 @@ from typing import Any
 
 import pytest
 
-from coord import statuses
-from coord.client.address import Endpoint, Tls
-from coord.client.http2 import Broken
-from coord.client.transport_asyncio import AsyncPool
-from coord.client.transport_threads import Pool
-from coord.clock import now
+from coord._client.connection.address import Endpoint, Tls
+from coord._client.http2.exchange import Broken
+from coord._client.http2.transport_asyncio import AsyncPool
+from coord._client.http2.transport_threads import Pool
+from coord._core.clock import now
+from coord._wire import frames, statuses
+from coord._wire.frames import frame
 from coord.errors import UsageError
-from coord.wire import frames
-from coord.wire.frames import frame
-from tests.authority import Authority
-from tests.unit.client.answering import Answering, Connection
+from tests.client.answering import Answering, Connection
+from tests.support.authority import Authority
 
 Ask = Callable[[Endpoint, Tls | None, bytes], Any]
 PATH = "/service/Method"

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from coord import Client
-from coord.client.client import AsyncClient
+from coord._client.client import AsyncClient
+from coord._wire import convert, methods
 from coord.errors import ClosedError, CoordError, OutcomeUnknown, Unavailable
-from coord.wire import convert, methods
-from tests.unit.client.answering import Answering
+from tests.client.answering import Answering
 
 SECONDS = 20.0
 

@@ -12,12 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord import statuses
-from coord.client import http2
-from coord.client.http2 import STREAM_WINDOW, Exchange, ProtocolError, StreamCall, UnaryCall
-from coord.statuses import Status
-from coord.wire import frames, status
-from coord.wire.frames import END_HEADERS, call_headers, frame
+from coord._client.http2 import exchange as http2
+from coord._client.http2.exchange import STREAM_WINDOW, Exchange, ProtocolError, StreamCall, UnaryCall
+from coord._wire import frames, status, statuses
+from coord._wire.frames import END_HEADERS, call_headers, frame
+from coord._wire.statuses import Status
 
 BLOCK = call_headers("here:2379", "/service/Method", 5, (("token", "t"),))
 START = [(":status", "200"), ("content-type", "application/grpc")]

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from coord import statuses
-from coord.client import http2, transport_asyncio
-from coord.client.address import Endpoint
-from coord.client.http2 import Broken, ClientClosed
-from coord.client.transport_asyncio import AsyncPool
-from coord.clock import now
-from coord.wire import status
-from tests.unit.client.answering import Answering, Connection
+from coord._client.connection.address import Endpoint
+from coord._client.http2 import exchange as http2
+from coord._client.http2 import transport_asyncio
+from coord._client.http2.exchange import Broken, ClientClosed
+from coord._client.http2.transport_asyncio import AsyncPool
+from coord._core.clock import now
+from coord._wire import status, statuses
+from tests.client.answering import Answering, Connection
 
 SECONDS = 20.0
 

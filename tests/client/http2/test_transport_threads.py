@@ -16,15 +16,17 @@ from typing import Any
 
 import pytest
 
-from coord import statuses, waiting
-from coord.client import fork, http2, transport_threads
-from coord.client.address import Endpoint
-from coord.client.http2 import Broken, ClientClosed
-from coord.client.transport_threads import Pool, PooledConnection, Waker
-from coord.clock import now
-from coord.wire import status
-from tests.unit.client.answering import Answering, Connection
-from tests.unit.client.interrupts import everywhere
+from coord._client import fork
+from coord._client.connection.address import Endpoint
+from coord._client.http2 import exchange as http2
+from coord._client.http2 import transport_threads
+from coord._client.http2.exchange import Broken, ClientClosed
+from coord._client.http2.transport_threads import Pool, PooledConnection, Waker
+from coord._core import waiting
+from coord._core.clock import now
+from coord._wire import status, statuses
+from tests.client.answering import Answering, Connection
+from tests.client.interrupts import everywhere
 
 PATH = "/service/Method"
 

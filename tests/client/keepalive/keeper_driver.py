@@ -5,11 +5,11 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-from coord.client.keeper import Keeper, Outcome
-from coord.client.lease_session import Commit, Grant, Renew, Request, Revoke, Session
+from coord._client.keepalive.keeper import Keeper, Outcome
+from coord._client.keepalive.session import Commit, Grant, Renew, Request, Revoke, Session
+from coord._core.model import Header, LeaseGrant, TxnResult
 from coord.errors import CoordError
-from coord.model import Header, LeaseGrant, TxnResult
-from tests.simulator.clock import ManualClock
+from tests.simulation.recipes.simulator.clock import ManualClock
 
 
 class ManualDriver:

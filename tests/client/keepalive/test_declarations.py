@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from coord.client.declarations import Declaration, Stage
-from coord.client.lease_session import SERVER_REQUEST_TIMEOUT
+from coord._client.keepalive.declarations import Declaration, Stage
+from coord._client.keepalive.session import SERVER_REQUEST_TIMEOUT
+from coord._core.model import Header, KeyValue, LeaseGrant, RangeResult, TxnResult
 from coord.errors import (
     ClosedError,
     LeaseNotFound,
@@ -17,9 +18,8 @@ from coord.errors import (
     Unavailable,
     UsageError,
 )
-from coord.model import Header, KeyValue, LeaseGrant, RangeResult, TxnResult
 from coord.ops import Attribute, Delete, Put
-from tests.unit.client.keeper_driver import DONE, Commit, Grant, ManualDriver, Renew, Revoke
+from tests.client.keepalive.keeper_driver import DONE, Commit, Grant, ManualDriver, Renew, Revoke
 
 
 def grant_lease(driver: ManualDriver) -> int:

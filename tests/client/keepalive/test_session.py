@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coord.client.keeper import Outcome
-from coord.client.lease_session import ATTEMPT_LIMIT, Phase, Session, safety_margin
+from coord._client.keepalive.keeper import Outcome
+from coord._client.keepalive.session import ATTEMPT_LIMIT, Phase, Session, safety_margin
+from coord._core.model import LeaseGrant, LeaseState
 from coord.errors import (
     AuthenticationFailed,
     ClosedError,
@@ -16,8 +17,7 @@ from coord.errors import (
     PermissionDenied,
     Unavailable,
 )
-from coord.model import LeaseGrant, LeaseState
-from tests.unit.client.keeper_driver import Grant, ManualDriver, Renew, Revoke
+from tests.client.keepalive.keeper_driver import Grant, ManualDriver, Renew, Revoke
 
 
 def test_sessions_are_shared_by_time_to_live() -> None:

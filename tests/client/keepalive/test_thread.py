@@ -1,4 +1,4 @@
-"""Failures in the keeper's thread. Tests with real servers are in tests/conformance and tests/process."""
+"""Failures in the keeper's thread. Tests with real servers are in tests/conformance and tests/e2e/support."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
-from coord import clock
-from coord.client import calls
-from coord.client.address import Endpoint
-from coord.client.blocking.connection import Connection
-from coord.client.calls import Call
-from coord.client.endpoints import Settings
-from coord.client.history import History
-from coord.client.keeper import Keeper
-from coord.client.keeper_thread import WRITES_MAX, KeeperThread, RequestSender
-from coord.client.port import BlockingPort
+from coord._client import calls
+from coord._client._blocking.connection.connection import Connection
+from coord._client.backend import BlockingBackend
+from coord._client.calls import Call
+from coord._client.connection.address import Endpoint
+from coord._client.connection.endpoints import Settings
+from coord._client.connection.history import History
+from coord._client.keepalive.keeper import Keeper
+from coord._client.keepalive.thread import WRITES_MAX, KeeperThread, RequestSender
+from coord._core import clock
+from coord._core.coroutines import run_blocking
+from coord._wire import methods
 from coord.errors import CallTimeout, ClosedError, Unavailable
-from coord.program import run_blocking
-from coord.wire import methods
 
 
 def _bug() -> None:
@@ -30,14 +30,14 @@ def _bug() -> None:
 def test_nobody_waits_for_a_keeper_whose_thread_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     reported: list[Any] = []
     monkeypatch.setattr(threading, "excepthook", lambda report: reported.append(report.exc_type))
-    port = BlockingPort(Connection(Settings((Endpoint("127.0.0.1:1"),))))
-    port._keeper_thread._driver._call_in_thread(_bug)
-    assert port.keeper is not None  # the thread runs now
-    assert port._keeper_thread.join(20)
+    backend = BlockingBackend(Connection(Settings((Endpoint("127.0.0.1:1"),))))
+    backend._keeper_thread._driver._call_in_thread(_bug)
+    assert backend.keeper is not None  # the thread runs now
+    assert backend._keeper_thread.join(20)
     assert reported == [ZeroDivisionError]
     with pytest.raises(ClosedError):
-        run_blocking(port.session(10, deadline=port.now() + 1))
-    port.close()
+        run_blocking(backend.session(10, deadline=backend.now() + 1))
+    backend.close()
 
 
 def test_starting_the_server_does_not_delay_on_lost(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,7 +54,7 @@ def test_starting_the_server_does_not_delay_on_lost(monkeypatch: pytest.MonkeyPa
 
 
 def test_the_keeper_survives_if_a_thread_cannot_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
-    port = BlockingPort(Connection(Settings((Endpoint("127.0.0.1:1"),))))
+    backend = BlockingBackend(Connection(Settings((Endpoint("127.0.0.1:1"),))))
     start, refused = threading.Thread.start, list[str]()
 
     def no_thread(thread: threading.Thread) -> None:
@@ -65,11 +65,11 @@ def test_the_keeper_survives_if_a_thread_cannot_be_started(monkeypatch: pytest.M
 
     monkeypatch.setattr(threading.Thread, "start", no_thread)
     with pytest.raises(CallTimeout):
-        run_blocking(port.session(10, deadline=port.now() + 0.5))
+        run_blocking(backend.session(10, deadline=backend.now() + 0.5))
     assert refused
-    assert port._keeper_thread.running
-    port.close()
-    assert port._keeper_thread.join(20)
+    assert backend._keeper_thread.running
+    backend.close()
+    assert backend._keeper_thread.join(20)
 
 
 def test_without_worker_threads_requests_are_sent_by_the_keepers_thread(monkeypatch: pytest.MonkeyPatch) -> None:

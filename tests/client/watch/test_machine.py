@@ -6,8 +6,7 @@ import random
 
 import pytest
 
-from coord import statuses
-from coord.client.watch_machine import (
+from coord._client.watch.machine import (
     FIRST_REPLY_SECONDS,
     HEARTBEAT_SECONDS,
     IDLE_SECONDS,
@@ -27,6 +26,9 @@ from coord.client.watch_machine import (
     history_request,
     is_history_kept,
 )
+from coord._core.model import EventKind, Header, KeyValue, RangeResult, TxnResult, WatchBatch, WatchEvent
+from coord._wire import statuses
+from coord._wire.watch import WatchReply
 from coord.errors import (
     AuthenticationFailed,
     CertificateError,
@@ -40,8 +42,6 @@ from coord.errors import (
     Unavailable,
     WatchLost,
 )
-from coord.model import Event, EventKind, Header, KeyValue, RangeResult, TxnResult, WatchBatch
-from coord.wire.watch import WatchReply
 
 UNREACHABLE = Unavailable("gone", code=14)
 STALE = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
@@ -52,8 +52,8 @@ def header(revision: int, cluster: int = 7) -> Header:
     return Header(cluster_id=cluster, revision=revision)
 
 
-def event(revision: int, key: bytes = b"k", value: bytes = b"v") -> Event:
-    return Event(EventKind.PUT, KeyValue(key, value, revision, revision, 1))
+def event(revision: int, key: bytes = b"k", value: bytes = b"v") -> WatchEvent:
+    return WatchEvent(EventKind.PUT, KeyValue(key, value, revision, revision, 1))
 
 
 def created(watch_id: int, revision: int) -> WatchReply:
@@ -462,7 +462,7 @@ def test_the_history_is_verified_after_every_lost_stream() -> None:
 
 
 PUT = event(30)
-GONE = Event(EventKind.DELETE, KeyValue(b"k", mod_revision=30))
+GONE = WatchEvent(EventKind.DELETE, KeyValue(b"k", mod_revision=30))
 
 
 @pytest.mark.parametrize(
@@ -478,7 +478,7 @@ GONE = Event(EventKind.DELETE, KeyValue(b"k", mod_revision=30))
     ],
 )
 def test_a_change_is_looked_up_in_the_history(
-    change: Event, before: list[KeyValue], after: list[KeyValue], kept: bool
+    change: WatchEvent, before: list[KeyValue], after: list[KeyValue], kept: bool
 ) -> None:
     question = Verify(b"k", 30, change)
     reads = history_request(question, b"").request.success
@@ -507,7 +507,7 @@ def test_the_read_before_the_watch_is_verified_too() -> None:
     stream = opened(WatchSpec(b"k", from_revision=11, newest=newest))
     stream.on_stream_error(UNREACHABLE, 1.0)
     reopened(stream, 1.0)
-    assert stream.on_reply(created(0, 10), 1.0) == [Verify(b"k", 10, Event(EventKind.PUT, newest))]
+    assert stream.on_reply(created(0, 10), 1.0) == [Verify(b"k", 10, WatchEvent(EventKind.PUT, newest))]
 
 
 def test_a_lost_history_is_forgotten() -> None:

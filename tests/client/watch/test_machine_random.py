@@ -8,8 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from coord import statuses
-from coord.client.watch_machine import (
+from coord._client.watch.machine import (
     Action,
     CloseStream,
     Deliver,
@@ -23,9 +22,10 @@ from coord.client.watch_machine import (
     WatchSpec,
     batch_size,
 )
+from coord._core.model import EventKind, Header, KeyValue, WatchBatch, WatchEvent
+from coord._wire import statuses
+from coord._wire.watch import WatchReply
 from coord.errors import Compacted, Unavailable
-from coord.model import Event, EventKind, Header, KeyValue, WatchBatch
-from coord.wire.watch import WatchReply
 
 KEYS = [b"a", b"b", b"c"]
 CLUSTER = 5
@@ -44,7 +44,7 @@ class Server:
     rng: random.Random
     revision: int = 1
     compacted: int = 0
-    history: list[Event] = field(default_factory=list)
+    history: list[WatchEvent] = field(default_factory=list)
     watchers: dict[int, ServerWatcher] = field(default_factory=dict)
     out: deque[WatchReply] = field(default_factory=deque)
     last_id: int = -1
@@ -53,7 +53,7 @@ class Server:
         self.revision += 1
         for key in self.rng.sample(KEYS, self.rng.randint(1, 3)):
             for _ in range(self.rng.randint(1, 2)):  # a put and a delete of one key may share a revision
-                self.history.append(Event(EventKind.PUT, KeyValue(key, b"v", 1, self.revision, 1)))
+                self.history.append(WatchEvent(EventKind.PUT, KeyValue(key, b"v", 1, self.revision, 1)))
 
     def compact(self) -> None:
         self.compacted = self.rng.randint(self.compacted, self.revision)
@@ -96,7 +96,7 @@ class Server:
         elif watcher.next_revision == self.revision + 1:
             self.out.append(WatchReply(self.header(), watch_id))
 
-    def reply(self, watch_id: int, events: list[Event]) -> None:
+    def reply(self, watch_id: int, events: list[WatchEvent]) -> None:
         self.out.append(WatchReply(self.header(), watch_id, events=events))
 
     def break_stream(self) -> None:
@@ -226,8 +226,8 @@ class Run:
             while self.open and self.server.out:
                 self.do(self.machine.on_reply(self.server.out.popleft(), self.now))
 
-    def expected(self, reader: Reader) -> list[tuple[int, list[Event]]]:
-        wanted: dict[int, list[Event]] = {}
+    def expected(self, reader: Reader) -> list[tuple[int, list[WatchEvent]]]:
+        wanted: dict[int, list[WatchEvent]] = {}
         for each in self.server.history:
             if each.item.key == reader.key and each.item.mod_revision >= reader.start:
                 wanted.setdefault(each.item.mod_revision, []).append(each)

@@ -1,4 +1,4 @@
-"""The watch stream in unusual situations. tests/process has tests with real servers."""
+"""The watch stream in unusual situations. tests/e2e/support has tests with real servers."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from coord import clock
-from coord.client import watch_machine
-from coord.client import watch_stream as watch_hub
-from coord.client.address import Endpoint
-from coord.client.history import History
-from coord.client.transport_threads import Waker
-from coord.client.watch_machine import Inbox, WatchSpec
-from coord.client.watch_stream import AsyncHub, BlockingHub
+from coord._client.connection.address import Endpoint
+from coord._client.connection.history import History
+from coord._client.http2.transport_threads import Waker
+from coord._client.watch import machine as watch_machine
+from coord._client.watch import stream as watch_hub
+from coord._client.watch.machine import Inbox, WatchSpec
+from coord._client.watch.stream import AsyncHub, BlockingHub
+from coord._core import clock
+from coord._wire import rpc_pb2
 from coord.errors import WatchLost
-from coord.wire import rpc_pb2
-from tests.unit.client.interrupts import HANG_SECONDS, everywhere
+from tests.client.interrupts import HANG_SECONDS, everywhere
 
 
 class Broken:

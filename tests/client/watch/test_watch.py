@@ -8,23 +8,23 @@ from typing import Any
 
 import pytest
 
-from coord import clock
-from coord.client.blocking.watch import Watch
-from coord.client.port import PortBase
-from coord.client.watch import AsyncWatch, watch_spec
-from coord.client.watch_machine import Inbox, WatchSpec
+from coord._client._blocking.watch.watch import Watch
+from coord._client.backend import BackendBase
+from coord._client.watch.machine import Inbox, WatchSpec
+from coord._client.watch.watch import AsyncWatch, watch_spec
+from coord._core import clock
+from coord._core.keys import EVERYTHING
+from coord._core.model import EventKind, Header, KeyValue, RangeResult, WatchBatch, WatchEvent
+from coord._core.waiting import Listen
 from coord.errors import CallTimeout, ClosedError, Compacted, CoordError, Unavailable, UsageError
-from coord.keys import EVERYTHING
-from coord.model import Event, EventKind, Header, KeyValue, RangeResult, WatchBatch
 from coord.ops import Get
-from coord.waiting import Listen
 
 STATE = RangeResult(Header(revision=50), (KeyValue(b"a", b"1"), KeyValue(b"b", b"2")))
 GONE = Compacted("compacted", code=11, text="compacted", compact_revision=40)
 
 
 def batch(revision: int) -> WatchBatch:
-    return WatchBatch(revision, (Event(EventKind.PUT, KeyValue(b"a", b"v", 1, revision)),))
+    return WatchBatch(revision, (WatchEvent(EventKind.PUT, KeyValue(b"a", b"v", 1, revision)),))
 
 
 class FakeHub:
@@ -54,8 +54,8 @@ class FakeHub:
         return Unavailable("nobody home")
 
 
-class FakePort(PortBase):
-    """A port in which nothing happens while one waits."""
+class FakeBackend(BackendBase):
+    """A backend in which nothing happens while one waits."""
 
     def __init__(self) -> None:
         self._hub = self.hub = FakeHub()
@@ -71,88 +71,88 @@ class FakePort(PortBase):
         return STATE
 
 
-def watch_over(port: FakePort, *, on_compacted: Any = "resync", from_revision: int = 0) -> Watch:
+def watch_over(backend: FakeBackend, *, on_compacted: Any = "resync", from_revision: int = 0) -> Watch:
     spec = WatchSpec(b"a", b"c", from_revision)
-    return Watch(port, spec, on_compacted=on_compacted, timeout=None, opening=5.0)
+    return Watch(backend, spec, on_compacted=on_compacted, timeout=None, opening=5.0)
 
 
 def test_batches_are_delivered_in_order_and_acknowledged() -> None:
-    port = FakePort()
-    watch = watch_over(port)
+    backend = FakeBackend()
+    watch = watch_over(backend)
     for revision in (3, 4):
-        port.hub.inboxes[0].push(1, batch(revision))
+        backend.hub.inboxes[0].push(1, batch(revision))
     assert [watch.next().revision, watch.next().revision] == [3, 4]
     assert watch.revision == 4
-    assert port.hub.taken == [1, 1]
+    assert backend.hub.taken == [1, 1]
     assert watch.lag == 1.5
 
 
 def test_entering_waits_for_the_confirmation() -> None:
-    port = FakePort()
-    watch = watch_over(port)
+    backend = FakeBackend()
+    watch = watch_over(backend)
     with pytest.raises(CallTimeout) as caught, watch:
         pytest.fail("entered without it")
     assert isinstance(caught.value.__cause__, Unavailable)
-    assert port.hub.dropped == [1], "a watch that could not be entered is closed"
-    second = watch_over(port)
-    port.hub.inboxes[1].confirm(2, 9)
+    assert backend.hub.dropped == [1], "a watch that could not be entered is closed"
+    second = watch_over(backend)
+    backend.hub.inboxes[1].confirm(2, 9)
     with second:
         assert second.revision == 9
 
 
 def test_a_compaction_gives_one_batch_with_all_keys() -> None:
-    port = FakePort()
-    watch = watch_over(port, from_revision=10)
-    port.hub.inboxes[0].push(1, batch(12))
-    port.hub.inboxes[0].fail(GONE)
+    backend = FakeBackend()
+    watch = watch_over(backend, from_revision=10)
+    backend.hub.inboxes[0].push(1, batch(12))
+    backend.hub.inboxes[0].fail(GONE)
     assert watch.next().revision == 12
     resync = watch.next()
     assert (resync.resync, resync.revision, resync.items) == (True, 50, STATE.items)
-    assert port.hub.specs[1].from_revision == 51
-    assert port.hub.dropped == [1]
-    port.hub.inboxes[1].push(2, batch(60))
+    assert backend.hub.specs[1].from_revision == 51
+    assert backend.hub.dropped == [1]
+    backend.hub.inboxes[1].push(2, batch(60))
     assert watch.next().revision == 60
-    assert port.reads == 1
+    assert backend.reads == 1
 
 
 def test_a_watch_for_deletions_does_not_report_existing_keys() -> None:
     """After a compaction, a program that cleans up after deletions did so for every existing key."""
-    port = FakePort()
+    backend = FakeBackend()
     spec = WatchSpec(b"a", b"c", 10, puts=False)
-    watch = Watch(port, spec, on_compacted="resync", timeout=None, opening=5.0)
-    port.hub.inboxes[0].fail(GONE)
+    watch = Watch(backend, spec, on_compacted="resync", timeout=None, opening=5.0)
+    backend.hub.inboxes[0].fail(GONE)
     with pytest.raises(CallTimeout):
         next(watch.events())
     assert watch.revision == STATE.header.revision
 
 
 def test_a_compaction_at_the_start_does_not_fail_the_block() -> None:
-    port = FakePort()
-    watch = watch_over(port, from_revision=10)
-    port.hub.inboxes[0].fail(GONE)
+    backend = FakeBackend()
+    watch = watch_over(backend, from_revision=10)
+    backend.hub.inboxes[0].fail(GONE)
     with watch:
         assert watch.next().resync
 
 
 def test_a_failed_resync_is_repeated_by_the_next_call() -> None:
-    port = FakePort()
-    watch = watch_over(port)
-    port.hub.inboxes[0].fail(GONE)
+    backend = FakeBackend()
+    watch = watch_over(backend)
+    backend.hub.inboxes[0].fail(GONE)
 
     async def unreachable(request: Get, *, deadline: float | None) -> RangeResult:
         raise CallTimeout("no answer")
 
-    port.range = unreachable  # type: ignore[method-assign]  # one bad moment
+    backend.range = unreachable  # type: ignore[method-assign]  # one bad moment
     with pytest.raises(CallTimeout):
         watch.next()
-    del port.range
+    del backend.range
     assert watch.next().resync
 
 
 def test_polling_with_timeout_zero_gets_past_a_compaction() -> None:
-    port = FakePort()
-    watch = watch_over(port)
-    port.hub.inboxes[0].fail(GONE)
+    backend = FakeBackend()
+    watch = watch_over(backend)
+    backend.hub.inboxes[0].fail(GONE)
 
     async def bounded(request: Get, *, deadline: float | None) -> RangeResult:
         assert deadline is not None
@@ -160,14 +160,14 @@ def test_polling_with_timeout_zero_gets_past_a_compaction() -> None:
             raise CallTimeout("too late")
         return STATE
 
-    port.range = bounded  # type: ignore[method-assign]  # a port that looks at the time
+    backend.range = bounded  # type: ignore[method-assign]  # a backend that looks at the time
     assert watch.next(timeout=0).resync
 
 
 def test_raise_ends_the_watch_with_the_compaction() -> None:
-    port = FakePort()
-    watch = watch_over(port, on_compacted="raise")
-    port.hub.inboxes[0].fail(GONE)
+    backend = FakeBackend()
+    watch = watch_over(backend, on_compacted="raise")
+    backend.hub.inboxes[0].fail(GONE)
     for _ in range(2):
         with pytest.raises(Compacted):
             watch.next()
@@ -176,53 +176,53 @@ def test_raise_ends_the_watch_with_the_compaction() -> None:
 
 
 def test_iteration_ends_when_the_watch_is_closed_and_raises_when_the_client_is() -> None:
-    port = FakePort()
-    watch = watch_over(port)
-    port.hub.inboxes[0].push(1, batch(3))
+    backend = FakeBackend()
+    watch = watch_over(backend)
+    backend.hub.inboxes[0].push(1, batch(3))
     watch.close()
     watch.close()
     assert [each.revision for each in watch] == [3]
     with pytest.raises(ClosedError):
         watch.next()
-    other = watch_over(port)
-    port.hub.inboxes[1].fail(ClosedError("the client was closed"))
+    other = watch_over(backend)
+    backend.hub.inboxes[1].fail(ClosedError("the client was closed"))
     with pytest.raises(ClosedError):
         list(other)
 
 
 def test_single_events_and_a_resync_as_puts() -> None:
-    port = FakePort()
-    watch = watch_over(port)
+    backend = FakeBackend()
+    watch = watch_over(backend)
     events = watch.events()
-    port.hub.inboxes[0].push(1, batch(3))
+    backend.hub.inboxes[0].push(1, batch(3))
     assert next(events).item.mod_revision == 3
-    port.hub.inboxes[0].fail(GONE)
+    backend.hub.inboxes[0].fail(GONE)
     assert [next(events).item for _ in range(2)] == list(STATE.items)
 
 
 def test_a_garbage_collected_watch_ends() -> None:
-    port = FakePort()
-    watch = watch_over(port)
+    backend = FakeBackend()
+    watch = watch_over(backend)
     del watch
-    assert port.hub.dropped == [1]
+    assert backend.hub.dropped == [1]
 
 
 def test_asyncio() -> None:
     async def main() -> None:
-        port = FakePort()
-        watch = AsyncWatch(port, WatchSpec(b"a"), on_compacted="resync", timeout=None, opening=5.0)
-        port.hub.inboxes[0].confirm(1, 2)
+        backend = FakeBackend()
+        watch = AsyncWatch(backend, WatchSpec(b"a"), on_compacted="resync", timeout=None, opening=5.0)
+        backend.hub.inboxes[0].confirm(1, 2)
         async with watch:
             assert watch.revision == 2
-            port.hub.inboxes[0].push(1, batch(3))
-            port.hub.inboxes[0].push(1, batch(4))
-            port.hub.inboxes[0].fail(GONE)
+            backend.hub.inboxes[0].push(1, batch(3))
+            backend.hub.inboxes[0].push(1, batch(4))
+            backend.hub.inboxes[0].fail(GONE)
             got = [each async for each in _some(watch, 3)]
             assert [each.revision for each in got] == [3, 4, 50]
             with pytest.raises(CallTimeout):
                 await watch.next(timeout=0)
             events = watch.events()
-            port.hub.inboxes[1].push(2, batch(60))
+            backend.hub.inboxes[1].push(2, batch(60))
             assert (await anext(events)).item.mod_revision == 60
         assert [each async for each in watch] == []
 
@@ -278,4 +278,4 @@ def test_three_ways_to_name_a_range() -> None:
 
 def test_an_unknown_policy_is_refused() -> None:
     with pytest.raises(UsageError):
-        watch_over(FakePort(), on_compacted="skip")
+        watch_over(FakeBackend(), on_compacted="skip")

@@ -8,10 +8,10 @@ import signal
 import pytest
 
 import coord as coord_client
-from tests.etcdctl import etcdctl as find_etcdctl
-from tests.process.actors import Actor, coord
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import Actor, coord
+from tests.support.etcdctl import etcdctl as find_etcdctl
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 import coord
-from tests.process.actors import coord as command
-from tests.servers import ServerProcess
+from tests.e2e.support.actors import coord as command
+from tests.support.servers import ServerProcess
 
 PRINTS = 'trap "echo ended; exit 3" TERM; echo "pid $$ $DB_URL"; while :; do sleep 0.05; done'
 

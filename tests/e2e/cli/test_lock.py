@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 import coord as coord_client
-from tests.etcdctl import etcdctl as find_etcdctl
-from tests.process.actors import Actor, alive, coord, python
-from tests.servers import ServerProcess
-from tests.waiting import in_thread, until
+from tests.e2e.support.actors import Actor, alive, coord, python
+from tests.support.etcdctl import etcdctl as find_etcdctl
+from tests.support.servers import ServerProcess
+from tests.support.waiting import in_thread, until
 
 pytestmark = pytest.mark.process
 

@@ -6,9 +6,9 @@ import signal
 
 import coord
 from coord import ops
-from tests.process.actors import coord as command
-from tests.servers import running
-from tests.waiting import in_thread, until
+from tests.e2e.support.actors import coord as command
+from tests.support.servers import running
+from tests.support.waiting import in_thread, until
 
 
 def keys(client: coord.Client, prefix: str) -> dict[bytes, bytes]:

@@ -1,4 +1,4 @@
-"""What `coord render` writes, and when it does not. tests/integrations/test_render.py runs it with real proxies."""
+"""What `coord render` writes, and when it does not. tests/e2e/integrations/test_render.py runs it with real proxies."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import yaml
 import coord
 from coord.cli.main import main
 from coord.cli.render import Files, Store, load
-from tests.servers import ROOT
-from tests.waiting import sooner_or_later, until
+from tests.support.servers import ROOT
+from tests.support.waiting import sooner_or_later, until
 
 INSTANCES = "{% for each in instances('orders') %}{{ each.address }} {% endfor %}"
 
@@ -60,7 +60,7 @@ def test_only_instances_that_take_requests_are_listed(client: coord.Client, tmp_
 
 
 def test_envoys_template(client: coord.Client, tmp_path: Path) -> None:
-    """tests/integrations/test_render.py uses those of HAProxy and nginx."""
+    """tests/e2e/integrations/test_render.py uses those of HAProxy and nginx."""
     page = (ROOT / "docs" / "integrations" / "render.md").read_text(encoding="utf-8")
     template = re.search(r"^## Envoy\n.*?^```jinja\n(.*?)^```", page, re.S | re.M)
     assert template

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.actors import coord
+from tests.e2e.support.actors import coord
 
 pytestmark = pytest.mark.process
 

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 import pytest
 
 from coord import Client
+from coord._core.model import Member, ServerStatus
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown, Unavailable
-from coord.model import Member, ServerStatus
-from tests.any_client import KINDS, any_client
-from tests.servers import ServerProcess, running_cluster
-from tests.waiting import sooner_or_later, until
+from tests.support.any_client import KINDS, any_client
+from tests.support.servers import ServerProcess, running_cluster
+from tests.support.waiting import sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(180)]
 

@@ -11,9 +11,9 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.process.stage import FACES
-from tests.process.waits import WAITS
-from tests.servers import ROOT
+from tests.e2e.support.stage import FACES
+from tests.e2e.support.waits import WAITS
+from tests.support.servers import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
@@ -28,7 +28,7 @@ def test_an_interrupt_ends_every_wait_and_leaves_nothing(api: str) -> None:
                 other = others.enter_context(coord.connect(server.endpoint, namespace=f"{api}/{name}/", timeout=20))
                 kept.append(prepare(other))
             ended = subprocess.run(
-                [sys.executable, "-W", "ignore", "-m", "tests.process.waiting_child", api, server.endpoint],
+                [sys.executable, "-W", "ignore", "-m", "tests.e2e.support.waiting_child", api, server.endpoint],
                 cwd=ROOT,
                 capture_output=True,
                 text=True,

@@ -13,10 +13,10 @@ import pytest
 
 import coord
 from coord.errors import ClosedError
-from coord.testing.server import TroubledServer
-from tests.process.actors import Actor
-from tests.servers import running
-from tests.waiting import in_thread, until
+from coord.testing.server import FaultyServer
+from tests.e2e.support.actors import Actor
+from tests.support.servers import running
+from tests.support.waiting import in_thread, until
 
 TTL = 3
 Acquired = Callable[[], None]
@@ -108,7 +108,7 @@ def test_a_lease_that_a_restart_renews_does_not_prove_its_holder_alive() -> None
     hold = (
         "import coord, sys, time\nwith coord.connect(sys.argv[1]).unique('sync', ttl=5): print('held'); time.sleep(60)"
     )
-    with TroubledServer() as server, coord.connect(server.url, timeout=20) as client:
+    with FaultyServer() as server, coord.connect(server.url, timeout=20) as client:
         with Actor(sys.executable, "-uc", hold, server.url) as holder:
             holder.wait_for("held")
             holder.kill()

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.documents import DOCUMENTS, ROOT, check_programs
+from tests.support.documents import DOCUMENTS, ROOT, check_programs
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.stem)
@@ -31,7 +31,7 @@ def examples() -> dict[str, list[doctest.Example]]:
     """The examples in the docstrings of all recipes, blocking and asyncio."""
     found: dict[str, list[doctest.Example]] = {}
     for name in sorted(path.stem for path in (ROOT / "recipes" / "blocking").glob("[a-z]*.py")):
-        for module in (f"coord.recipes.blocking.{name}", f"coord.recipes.{name}"):
+        for module in (f"coord.recipes._blocking.{name}", f"coord.recipes.{name}"):
             for test in doctest.DocTestFinder().find(importlib.import_module(module), module):
                 if test.examples:
                     found[test.name.removeprefix("coord.recipes.")] = test.examples

@@ -13,14 +13,14 @@ from typing import Any
 import grpc
 import pytest
 
+from coord._wire import methods, rpc_pb2
 from coord.errors import ForkedError, LocalServerError, UsageError
 from coord.server.embedded import EmbeddedServer
 from coord.server.member.housekeeping import RevisionPolicy
 from coord.server.settings import config
-from coord.wire import methods, rpc_pb2
-from tests.faulty_files import failing
-from tests.servers import ROOT
-from tests.waiting import until
+from tests.support.faulty_files import failing
+from tests.support.servers import ROOT
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 

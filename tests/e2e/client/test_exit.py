@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import coord
-from tests.servers import ROOT, ServerProcess
+from tests.support.servers import ROOT, ServerProcess
 
 pytestmark = pytest.mark.process
 

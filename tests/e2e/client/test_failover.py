@@ -12,15 +12,15 @@ import pytest
 
 import coord
 from coord import Client
-from coord.client.blocking.connection import Connection
+from coord._client._blocking.connection.connection import Connection
+from coord._core.backend import WatchTarget
+from coord._core.model import LeaseState
+from coord._wire import auth_pb2, methods, rpc_pb2
 from coord.errors import HistoryLost, PermissionDenied
-from coord.model import LeaseState
-from coord.port import WatchTarget
-from coord.wire import auth_pb2, methods, rpc_pb2
-from tests.benches import KINDS, Bench, make_bench, no_threads_left
 from tests.conftest import make_server
-from tests.servers import ETCD, ServerProcess, running_cluster
-from tests.waiting import until
+from tests.support.backend_benches import KINDS, Bench, make_bench, no_threads_left
+from tests.support.servers import ETCD, ServerProcess, running_cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -166,7 +166,7 @@ def test_a_server_is_started_for_who_only_asks_for_a_session(kind: str) -> None:
 
         async def scenario() -> None:
             _start_when_unreachable(bench, server)
-            await bench.port.session(10, deadline=bench.port.now() + SECONDS)
+            await bench.backend.session(10, deadline=bench.backend.now() + SECONDS)
 
         bench.run(scenario())
 
@@ -178,8 +178,8 @@ def test_a_server_is_started_for_who_only_watches(kind: str) -> None:
 
         async def scenario() -> None:
             _start_when_unreachable(bench, server)
-            watching = bench.port.watch([WatchTarget(b"w")], from_revision=0)
-            await watching.confirmed(deadline=bench.port.now() + SECONDS)
+            watching = bench.backend.watch([WatchTarget(b"w")], from_revision=0)
+            await watching.confirmed(deadline=bench.backend.now() + SECONDS)
             watching.close()
 
         bench.run(scenario())
@@ -193,7 +193,7 @@ def _start_when_unreachable(bench: Bench, server: ServerProcess) -> None:
     async def start_async(_left: float | None) -> None:
         start(None)
 
-    port: Any = bench.port
+    port: Any = bench.backend
     port._keeper_thread._driver._revive = start
     connection = bench.connections[0]
     if isinstance(connection, Connection):

@@ -1,4 +1,4 @@
-"""`TroubledServer`, which simulates failures, and the pytest fixtures."""
+"""`FaultyServer`, which simulates failures, and the pytest fixtures."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ import pytest
 
 import coord
 from coord.errors import CallTimeout, Compacted, OutcomeUnknown
-from coord.testing.server import TroubledServer
+from coord.testing.server import FaultyServer
 
 pytestmark = pytest.mark.timeout(120)
 pytest_plugins = ["pytester"]
 
 
 @pytest.fixture
-def server() -> Iterator[TroubledServer]:
-    with TroubledServer() as made:
+def server() -> Iterator[FaultyServer]:
+    with FaultyServer() as made:
         yield made
 
 
 @pytest.fixture
-def client(server: TroubledServer) -> Iterator[coord.Client]:
+def client(server: FaultyServer) -> Iterator[coord.Client]:
     with coord.connect(server.url, timeout=5) as made:
         yield made
 
 
-def test_an_expired_lease_loses_the_lock(server: TroubledServer, client: coord.Client) -> None:
+def test_an_expired_lease_loses_the_lock(server: FaultyServer, client: coord.Client) -> None:
     held = client.lock("stock", ttl=2).acquire()  # it looks after its lease every second
     server.expire(held.lease)
     assert held.lost.wait(20)
@@ -37,7 +37,7 @@ def test_an_expired_lease_loses_the_lock(server: TroubledServer, client: coord.C
         pass
 
 
-def test_compacted_revisions_cannot_be_read(server: TroubledServer, client: coord.Client) -> None:
+def test_compacted_revisions_cannot_be_read(server: FaultyServer, client: coord.Client) -> None:
     first = client.put("a", "1").revision
     client.put("a", "2")
     assert server.compact() > first
@@ -45,7 +45,7 @@ def test_compacted_revisions_cannot_be_read(server: TroubledServer, client: coor
         client.get("a", revision=first)
 
 
-def test_a_restart_keeps_data_and_locks(server: TroubledServer, client: coord.Client) -> None:
+def test_a_restart_keeps_data_and_locks(server: FaultyServer, client: coord.Client) -> None:
     with client.lock("stock") as held:
         server.restart()
         held.put("a", "1", timeout=20)
@@ -54,7 +54,7 @@ def test_a_restart_keeps_data_and_locks(server: TroubledServer, client: coord.Cl
     assert found.text == "1"
 
 
-def test_nothing_is_forwarded_during_a_partition(server: TroubledServer, client: coord.Client) -> None:
+def test_nothing_is_forwarded_during_a_partition(server: FaultyServer, client: coord.Client) -> None:
     client.put("a", "1")
     with server.partition():
         with pytest.raises((CallTimeout, OutcomeUnknown)):
@@ -63,7 +63,7 @@ def test_nothing_is_forwarded_during_a_partition(server: TroubledServer, client:
     assert client.get("a", timeout=20) is not None
 
 
-def test_lost_replies_leave_the_outcome_unknown(server: TroubledServer, client: coord.Client) -> None:
+def test_lost_replies_leave_the_outcome_unknown(server: FaultyServer, client: coord.Client) -> None:
     client.put("a", "1")
     with server.lose_replies(), pytest.raises(OutcomeUnknown) as unknown:
         client.put("a", "2", timeout=0.5)
@@ -73,7 +73,7 @@ def test_lost_replies_leave_the_outcome_unknown(server: TroubledServer, client: 
     assert found.text == "2"
 
 
-def test_lose_reply_affects_only_the_next_write(server: TroubledServer, client: coord.Client) -> None:
+def test_lose_reply_affects_only_the_next_write(server: FaultyServer, client: coord.Client) -> None:
     server.lose_reply()
     assert client.get("a") is None
     with pytest.raises(OutcomeUnknown):
@@ -92,7 +92,7 @@ def test_lose_reply_affects_only_the_next_write(server: TroubledServer, client: 
     assert (counter.add(), counter.get()) == (1, 1)
 
 
-def test_a_suspended_server_answers_afterwards(server: TroubledServer, client: coord.Client) -> None:
+def test_a_suspended_server_answers_afterwards(server: FaultyServer, client: coord.Client) -> None:
     client.put("a", "1")
     with server.freeze(), pytest.raises((CallTimeout, OutcomeUnknown)):
         client.get("a", timeout=0.3)
@@ -100,7 +100,7 @@ def test_a_suspended_server_answers_afterwards(server: TroubledServer, client: c
 
 
 def test_clients_log_in_again_after_drop_token() -> None:
-    with TroubledServer(user="ann", password="secret") as server:
+    with FaultyServer(user="ann", password="secret") as server:
         with coord.connect(server.url, timeout=10, user="ann", password="secret") as client:
             client.put("k", "1")
             with client.lock("stock", ttl=2) as held, client.watch("k") as events:
@@ -118,14 +118,14 @@ def test_clients_log_in_again_after_drop_token() -> None:
             wrong.get("k")
 
 
-def test_drop_token_needs_a_user(server: TroubledServer) -> None:
+def test_drop_token_needs_a_user(server: FaultyServer) -> None:
     with pytest.raises(coord.UsageError, match="user="):
         server.drop_token()
 
 
 def test_close_deletes_all_files_and_threads() -> None:
     before = set(threading.enumerate())
-    with TroubledServer() as made, coord.connect(made.url) as client:
+    with FaultyServer() as made, coord.connect(made.url) as client:
         client.put("a", "1")
         made.restart()
         home = made._directory
@@ -142,7 +142,7 @@ def test_pytest_finds_the_fixtures(pytester: pytest.Pytester, monkeypatch: pytes
         import asyncio
 
         import coord
-        from coord.defaults import loop_clients
+        from coord._client.default.settings import loop_clients
 
         def test_client(coord_client):
             with coord.lock("stock") as held:

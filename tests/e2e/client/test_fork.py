@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import make_server
-from tests.servers import ETCD, ROOT, ServerProcess
+from tests.support.servers import ETCD, ROOT, ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
 PRELUDE = """
 import asyncio, faulthandler, os, signal, sys, threading, traceback
-from coord.client.client import AsyncClient
+from coord._client.client import AsyncClient
 from coord import Client
 from coord.errors import ForkedError, ClosedError
 
@@ -450,7 +450,7 @@ with coord.connect(url) as client:
         "register": lambda: client.register("s", "here", timeout=5),
         "discover": lambda: client.discover("s").__enter__(),
         "instances": lambda: client.instances("s"),
-        "background": lambda: client.background(print, name="x"),
+        "background": lambda: client._background(print, name="x"),
         "snapshot": lambda: client.maintenance.snapshot("never"),
     }
     coord.use_as_default(client)

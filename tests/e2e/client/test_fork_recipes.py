@@ -10,8 +10,8 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.process.stage import FACES
-from tests.servers import ROOT, ServerProcess
+from tests.e2e.support.stage import FACES
+from tests.support.servers import ROOT, ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 
@@ -25,7 +25,7 @@ def shared() -> Iterator[ServerProcess]:
 @pytest.mark.parametrize("api", FACES)
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_a_child_inherits_nothing_and_the_parent_keeps_everything(shared: ServerProcess, method: str, api: str) -> None:
-    words = ["-W", "ignore::DeprecationWarning", "-m", "tests.process.forking", method, api]
+    words = ["-W", "ignore::DeprecationWarning", "-m", "tests.e2e.support.forking", method, api]
     ended = subprocess.run(
         [sys.executable, *words, shared.endpoint, f"{method}-{api}/"],
         cwd=ROOT,
@@ -41,8 +41,8 @@ def test_a_child_inherits_nothing_and_the_parent_keeps_everything(shared: Server
 
 TWO_LOOPS = """
 import asyncio, sys, threading
-from tests.process.holds import HOLDS
-from tests.process.stage import play
+from tests.e2e.support.holds import HOLDS
+from tests.e2e.support.stage import play
 
 together = threading.Barrier(2)
 

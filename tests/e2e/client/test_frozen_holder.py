@@ -8,9 +8,9 @@ import sys
 import pytest
 
 import coord
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
-from tests.waiting import PATIENCE
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ServerProcess
+from tests.support.waiting import PATIENCE
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

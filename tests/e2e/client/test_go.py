@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 import coord
-from tests import golang
-from tests.process.actors import Actor, python
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import Actor, python
+from tests.support import golang
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -14,9 +14,9 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.process.actors import Actor, alive
-from tests.servers import Port
-from tests.waiting import until
+from tests.e2e.support.actors import Actor, alive
+from tests.support.servers import Port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

@@ -17,13 +17,15 @@ from typing import Any
 import pytest
 
 import coord
-from coord.recipes.blocking.lock import Lock
+from coord.recipes._blocking.locks.lock import Lock
 from tests.conftest import make_server
-from tests.servers import ETCD, ROOT
+from tests.support.servers import ETCD, ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
-STATEFUL = tuple(str(ROOT / part) for part in ("coord/recipes", "recipes", "coord/client/keeper", "coord/client/ports"))
+STATEFUL = tuple(
+    str(ROOT / part) for part in ("coord/recipes", "recipes", "coord/_client/keepalive/keeper", "coord/_client/ports")
+)
 SECONDS = 15.0  # a claim that was cut off may arrive so much later
 
 

@@ -5,12 +5,12 @@ import sys
 
 import pytest
 
-from tests.waiting import PATIENCE
+from tests.support.waiting import PATIENCE
 
 PROGRAM = """
 import asyncio, sys, threading, time
 import coord
-from coord.client import background
+from coord._client import background
 
 background.STOP_SECONDS = 0.01
 url, started = sys.argv[1], threading.Event()

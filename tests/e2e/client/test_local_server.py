@@ -17,10 +17,10 @@ import pytest
 
 import coord
 import coord.aio
+from coord._client.local_server import LocalServer
 from coord.errors import CallTimeout, LocalServerError, NotConfigured, OutcomeUnknown, Unavailable
-from coord.local import LocalServer
-from tests.process.actors import Actor, alive, python
-from tests.waiting import PATIENCE, in_thread, until
+from tests.e2e.support.actors import Actor, alive, python
+from tests.support.waiting import PATIENCE, in_thread, until
 
 pytestmark = pytest.mark.process
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.killing import Child, Life
+from tests.e2e.support.killing import Child, Life
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(120)]
 

@@ -8,10 +8,10 @@ import sys
 import pytest
 
 import coord
-from tests.process.actors import coord as command
-from tests.process.actors import python
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import coord as command
+from tests.e2e.support.actors import python
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 SERVES = """
 import os, sys, time

@@ -13,9 +13,9 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.process.actors import Actor
-from tests.servers import ROOT, Port
-from tests.waiting import until
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ROOT, Port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

@@ -18,19 +18,19 @@ from typing import Any
 import pytest
 
 from coord import Client
-from coord.client.client import AsyncClient
+from coord._client.client import AsyncClient
+from coord._core.backend import Backend, Session, Ticket, WatchTarget
+from coord._core.coroutines import run_blocking
+from coord._core.model import LeaseState
 from coord.errors import CallTimeout, ForkedError, LeaseLost
-from coord.model import LeaseState
 from coord.ops import Txn, missing, put
-from coord.port import Port, Session, Ticket, WatchTarget
-from coord.program import run_blocking
 from coord.server.embedded import EmbeddedServer
 from coord.testing.proxy import Proxy
-from tests.benches import no_threads_left
 from tests.conftest import make_server
-from tests.servers import ETCD, ROOT, ServerProcess
-from tests.servers import Port as PortNumber
-from tests.waiting import until
+from tests.support.backend_benches import no_threads_left
+from tests.support.servers import ETCD, ROOT, ServerProcess
+from tests.support.servers import Port as PortNumber
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -59,13 +59,13 @@ def leases(client: Client) -> set[int]:
     return set(client.lease.list())
 
 
-async def claim(port: Port, session: Session, name: bytes = b"name") -> Ticket:
-    ticket = port.ticket(session, name)
+async def claim(backend: Backend, session: Session, name: bytes = b"name") -> Ticket:
+    ticket = backend.ticket(session, name)
     request = Txn((missing(ticket.key),), (put(ticket.key, lease=session.lease),))
     try:
-        await port.claim(ticket, request, deadline=port.now() + SECONDS)
+        await backend.claim(ticket, request, deadline=backend.now() + SECONDS)
     except BaseException:
-        await port.withdraw(ticket)
+        await backend.withdraw(ticket)
         raise
     return ticket
 
@@ -105,15 +105,15 @@ def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, cli
 
 
 def test_a_claim_ends_with_its_session_though_nobody_answers(etcd: ServerProcess, client: Client) -> None:
-    port = client.port
+    backend = client._backend
     session = client.session(2)
-    ticket = port.ticket(session, b"name")
+    ticket = backend.ticket(session, b"name")
     request = Txn((missing(ticket.key),), (put(ticket.key, lease=session.lease),))
     etcd.pause()
     began = time.monotonic()
     try:
         with pytest.raises(LeaseLost):
-            run_blocking(port.claim(ticket, request, deadline=None))
+            run_blocking(backend.claim(ticket, request, deadline=None))
         assert time.monotonic() - began < session.ttl + 1
     finally:
         etcd.resume()
@@ -126,7 +126,7 @@ def test_a_blocked_loop_keeps_its_session(etcd: ServerProcess, other: Client, pr
     async def main() -> None:
         async with AsyncClient(etcd.endpoint, namespace=prefix) as client:
             session = await client.session(2)
-            ticket = await claim(client.port, session)
+            ticket = await claim(client._backend, session)
             time.sleep(3 * session.ttl)  # noqa: ASYNC251 - a blocked loop is what this is about
             assert session.state is LeaseState.HELD
             assert other.get(ticket.key) is not None
@@ -236,21 +236,21 @@ def test_closing_does_not_wait_longer_than_the_server_takes(etcd: ServerProcess,
 
 
 def test_ten_cancelled_waits_leave_nothing(etcd: ServerProcess, other: Client, prefix: bytes) -> None:
-    async def wait_for_turn(port: Port) -> None:
-        session = await port.session(30, deadline=None)
-        ticket = await claim(port, session)
+    async def wait_for_turn(backend: Backend) -> None:
+        session = await backend.session(30, deadline=None)
+        ticket = await claim(backend, session)
         try:
-            watching = port.watch([WatchTarget(b"never")], from_revision=1)
+            watching = backend.watch([WatchTarget(b"never")], from_revision=1)
             await watching.next(deadline=None, session=session)
         except BaseException:
-            await port.withdraw(ticket)
+            await backend.withdraw(ticket)
             raise
 
     async def main() -> None:
         async with AsyncClient(etcd.endpoint, namespace=prefix) as client:
             before = leases(other)
             begin = (await client.put("probe")).revision
-            tasks = [asyncio.create_task(wait_for_turn(client.port)) for _ in range(10)]
+            tasks = [asyncio.create_task(wait_for_turn(client._backend)) for _ in range(10)]
             async with client.watch("name/", prefix=True, from_revision=begin) as arrivals:
                 for _ in tasks:
                     await arrivals.next(timeout=SECONDS)
@@ -262,7 +262,9 @@ def test_ten_cancelled_waits_leave_nothing(etcd: ServerProcess, other: Client, p
             assert all(isinstance(each, asyncio.CancelledError) for each in ended)
             assert not (await client.range("name/", prefix=True)).items
             assert len(leases(other) - before) <= 1
-            assert len(client.port.keeper.tickets) == 0 or until(lambda: not client.port.keeper.tickets, "ledger")
+            assert len(client._backend.keeper.tickets) == 0 or until(
+                lambda: not client._backend.keeper.tickets, "ledger"
+            )
         assert not leases(other) - before
 
     with no_threads_left():
@@ -288,13 +290,13 @@ def interrupted(after: float = 0.3) -> Iterator[None]:
 
 
 def test_ctrl_c_interrupts_every_wait(etcd: ServerProcess, client: Client, other: Client) -> None:
-    port = client.port
+    backend = client._backend
     session = client.session(60)
     with client.watch("w") as watch:
         with interrupted():
             watch.next()
         with interrupted():
-            run_blocking(port.sleep(until=port.now() + SECONDS, session=session))
+            run_blocking(backend.sleep(until=backend.now() + SECONDS, session=session))
         other.put("w")
         assert watch.next(timeout=SECONDS).events
     etcd.pause()
@@ -302,7 +304,7 @@ def test_ctrl_c_interrupts_every_wait(etcd: ServerProcess, client: Client, other
         with interrupted():
             client.session(61, timeout=None)
         with interrupted():
-            run_blocking(claim(port, session))
+            run_blocking(claim(backend, session))
         with interrupted(), client.watch("v"):
             pass
     finally:
@@ -313,16 +315,16 @@ def test_ctrl_c_interrupts_every_wait(etcd: ServerProcess, client: Client, other
 def test_a_withdrawal_that_is_interrupted_is_finished_by_the_keeper(
     etcd: ServerProcess, client: Client, other: Client
 ) -> None:
-    port = client.port
-    ticket = run_blocking(claim(port, client.session(60)))
+    backend = client._backend
+    ticket = run_blocking(claim(backend, client.session(60)))
     etcd.pause()
     try:
         with interrupted(0.2):
-            run_blocking(port.withdraw(ticket))
+            run_blocking(backend.withdraw(ticket))
     finally:
         etcd.resume()
     until(lambda: other.get(ticket.key) is None, "the key is gone")
-    until(lambda: not port.keeper.tickets, "the ledger is empty")
+    until(lambda: not backend.keeper.tickets, "the ledger is empty")
 
 
 # --- fork
@@ -396,13 +398,13 @@ def test_a_server_whose_name_moves_is_found_by_calls_watches_and_renewals(monkey
 
     monkeypatch.setattr(socket, "getaddrinfo", resolver)
     with EmbeddedServer() as server, ExitStack() as stack:
-        port = PortNumber()
-        stack.callback(port.close)
-        old, new = (Proxy(f"127.0.0.{number}:{port.number}", server.url.removeprefix("unix:")) for number in (2, 3))
+        backend = PortNumber()
+        stack.callback(backend.close)
+        old, new = (Proxy(f"127.0.0.{number}:{backend.number}", server.url.removeprefix("unix:")) for number in (2, 3))
         for proxy in (old, new):
             proxy.start()
             stack.callback(proxy.stop)
-        client = stack.enter_context(Client(f"http://etcd.test:{port.number}"))
+        client = stack.enter_context(Client(f"http://etcd.test:{backend.number}"))
         session = client.session(3)
         watch = stack.enter_context(client.watch("k"))
         assert not new.reply_bytes

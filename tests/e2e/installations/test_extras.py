@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.documents import ROOT, check_programs
+from tests.support.documents import ROOT, check_programs
 
 PAGES = {
     "README.md": [],

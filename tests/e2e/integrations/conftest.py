@@ -17,8 +17,8 @@ import pytest
 
 import coord
 from tests.conftest import make_server
-from tests.integrations.postgres import database, postgres  # noqa: F401 - fixtures
-from tests.servers import ServerProcess
+from tests.e2e.integrations.postgres import database, postgres  # noqa: F401 - fixtures
+from tests.support.servers import ServerProcess
 
 SITUATIONS = {
     "works": "it does what its page promises",
@@ -67,7 +67,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     terminalreporter.line("".join(f"{head:<18}" for head in ("", *SITUATIONS)))
     reasons = []
     for name in sorted(rows):
-        module = importlib.import_module(f"tests.integrations.test_{name}")
+        module = importlib.import_module(f"tests.e2e.integrations.test_{name}")
         for situation, reason in getattr(module, "NOT_APPLICABLE", {}).items():
             rows[name][situation] = "n/a"
             reasons.append(f"{name}, {situation}: not applicable, {reason}")

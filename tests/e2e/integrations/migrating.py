@@ -11,9 +11,9 @@ from collections.abc import Callable
 from contextlib import ExitStack
 
 import coord
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 Start = Callable[[], Actor]
 

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 
-from tests.servers import Port
-from tests.waiting import until
+from tests.support.servers import Port
+from tests.support.waiting import until
 
 # Options of setpriv: the server refuses to run as root.
 AS_POSTGRES = ["--reuid=postgres", "--regid=postgres", "--clear-groups"] if os.getuid() == 0 else []

@@ -10,9 +10,9 @@ from typing import Self
 
 import coord
 from tests.conftest import make_server
-from tests.process.actors import Actor, python
-from tests.servers import Port
-from tests.waiting import until
+from tests.e2e.support.actors import Actor, python
+from tests.support.servers import Port
+from tests.support.waiting import until
 
 URL = "http://orders.coord.internal/"
 

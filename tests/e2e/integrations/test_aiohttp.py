@@ -11,7 +11,7 @@ from anyio.from_thread import start_blocking_portal
 
 import coord
 from coord.integrations.aiohttp import middleware
-from tests.integrations.shop import SITUATIONS, URL, WEB, Call, Shop
+from tests.e2e.integrations.shop import SITUATIONS, URL, WEB, Call, Shop
 
 
 @pytest.fixture(scope="module")

@@ -12,10 +12,10 @@ from alembic import command
 from alembic.config import Config
 
 import coord
-from tests.integrations import migrating
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.integrations import migrating
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 MIGRATION = """
 import sqlalchemy

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 import coord
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 SHOP = """
 import os

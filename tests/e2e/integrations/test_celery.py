@@ -13,10 +13,10 @@ import pytest
 from celery import Celery
 
 import coord
-import tests.integrations.folder_broker  # noqa: F401  # changes kombu
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
-from tests.waiting import until
+import tests.e2e.integrations.folder_broker  # noqa: F401  # changes kombu
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 SHOP = """
 import os, signal, time
@@ -26,7 +26,7 @@ from celery import Celery, signals
 from celery.schedules import schedule
 
 import coord
-import tests.integrations.folder_broker
+import tests.e2e.integrations.folder_broker
 
 coord.configure({endpoint!r})  # no environment variable names the server
 app = Celery("shop", broker="filesystem://")

@@ -7,10 +7,10 @@ import sys
 from pathlib import Path
 
 import coord
-from tests.integrations.web import ONLY_SETTINGS, ask, gunicorn, write
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.integrations.web import ONLY_SETTINGS, ask, gunicorn, write
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 PROJECT = {
     "shop/settings.py": """

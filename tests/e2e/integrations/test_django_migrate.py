@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 import coord
-from tests.integrations import migrating
-from tests.process.actors import Actor
-from tests.servers import ROOT, ServerProcess
-from tests.waiting import until
+from tests.e2e.integrations import migrating
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ROOT, ServerProcess
+from tests.support.waiting import until
 
 MIGRATION = """
 from django.db import migrations

@@ -11,10 +11,10 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import coord
-from tests.integrations.web import ask, workers, write
-from tests.process.actors import Actor
-from tests.servers import Port, ServerProcess
-from tests.waiting import until
+from tests.e2e.integrations.web import ask, workers, write
+from tests.e2e.support.actors import Actor
+from tests.support.servers import Port, ServerProcess
+from tests.support.waiting import until
 
 APPLICATION = """
 import os

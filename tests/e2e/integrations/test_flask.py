@@ -8,9 +8,9 @@ from contextlib import closing
 from pathlib import Path
 
 import coord
-from tests.integrations.web import ask, gunicorn, send, write
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.integrations.web import ask, gunicorn, send, write
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 APPLICATION = """
 import os, threading

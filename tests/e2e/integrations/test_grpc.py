@@ -13,7 +13,7 @@ from google.protobuf.wrappers_pb2 import Int64Value
 
 import coord
 from coord.integrations.grpc import FenceInterceptor, async_channel, channel, fence_metadata
-from tests.integrations.shop import SITUATIONS, Call, Shop
+from tests.e2e.integrations.shop import SITUATIONS, Call, Shop
 
 SERVER = """
 import os, signal, sys, time

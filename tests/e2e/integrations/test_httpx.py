@@ -10,7 +10,7 @@ import pytest
 
 import coord
 from coord.integrations.httpx import async_transport, transport
-from tests.integrations.shop import SITUATIONS, URL, WEB, Call, Shop
+from tests.e2e.integrations.shop import SITUATIONS, URL, WEB, Call, Shop
 
 
 @pytest.fixture(scope="module")

@@ -10,8 +10,8 @@ import pytest
 from jupyter_client.manager import start_new_kernel
 
 import coord
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 
 class Notebook:

@@ -14,10 +14,10 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 import coord
-from tests.authority import Authority
-from tests.process.actors import Actor, python
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import Actor, python
+from tests.support.authority import Authority
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 PROGRAM = """
 import pathlib

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from tests.process.actors import Actor, python
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import Actor, python
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 NOT_APPLICABLE = {
     "holder_killed": "each process names only what it holds itself",

@@ -15,10 +15,10 @@ import psycopg
 import pytest
 
 import coord
-from tests.integrations.postgres import AS_POSTGRES, find_program
-from tests.process.actors import Actor
-from tests.servers import Port, ServerProcess
-from tests.waiting import until
+from tests.e2e.integrations.postgres import AS_POSTGRES, find_program
+from tests.e2e.support.actors import Actor
+from tests.support.servers import Port, ServerProcess
+from tests.support.waiting import until
 
 TTL = 20  # seconds; Patroni accepts no less
 

@@ -16,9 +16,9 @@ from typing import Any
 import pytest
 
 import coord
-from tests.process.actors import Actor, python
-from tests.servers import Port, ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import Actor, python
+from tests.support.servers import Port, ServerProcess
+from tests.support.waiting import until
 
 SHOP = """
 import coord

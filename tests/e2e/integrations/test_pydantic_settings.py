@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 import coord
-from tests.process.actors import Actor
-from tests.servers import Port, ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import Actor
+from tests.support.servers import Port, ServerProcess
+from tests.support.waiting import until
 
 APPLICATION = """
 import json

@@ -22,9 +22,9 @@ from typing import NamedTuple, Self
 
 import pytest
 
-from tests.process.actors import Actor
-from tests.servers import ROOT, Port, ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ROOT, Port, ServerProcess
+from tests.support.waiting import until
 
 INSTANCE = """
 import http.server, signal, sys, threading

@@ -9,7 +9,7 @@ import requests
 
 import coord
 from coord.integrations.requests import Adapter
-from tests.integrations.shop import SITUATIONS, URL, WEB, Call, Shop
+from tests.e2e.integrations.shop import SITUATIONS, URL, WEB, Call, Shop
 
 
 @pytest.fixture(scope="module")

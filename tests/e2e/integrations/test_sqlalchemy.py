@@ -1,4 +1,4 @@
-"""`fence` with PostgreSQL. tests/unit/integrations/test_sqlalchemy.py has SQLite."""
+"""`fence` with PostgreSQL. tests/integrations/test_sqlalchemy.py has SQLite."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 import coord
 from coord.errors import LockLost
 from coord.integrations.sqlalchemy import fence, fences
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ServerProcess
 
 NOT_APPLICABLE = {"clean_shutdown": "it runs nothing in the background, and the lock is not its own"}
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from tests.process.actors import Actor
-from tests.servers import Port
+from tests.e2e.support.actors import Actor
+from tests.support.servers import Port
 
 ONLY_SETTINGS = {"COORD_ENDPOINTS": "", "ETCDCTL_ENDPOINTS": "", "COORD_LOCAL": "0"}
 """An environment that names no server, so that only the settings of the application do."""

@@ -12,11 +12,11 @@ from typing import Any
 import grpc
 
 from coord import Client, ops
+from coord._wire import rpc_pb2
+from coord._wire.methods import WATCH
 from coord.errors import CoordError, LeaseNotFound
-from coord.wire import rpc_pb2
-from coord.wire.methods import WATCH
-from tests.process.load.deliveries import Answer, Change, Told, Written
-from tests.process.load.lifetimes import Renewal
+from tests.e2e.load.deliveries import Answer, Change, Told, Written
+from tests.e2e.load.lifetimes import Renewal
 
 PREFIX = b"load/"
 _END = b"load0"

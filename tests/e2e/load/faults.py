@@ -9,8 +9,8 @@ from contextlib import AbstractContextManager, contextmanager
 
 from coord import Client
 from coord.errors import CoordError
-from tests.process.load.fleet import PATIENCE, Fleet, Place
-from tests.waiting import sooner_or_later, until
+from tests.e2e.load.fleet import PATIENCE, Fleet, Place
+from tests.support.waiting import sooner_or_later, until
 
 Deed = Callable[[], AbstractContextManager[str]]
 

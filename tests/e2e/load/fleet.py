@@ -9,11 +9,11 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from coord import Client
+from coord._core.model import Member
 from coord.errors import CoordError
-from coord.model import Member
 from coord.testing.proxy import Link, Proxy
-from tests.servers import ServerProcess
-from tests.waiting import sooner_or_later, until
+from tests.support.servers import ServerProcess
+from tests.support.waiting import sooner_or_later, until
 
 PATIENCE = 30.0
 FLAGS = ["--heartbeat-interval=100", "--election-timeout=1000"]

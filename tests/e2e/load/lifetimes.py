@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from tests.process.load.deliveries import Change
+from tests.e2e.load.deliveries import Change
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,10 +13,10 @@ from h2.events import DataReceived
 from hpack import Encoder
 
 import coord
+from coord._wire import frames, methods, rpc_pb2
+from coord._wire.methods import Method
 from coord.ops import put
-from coord.wire import frames, methods, rpc_pb2
-from coord.wire.methods import Method
-from tests.servers import ServerProcess, running_cluster
+from tests.support.servers import ServerProcess, running_cluster
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

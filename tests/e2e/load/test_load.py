@@ -1,6 +1,6 @@
 """Clusters of three and five under load while all kinds of things go wrong: what clients were told is explained.
 
-`COORD_MISFORTUNES=200 pytest -s tests/process/load` lets 200 of them happen to each cluster. A failure names its seed;
+`COORD_MISFORTUNES=200 pytest -s tests/e2e/load` lets 200 of them happen to each cluster. A failure names its seed;
 `COORD_SEED=…` repeats it as far as timing allows.
 """
 
@@ -13,13 +13,13 @@ from collections.abc import Sequence
 import pytest
 
 from coord import Client
-from tests.process.load.clients import PREFIX, Holder, Leaver, Watcher, Writer
-from tests.process.load.deliveries import Answer, Change, Told, faults, lost
-from tests.process.load.fleet import PATIENCE, Fleet, fleet_of
-from tests.process.load.lifetimes import ended_early, out_of_turn
-from tests.process.load.misfortunes import Misfortunes
-from tests.process.registers import Call, Recorder, is_linearizable
-from tests.waiting import sooner_or_later, until
+from tests.e2e.load.clients import PREFIX, Holder, Leaver, Watcher, Writer
+from tests.e2e.load.deliveries import Answer, Change, Told, faults, lost
+from tests.e2e.load.faults import Misfortunes
+from tests.e2e.load.fleet import PATIENCE, Fleet, fleet_of
+from tests.e2e.load.lifetimes import ended_early, out_of_turn
+from tests.e2e.support.registers import Call, Recorder, is_linearizable
+from tests.support.waiting import sooner_or_later, until
 
 MISFORTUNES = int(os.environ.get("COORD_MISFORTUNES", "2"))
 SEED = int(os.environ.get("COORD_SEED", "1"))

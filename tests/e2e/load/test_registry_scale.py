@@ -13,9 +13,9 @@ import pytest
 
 import coord
 from coord.ops import Put
-from coord.recipes._roster import ChangeKind
-from coord.recipes.register import Instance, new_instance
-from tests import servers
+from coord.recipes._base.roster import ChangeKind
+from coord.recipes.registry.register import Instance, new_instance
+from tests.support import servers
 
 INSTANCES = 10_000
 WATCHERS = 100

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from coord import Client
-from tests.process.load.fleet import Fleet, Place, fleet_of
-from tests.waiting import sooner_or_later, until
+from tests.e2e.load.fleet import Fleet, Place, fleet_of
+from tests.support.waiting import sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(120)]
 

@@ -1,4 +1,4 @@
-"""One process of the matrix: ``python -m tests.matrix.actor RECIPE ROLE FACE ENDPOINT NAME``."""
+"""One process of the matrix: ``python -m tests.e2e.matrix.actor RECIPE ROLE FACE ENDPOINT NAME``."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import sys
 from functools import partial
 from typing import Any
 
-from tests.matrix.stories import STORIES
-from tests.matrix.story import PLAYS
-from tests.process.stage import AsyncStage, Stage, play
+from tests.e2e.matrix.stories import STORIES
+from tests.e2e.matrix.story import PLAYS
+from tests.e2e.support.stage import AsyncStage, Stage, play
 
 LOOK = 0.05  # seconds between two looks for a word
 

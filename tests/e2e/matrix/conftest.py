@@ -6,8 +6,8 @@ from collections import defaultdict
 
 import pytest
 
-from tests.matrix.stories import STORIES
-from tests.matrix.story import FACES, SITUATIONS
+from tests.e2e.matrix.stories import STORIES
+from tests.e2e.matrix.story import FACES, SITUATIONS
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -18,9 +18,9 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final, Protocol
 
 import coord
-from tests.process.actors import Actor
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 FACES: Final = ("blocking", "asyncio")
 SITUATIONS: Final = ("holder killed", "server restarted", "cancelled")
@@ -78,7 +78,7 @@ class Cast:
     def starts(self, role: str) -> Actor:
         """A process that plays `role` by now."""
         played = (self.recipe, role, self.api, self.server.endpoint, self.name)
-        words = (sys.executable, "-W", "ignore", "-m", "tests.matrix.actor", *played)
+        words = (sys.executable, "-W", "ignore", "-m", "tests.e2e.matrix.actor", *played)
         actor = self._stack.enter_context(Actor(*words, environment=self._environment, spoken_to=True))
         self.actors.append((role, actor))
         actor.wait_for(PLAYS, START_SECONDS)

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.matrix.stories import STORIES
-from tests.matrix.story import cast
-from tests.servers import ServerProcess
+from tests.e2e.matrix.stories import STORIES
+from tests.e2e.matrix.story import cast
+from tests.support.servers import ServerProcess
 
 pytestmark = pytest.mark.timeout(300)
 

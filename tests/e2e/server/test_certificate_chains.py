@@ -1,4 +1,4 @@
-"""The chains of tests/chains.py, shown to every listener and to everything that connects."""
+"""The chains of tests/support/certificate_chains.py, shown to every listener and to everything that connects."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from functools import partial
 import pytest
 
 import coord
+from coord._wire import frames
 from coord.errors import CertificateError, CoordError, PermissionDenied
 from coord.server.peers.discovery import find_founders
 from coord.server.settings.config import Discovery, ServerConfig
-from coord.wire import frames
-from tests.chains import ALLOWED_CN, Cert, Chains
 from tests.conftest import make_server
-from tests.etcdctl import etcdctl
-from tests.servers import Port, ServerProcess
-from tests.waiting import PATIENCE, until
+from tests.support.certificate_chains import ALLOWED_CN, Cert, Chains
+from tests.support.etcdctl import etcdctl
+from tests.support.servers import Port, ServerProcess
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = pytest.mark.process
 

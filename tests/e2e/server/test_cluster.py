@@ -20,16 +20,16 @@ import requests
 
 import coord
 from coord import Client
+from coord._core.model import Member, PutResult
+from coord._wire import methods, rpc_pb2
 from coord.errors import CoordError, RequestRefused, Unavailable
-from coord.model import Member, PutResult
 from coord.server.trial_cluster import TrialCluster
 from coord.testing.proxy import Link, Proxy
-from coord.wire import methods, rpc_pb2
-from tests.process import hanging_disk
-from tests.process.registers import Call, Recorder, is_linearizable
-from tests.servers import Port, ServerProcess, leader_of, running_cluster
-from tests.troubled import hashes
-from tests.waiting import in_thread, sooner_or_later, until
+from tests.e2e.support import hanging_disk
+from tests.e2e.support.registers import Call, Recorder, is_linearizable
+from tests.support.faulty_cluster import hashes
+from tests.support.servers import Port, ServerProcess, leader_of, running_cluster
+from tests.support.waiting import in_thread, sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
@@ -308,7 +308,7 @@ def disks_that_may_hang() -> Iterator[tuple[ServerProcess, list[ServerProcess]]]
         members = [stack.enter_context(ServerProcess("bundled")) for _ in range(3)]
         initial = ",".join(f"m{number}={member.peer_url}" for number, member in enumerate(members))
         for number, member in enumerate(members):
-            member.argv = [sys.executable, "-m", "tests.process.hanging_disk"]
+            member.argv = [sys.executable, "-m", "tests.e2e.support.hanging_disk"]
             member.start(flags=[f"--name=m{number}", f"--initial-cluster={initial}", *FAST], wait=False)
             stack.callback(member.kill)
         for member in members:

@@ -19,9 +19,9 @@ import pytest
 from coord import Client
 from coord.errors import CoordError
 from tests.conftest import make_server
-from tests.etcdctl import Etcdctl, etcdctl
-from tests.servers import Port, ServerProcess
-from tests.waiting import sooner_or_later, until
+from tests.support.etcdctl import Etcdctl, etcdctl
+from tests.support.servers import Port, ServerProcess
+from tests.support.waiting import sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.real_etcd, pytest.mark.timeout(240)]
 

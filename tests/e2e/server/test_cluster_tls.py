@@ -13,15 +13,15 @@ import grpc
 import pytest
 
 from coord import Client
-from coord.client.address import Tls
+from coord._client.connection.address import Tls
 from coord.errors import CoordError
 from coord.server.peer_pb2 import MembersRequest
 from coord.server.peers.links import MEMBERS
-from tests.authority import Authority
-from tests.chains import Cert
-from tests.etcdctl import Etcdctl, etcdctl
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.support.authority import Authority
+from tests.support.certificate_chains import Cert
+from tests.support.etcdctl import Etcdctl, etcdctl
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
 

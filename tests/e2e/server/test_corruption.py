@@ -9,11 +9,11 @@ import lmdb
 import pytest
 
 from coord import Client
+from coord._wire.mvcc_pb2 import KeyValue
 from coord.errors import RequestRefused
-from coord.wire.mvcc_pb2 import KeyValue
-from tests.etcdctl import etcdctl as find_etcdctl
-from tests.servers import ServerProcess, leader_of, running_cluster
-from tests.waiting import until
+from tests.support.etcdctl import etcdctl as find_etcdctl
+from tests.support.servers import ServerProcess, leader_of, running_cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
 

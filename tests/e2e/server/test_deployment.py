@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.process.containers import Container, Host
-from tests.servers import ROOT
-from tests.waiting import until
+from tests.e2e.support.containers import Container, Host
+from tests.support.servers import ROOT
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
 

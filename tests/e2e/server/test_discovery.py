@@ -19,9 +19,9 @@ import coord
 from coord.server.__main__ import configure
 from coord.server.peers.discovery import find_founders
 from coord.server.settings.config import ConfigError
-from tests.servers import ETCD, ServerProcess, leader_of, running, running_cluster
-from tests.v2 import Call, get, keys, run_coord
-from tests.waiting import PATIENCE, in_thread, until
+from tests.support.servers import ETCD, ServerProcess, leader_of, running, running_cluster
+from tests.support.v2_client import Call, get, keys, run_coord
+from tests.support.waiting import PATIENCE, in_thread, until
 
 pytestmark = pytest.mark.process
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from coord.statuses import NO_SPACE
-from coord.wire.rpc_pb2 import NOSPACE
-from tests.process.killing import Campaign, Life
-from tests.servers import ROOT
+from coord._wire.rpc_pb2 import NOSPACE
+from coord._wire.statuses import NO_SPACE
+from tests.e2e.support.killing import Campaign, Life
+from tests.support.servers import ROOT
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(120)]
 
@@ -21,7 +21,7 @@ SMALL_SEGMENTS = ["--segment-size", str(128 << 10)]
 FAILING_SERVER = """
 import sys
 from coord.server import __main__, server
-from tests.faulty_files import failing
+from tests.support.faulty_files import failing
 server.Environment = lambda: failing(sys.argv[1])
 sys.exit(__main__.run(sys.argv[2:]))
 """

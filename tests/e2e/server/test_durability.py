@@ -4,8 +4,8 @@ The server runs in a child process under load; the kernel keeps what it told us 
 "real" the disk is the real one (a kill loses what was not handed to the kernel); in the mode "lossy" everything that
 was not synced is lost with the process, as at a power loss; "torn" lets parts of it through.
 
-`COORD_KILLS=50 pytest tests/process/test_durability.py` kills fifty times in each mode; the default is a tenth of that.
-A failure names its seed; `COORD_SEED=…` repeats it as far as timing allows.
+`COORD_KILLS=50 pytest tests/e2e/server/test_durability.py` kills fifty times in each mode; the default is a tenth of
+that. A failure names its seed; `COORD_SEED=…` repeats it as far as timing allows.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.durability_model import Loss
-from tests.process.killing import Campaign
+from tests.e2e.support.durability_model import Loss
+from tests.e2e.support.killing import Campaign
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(900)]
 

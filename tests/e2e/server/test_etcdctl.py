@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.etcdctl import SECONDS, Etcdctl, etcdctl
-from tests.servers import ServerProcess
+from tests.support.etcdctl import SECONDS, Etcdctl, etcdctl
+from tests.support.servers import ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.real_etcd]
 

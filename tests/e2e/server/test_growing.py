@@ -12,12 +12,12 @@ import pytest
 from coord import Client
 from coord.errors import CoordError, RequestRefused
 from coord.server.embedded import EmbeddedServer
-from tests.etcdctl import Etcdctl, etcdctl
-from tests.process.actors import coord
-from tests.process.registers import Recorder, is_linearizable
-from tests.servers import ServerProcess, leader_of
-from tests.troubled import hashes
-from tests.waiting import until
+from tests.e2e.support.actors import coord
+from tests.e2e.support.registers import Recorder, is_linearizable
+from tests.support.etcdctl import Etcdctl, etcdctl
+from tests.support.faulty_cluster import hashes
+from tests.support.servers import ServerProcess, leader_of
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
 

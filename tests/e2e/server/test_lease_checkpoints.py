@@ -7,8 +7,8 @@ import time
 import pytest
 
 from coord import Client
-from tests.servers import ServerProcess, leader_of, running_cluster
-from tests.waiting import until
+from tests.support.servers import ServerProcess, leader_of, running_cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow, pytest.mark.timeout(240)]
 

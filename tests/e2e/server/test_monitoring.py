@@ -16,9 +16,9 @@ import pytest
 import yaml
 
 import coord
-from coord.wire.frames import PREFACE, SETTINGS
-from tests.servers import ROOT, Port, ServerProcess, running_cluster
-from tests.waiting import until
+from coord._wire.frames import PREFACE, SETTINGS
+from tests.support.servers import ROOT, Port, ServerProcess, running_cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 

@@ -18,11 +18,11 @@ from typing import Any
 import grpc
 import pytest
 
-from coord.local import LocalServer
+from coord._client.local_server import LocalServer
+from coord._wire import methods, rpc_pb2
 from coord.server.trial_cluster import TrialCluster
-from coord.wire import methods, rpc_pb2
-from tests.servers import ROOT, Port, ServerFailed, ServerProcess
-from tests.waiting import until
+from tests.support.servers import ROOT, Port, ServerFailed, ServerProcess
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 

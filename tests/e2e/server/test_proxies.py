@@ -20,12 +20,12 @@ import pytest
 
 import coord
 from coord.errors import Unavailable
-from tests.any_client import any_client
+from tests.client.answering import Answering, Connection
 from tests.conftest import make_server
-from tests.process.stage import FACES, Stage, play
-from tests.servers import ETCD, Port, ServerMissing, ServerProcess, command, newest_etcd
-from tests.unit.client.answering import Answering, Connection
-from tests.waiting import until
+from tests.e2e.support.stage import FACES, Stage, play
+from tests.support.any_client import any_client
+from tests.support.servers import ETCD, Port, ServerMissing, ServerProcess, command, newest_etcd
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 

@@ -15,14 +15,14 @@ import grpc
 import pytest
 
 import coord
-from coord.client.address import Tls
+from coord._client.connection.address import Tls
+from coord._wire import lock_pb2, methods
 from coord.errors import CoordError, PermissionDenied, RequestRefused
-from coord.wire import lock_pb2, methods
-from tests.authority import Authority
-from tests.etcdctl import Etcdctl, etcdctl
-from tests.process import actors
-from tests.servers import Port, ServerProcess, running, running_cluster
-from tests.waiting import sooner_or_later, until
+from tests.e2e.support import actors
+from tests.support.authority import Authority
+from tests.support.etcdctl import Etcdctl, etcdctl
+from tests.support.servers import Port, ServerProcess, running, running_cluster
+from tests.support.waiting import sooner_or_later, until
 
 pytestmark = pytest.mark.process
 

@@ -1,6 +1,6 @@
 """Snapshots go from coord to etcd and back, with all revisions, leases and users.
 
-SNAPSHOT_KEYS=100000 python -m pytest tests/process/test_snapshots.py -k back -s      # with more keys
+SNAPSHOT_KEYS=100000 python -m pytest tests/e2e/server/test_snapshots.py -k back -s      # with more keys
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 import coord
+from coord._wire import methods, rpc_pb2
 from coord.errors import Compacted, PermissionDenied
-from coord.wire import methods, rpc_pb2
-from tests import golang
 from tests.conftest import make_server
-from tests.servers import ServerProcess
+from tests.support import golang
+from tests.support.servers import ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.real_etcd]
 

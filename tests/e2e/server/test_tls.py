@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from coord.wire import frames
-from tests.authority import Authority
+from coord._wire import frames
 from tests.conftest import make_server
-from tests.process.actors import coord
-from tests.servers import ServerProcess
-from tests.waiting import until
+from tests.e2e.support.actors import coord
+from tests.support.authority import Authority
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(120)]
 

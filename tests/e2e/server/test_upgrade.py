@@ -11,9 +11,9 @@ import pytest
 
 import coord
 from coord.errors import RequestRefused
-from tests import v2
-from tests.servers import ROOT, ServerFailed, ServerProcess
-from tests.waiting import sooner_or_later, until
+from tests.support import v2_client as v2
+from tests.support.servers import ROOT, ServerFailed, ServerProcess
+from tests.support.waiting import sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 

@@ -17,9 +17,9 @@ import pytest
 import coord
 from coord.server.__main__ import configure
 from tests.conftest import make_server
-from tests.servers import ServerProcess, leader_of, running, running_cluster
-from tests.v2 import Answer, Call, History, Pair, get, keys, run_coord, same
-from tests.waiting import PATIENCE, in_thread, sooner_or_later, until
+from tests.support.servers import ServerProcess, leader_of, running, running_cluster
+from tests.support.v2_client import Answer, Call, History, Pair, get, keys, run_coord, same
+from tests.support.waiting import PATIENCE, in_thread, sooner_or_later, until
 
 pytestmark = [pytest.mark.process, pytest.mark.filterwarnings(r"ignore:HTTPResponse\.getheader")]  # python-etcd
 

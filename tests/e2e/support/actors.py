@@ -13,7 +13,7 @@ import threading
 import time
 from typing import Self
 
-from tests.servers import ROOT
+from tests.support.servers import ROOT
 
 _ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}
 

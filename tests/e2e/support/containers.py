@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.actors import Actor
-from tests.servers import ROOT
+from tests.e2e.support.actors import Actor
+from tests.support.servers import ROOT
 
 _PATH = f"{Path(sys.executable).parent}:/usr/sbin:/usr/bin:/sbin:/bin"
 _DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")

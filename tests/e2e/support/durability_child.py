@@ -20,6 +20,8 @@ from functools import partial
 from typing import Any
 from unittest import mock
 
+from coord._wire.rpc_pb2 import CompactionRequest, LeaseGrantRequest, RangeRequest, RangeResponse
+from coord._wire.statuses import Refused
 from coord.server.machine.apply import StateMachine
 from coord.server.member.boot import BootRefused, LogSizes, end_process, open_member
 from coord.server.member.flusher import Flusher
@@ -29,10 +31,8 @@ from coord.server.runtime.environment import Environment
 from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import Backend, Bucket
 from coord.server.storage.files import Files, RealFiles
-from coord.statuses import Refused
-from coord.wire.rpc_pb2 import CompactionRequest, LeaseGrantRequest, RangeRequest, RangeResponse
-from tests.faulty_files import Fault, FaultyFiles, LossyFile, LossyFiles
-from tests.process.durability_model import LEASE, request, step_of
+from tests.e2e.support.durability_model import LEASE, request, step_of
+from tests.support.faulty_files import Fault, FaultyFiles, LossyFile, LossyFiles
 
 SHORT_LEASE = 5
 """What `--renew` keeps alive."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coord.wire.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
+from coord._wire.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 
 KINDS = 6
 LARGE_EVERY = 29

@@ -1,4 +1,4 @@
-"""Holds everything, and has a child meanwhile: ``python -m tests.process.forking METHOD FACE ENDPOINT NAMESPACE``.
+"""Holds everything, and has a child meanwhile: ``python -m tests.e2e.support.forking METHOD FACE ENDPOINT NAMESPACE``.
 
 The parent says "whole" if it still has all of it afterwards. The child says by its exit status whether it had none.
 """
@@ -15,13 +15,13 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import coord
-from tests.process.holds import HOLDS, Held
-from tests.process.stage import Stage, play
+from tests.e2e.support.holds import HOLDS, Guard
+from tests.e2e.support.stage import Stage, play
 
 SECONDS = 40  # a process that hangs shows where, and ends
 AT_ONCE = 8.0  # what is not one's own is told at once, however busy the machine is
 
-held: dict[str, Held] = {}
+held: dict[str, Guard] = {}
 """What this process, or the one that it was forked from, holds."""
 
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from tests.process.stage import Stage
+from tests.e2e.support.stage import Stage
 
 
-class Held(NamedTuple):
+class Guard(NamedTuple):
     """Something that is held, or followed: then a forked child that blocks goes on with connections of its own."""
 
     look: Callable[[], Any]
@@ -20,7 +20,7 @@ class Held(NamedTuple):
     followed: bool = False
 
 
-Hold = Callable[[Stage], Awaitable[Held]]
+Hold = Callable[[Stage], Awaitable[Guard]]
 
 HOLDS: dict[str, Hold] = {}
 
@@ -31,62 +31,62 @@ def holds(hold: Hold) -> Hold:
     return hold
 
 
-def _guard(guard: Any) -> Held:
-    return Held(guard.check, guard.release)
+def _guard(guard: Any) -> Guard:
+    return Guard(guard.check, guard.release)
 
 
 # --- locks
 
 
 @holds
-async def lock(stage: Stage) -> Held:
+async def lock(stage: Stage) -> Guard:
     return _guard(await stage.do(stage.client.lock("lock").acquire()))
 
 
 @holds
-async def rlock(stage: Stage) -> Held:
+async def rlock(stage: Stage) -> Guard:
     return _guard(await stage.do(stage.client.rlock("rlock", owner="me").acquire()))
 
 
 @holds
-async def read_lock(stage: Stage) -> Held:
+async def read_lock(stage: Stage) -> Guard:
     return _guard(await stage.do(stage.client.rwlock("read").read().acquire()))
 
 
 @holds
-async def write_lock(stage: Stage) -> Held:
+async def write_lock(stage: Stage) -> Guard:
     return _guard(await stage.do(stage.client.rwlock("write").write().acquire()))
 
 
 @holds
-async def semaphore(stage: Stage) -> Held:
+async def semaphore(stage: Stage) -> Guard:
     return _guard(await stage.do(stage.client.semaphore("semaphore", 2).acquire()))
 
 
 @holds
-async def several_locks(stage: Stage) -> Held:
+async def several_locks(stage: Stage) -> Guard:
     return _guard(await stage.do(stage.client.locks("one", "two").acquire()))
 
 
 @holds
-async def leadership(stage: Stage) -> Held:
+async def leadership(stage: Stage) -> Guard:
     leader = await stage.do(stage.client.election("election").campaign("me"))
-    return Held(leader.check, leader.resign)
+    return Guard(leader.check, leader.resign)
 
 
 # --- jobs
 
 
 @holds
-async def job(stage: Stage) -> Held:
+async def job(stage: Stage) -> Guard:
     queue = stage.client.queue("queue")
     await stage.do(queue.put("x"))
     taken = await stage.do(queue.take())
-    return Held(taken.check, taken.ack)
+    return Guard(taken.check, taken.ack)
 
 
 @holds
-async def once(stage: Stage) -> Held:
+async def once(stage: Stage) -> Guard:
     return _guard((await stage.do(stage.client.once("once").begin())).held)
 
 
@@ -94,68 +94,68 @@ async def once(stage: Stage) -> Held:
 
 
 @holds
-async def registration(stage: Stage) -> Held:
+async def registration(stage: Stage) -> Guard:
     made = await stage.do(stage.client.register("service", "here:1"))
-    return Held(lambda: made.settle(timeout=None), made.close)
+    return Guard(lambda: made.settle(timeout=None), made.close)
 
 
 @holds
-async def membership(stage: Stage) -> Held:
+async def membership(stage: Stage) -> Guard:
     made = await stage.do(stage.client.party("party").join())
-    return Held(lambda: made.settle(timeout=None), made.leave)
+    return Guard(lambda: made.settle(timeout=None), made.leave)
 
 
 @holds
-async def progress(stage: Stage) -> Held:
+async def progress(stage: Stage) -> Guard:
     reporter = await stage.do(stage.client.progress("job").begin())
-    return Held(lambda: reporter.report(1), reporter.finish)
+    return Guard(lambda: reporter.report(1), reporter.finish)
 
 
 @holds
-async def double_barrier(stage: Stage) -> Held:
+async def double_barrier(stage: Stage) -> Guard:
     barrier = stage.client.double_barrier("double", 1)
     await stage.do(barrier.enter())
-    return Held(lambda: None, barrier.leave)
+    return Guard(lambda: None, barrier.leave)
 
 
 # --- what is followed
 
 
 @holds
-async def discovery(stage: Stage) -> Held:
+async def discovery(stage: Stage) -> Guard:
     view = await stage.enter(stage.client.discover("service"))
-    return Held(lambda: view.instances, view.close, followed=True)
+    return Guard(lambda: view.instances, view.close, followed=True)
 
 
 @holds
-async def party(stage: Stage) -> Held:
+async def party(stage: Stage) -> Guard:
     view = await stage.enter(stage.client.party("party"))
-    return Held(lambda: view.members, view.close, followed=True)
+    return Guard(lambda: view.members, view.close, followed=True)
 
 
 @holds
-async def monitor(stage: Stage) -> Held:
+async def monitor(stage: Stage) -> Guard:
     view = await stage.enter(stage.client.monitor("party"))
-    return Held(lambda: view.members, view.close, followed=True)
+    return Guard(lambda: view.members, view.close, followed=True)
 
 
 @holds
-async def config(stage: Stage) -> Held:
+async def config(stage: Stage) -> Guard:
     await stage.do(stage.client.put("config/a", "1"))
     view = await stage.enter(stage.client.config("config/"))
-    return Held(lambda: view.current, view.close, followed=True)
+    return Guard(lambda: view.current, view.close, followed=True)
 
 
 @holds
-async def cache(stage: Stage) -> Held:
+async def cache(stage: Stage) -> Guard:
     view = await stage.enter(stage.client.cache("config/"))
-    return Held(lambda: view.snapshot, view.close, followed=True)
+    return Guard(lambda: view.snapshot, view.close, followed=True)
 
 
 @holds
-async def partitioner(stage: Stage) -> Held:
+async def partitioner(stage: Stage) -> Guard:
     view = await stage.enter(stage.client.partitioner("shards", 4))
     changes = view.changes()
     while len(view.owned) < 4:
         await stage.next(changes)
-    return Held(lambda: [shard.check() for shard in view.owned.values()], view.close)
+    return Guard(lambda: [shard.check() for shard in view.owned.values()], view.close)

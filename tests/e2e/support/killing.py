@@ -14,16 +14,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from coord._wire.statuses import Refused
 from coord.server.machine.apply import StateMachine
 from coord.server.member import commands
 from coord.server.storage.backend import MemoryBackend
 from coord.server.storage.files import RealFiles
 from coord.server.storage.wal import LogReader, list_segments
-from coord.statuses import Refused
-from tests.process.durability_child import digest
-from tests.process.durability_model import Checker, Loss
+from tests.e2e.support.durability_child import digest
+from tests.e2e.support.durability_model import Checker, Loss
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 WRITERS = 4
 START_SECONDS = 30.0
 
@@ -46,7 +46,7 @@ class Child:
 
     def __init__(self, data: Path, options: list[str], environment: dict[str, str]) -> None:
         self.life = Life()
-        command = [sys.executable, "-m", "tests.process.durability_child", "--data-dir", str(data), *options]
+        command = [sys.executable, "-m", "tests.e2e.support.durability_child", "--data-dir", str(data), *options]
         self._process = subprocess.Popen(
             command,
             cwd=ROOT,

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, ExitStack
 from typing import Any, TypeVar
 
 import coord
-from coord.program import run_blocking
+from coord._core.coroutines import run_blocking
 
 T = TypeVar("T")
 

@@ -1,4 +1,4 @@
-"""All waits of one api at once, each in a process: ``python -m tests.process.waiting_child FACE ENDPOINT``.
+"""All waits of one api at once, each in a process: ``python -m tests.e2e.support.waiting_child FACE ENDPOINT``.
 
 When a process does nothing any more, it waits; then it is interrupted. For each one a line is printed: its name, its
 exit status, and what it left.
@@ -12,8 +12,8 @@ import signal
 import sys
 import time
 
-from tests.process.stage import Stage, play
-from tests.process.waits import WAITS
+from tests.e2e.support.stage import Stage, play
+from tests.e2e.support.waits import WAITS
 
 CALM = 0.6  # seconds in which a process that waits uses no processor
 END = 15.0  # an interrupt is answered within a second or two, on a machine that has time

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import coord
-from tests.process.stage import Stage
+from tests.e2e.support.stage import Stage
 
 Prepare = Callable[[coord.Client], object]
 Wait = Callable[[Stage], Awaitable[object]]

@@ -1,4 +1,4 @@
-"""The barrier on a port without network, blocking and asyncio."""
+"""The barrier on a backend without network, blocking and asyncio."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 
 from coord.errors import CallTimeout, OutcomeUnknown, UsageError
 from coord.ops import Delete, Get, Put, Txn
-from coord.recipes.barrier import AsyncBarrier
-from coord.recipes.blocking.barrier import Barrier
-from tests.unit.recipes.direct import Place, Stuck
+from coord.recipes._blocking.barriers.barrier import Barrier
+from coord.recipes.barriers.barrier import AsyncBarrier
+from tests.support.direct_backend import Place, Stuck
 
 KEY = b"coord/barriers/gate"
 

@@ -1,4 +1,4 @@
-"""The cyclic barrier on a port without network, blocking and asyncio."""
+"""The cyclic barrier on a backend without network, blocking and asyncio."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import threading
 
 import pytest
 
+from coord._core.keys import prefix_end
 from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown, UsageError
-from coord.keys import prefix_end
 from coord.ops import Delete, Get, Txn
-from coord.recipes.blocking.cyclic_barrier import CyclicBarrier
-from coord.recipes.cyclic_barrier import AsyncCyclicBarrier
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._blocking.barriers.cyclic_barrier import CyclicBarrier
+from coord.recipes.barriers.cyclic_barrier import AsyncCyclicBarrier
+from tests.support.direct_backend import DirectBackend, Place
 
 STEP = b"coord/cyclic-barriers/step/"
 ROUND = STEP + b"round"
@@ -35,7 +35,7 @@ def another_died(place: Place) -> None:
 def test_meets_and_meets_again() -> None:
     place = Place()
     first, second = CyclicBarrier(place.client(), "step", 2), CyclicBarrier(place.client(), "step", 2)
-    client: DirectPort = first._client  # type: ignore[assignment]  # it is its own client
+    client: DirectBackend = first._client  # type: ignore[assignment]  # it is its own client
     indexes: list[int] = []
     for turn in range(2):
         client.while_waiting.append(lambda: indexes.append(second.wait(timeout=0)))

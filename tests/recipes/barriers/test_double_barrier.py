@@ -1,4 +1,4 @@
-"""The double barrier on a port without network, blocking and asyncio."""
+"""The double barrier on a backend without network, blocking and asyncio."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 
 from coord.errors import CallTimeout, LeaseLost, NotOwner, UsageError
 from coord.ops import Delete, Get, Txn
-from coord.recipes.blocking.double_barrier import DoubleBarrier
-from coord.recipes.double_barrier import AsyncDoubleBarrier
-from tests.unit.recipes.direct import Place, Stuck
+from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
+from coord.recipes.barriers.double_barrier import AsyncDoubleBarrier
+from tests.support.direct_backend import Place, Stuck
 
 PLACES = b"coord/double-barriers/round/"
 

@@ -1,4 +1,4 @@
-"""The latch on a port without network, blocking and asyncio."""
+"""The latch on a backend without network, blocking and asyncio."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 
 from coord.errors import CallTimeout, OutcomeUnknown, UsageError
 from coord.ops import Get, Txn
-from coord.recipes.blocking.latch import Latch
-from coord.recipes.latch import AsyncLatch
-from tests.unit.recipes.direct import DirectPort, Place, Stuck
+from coord.recipes._blocking.barriers.latch import Latch
+from coord.recipes.barriers.latch import AsyncLatch
+from tests.support.direct_backend import DirectBackend, Place, Stuck
 
 NUMBER = b"coord/latches/ready/count"
 DONE = b"coord/latches/ready/done"
@@ -66,7 +66,7 @@ def test_another_initial_count_is_refused() -> None:
     assert stored(place) == [NUMBER]
 
 
-def loses_answers(client: DirectPort, place: Place, done: list[bool]) -> None:
+def loses_answers(client: DirectBackend, place: Place, done: list[bool]) -> None:
     """Lose the answers to the next claims. `done` tells for each whether it is applied."""
     plain = client._commit
 

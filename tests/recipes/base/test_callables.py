@@ -15,8 +15,8 @@ import pytest
 
 import coord
 from coord.errors import UsageError
-from coord.recipes._common import ended_itself
-from tests.any_client import KINDS, any_client
+from coord.recipes._base.failures import ended_itself
+from tests.support.any_client import KINDS, any_client
 
 
 async def work(*_: object) -> None:

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 import coord
-from coord.recipes.blocking.election import Election
-from coord.recipes.blocking.lock import Lock
-from coord.recipes.blocking.queue import Queue
-from coord.recipes.blocking.rwlock import RWLock
-from coord.recipes.blocking.semaphore import Semaphore
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._blocking.election import Election
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.rwlock import RWLock
+from coord.recipes._blocking.locks.semaphore import Semaphore
+from coord.recipes._blocking.queue.queue import Queue
+from tests.support.direct_backend import DirectBackend, Place
 
 
 def worked(client: Any) -> Queue:
@@ -46,13 +46,13 @@ def test_calls_take_as_long_as_their_client_was_told(
     client.timeout = limit
     call = CALLS[name](client)
     asked: list[float | None] = []
-    begin = DirectPort._begin
+    begin = DirectBackend._begin
 
-    def begun(port: DirectPort, request: Any, deadline: float | None) -> None:
-        asked.append(None if deadline is None else deadline - port.now())
-        begin(port, request, deadline)
+    def begun(backend: DirectBackend, request: Any, deadline: float | None) -> None:
+        asked.append(None if deadline is None else deadline - backend.now())
+        begin(backend, request, deadline)
 
-    monkeypatch.setattr(DirectPort, "_begin", begun)
+    monkeypatch.setattr(DirectBackend, "_begin", begun)
     kept = call()  # a guard that nobody keeps is warned of
     del kept
     # One request of those that are made again takes 5 seconds at most, whoever waits for ever.
@@ -60,11 +60,11 @@ def test_calls_take_as_long_as_their_client_was_told(
     assert all(each == limit or (limit is None and each == 5) for each in asked)
 
 
-def test_ports_know_it() -> None:
+def test_backends_know_it() -> None:
     async def program() -> float | None:
         async with coord.aio.connect("http://127.0.0.1:1", timeout=3) as client:
-            return client.port.timeout
+            return client._backend.timeout
 
     with coord.connect("http://127.0.0.1:1", timeout=None) as client:
-        assert client.port.timeout is None
+        assert client._backend.timeout is None
     assert asyncio.run(program()) == 3

@@ -9,18 +9,18 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import KeyValue
 from coord.errors import UsageError
-from coord.model import KeyValue
-from coord.recipes import _queue_keys as names
-from coord.recipes import _queue_programs as putting
-from coord.recipes import progress as part
-from coord.recipes import progress as status
-from coord.recipes._config_model import json_or_text
-from coord.recipes._config_sources import ChangeMetadata, is_written_by, parse_entry, parse_rollout
-from coord.recipes._wait_queue import parse_owner
-from coord.recipes.once import parse_run
-from coord.recipes.party import parse_member
-from coord.recipes.register import parse_instance
+from coord.recipes._base.wait_queue import parse_owner
+from coord.recipes.config.schema import json_or_text
+from coord.recipes.config.sources import ChangeMetadata, is_written_by, parse_entry, parse_rollout
+from coord.recipes.jobs import progress as part
+from coord.recipes.jobs import progress as status
+from coord.recipes.jobs.once import parse_run
+from coord.recipes.membership.party import parse_member
+from coord.recipes.queue import operations as putting
+from coord.recipes.queue import storage as names
+from coord.recipes.registry.register import parse_instance
 
 QUEUE = names.QueueKeys("q")
 JOB = part.ProgressKeys("job")

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import LeaseState
 from coord.errors import LeaseLost, LockLost, NotOwner, UsageError
-from coord.model import LeaseState
 from coord.ops import Get, value
-from coord.recipes._guard import Held
-from coord.recipes.blocking.lock import Lock
-from tests.unit.recipes.direct import Place
-from tests.waiting import in_thread, until
+from coord.recipes._base.guard import Guard
+from coord.recipes._blocking.locks.lock import Lock
+from tests.support.direct_backend import Place
+from tests.support.waiting import in_thread, until
 
 
 def keys(place: Place, name: bytes = b"stock") -> list[bytes]:
@@ -79,11 +79,11 @@ def test_of_two_threads_that_give_it_back_at_once_one_does(monkeypatch: pytest.M
     held = Lock(Place().client(), "stock").acquire()
     second: list[bool] = []
 
-    def meanwhile(_guard: Held) -> None:
+    def meanwhile(_guard: Guard) -> None:
         monkeypatch.undo()
         second.append(in_thread(held.release)())
 
-    monkeypatch.setattr(Held, "_tell_release", meanwhile)
+    monkeypatch.setattr(Guard, "_tell_release", meanwhile)
     assert held.release() is True
     assert second == [False]
 
@@ -92,10 +92,10 @@ def test_an_interrupt_while_its_end_is_told_does_not_keep_it(monkeypatch: pytest
     place = Place()
     held = Lock(place.client(), "stock").acquire()
 
-    def interrupted(_guard: Held) -> None:
+    def interrupted(_guard: Guard) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(Held, "_tell_release", interrupted)
+    monkeypatch.setattr(Guard, "_tell_release", interrupted)
     with pytest.raises(KeyboardInterrupt):
         held.release()
     assert keys(place) == []
@@ -104,13 +104,13 @@ def test_an_interrupt_while_its_end_is_told_does_not_keep_it(monkeypatch: pytest
 def test_what_another_thread_gives_back_at_the_end_of_the_block_is_no_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     held = Lock(Place().client(), "stock").acquire()
 
-    def meanwhile(guard: Held) -> LeaseState:
+    def meanwhile(guard: Guard) -> LeaseState:
         monkeypatch.undo()
         in_thread(guard.release)()
         return guard.state
 
     with held:
-        monkeypatch.setattr(Held, "state", property(meanwhile))
+        monkeypatch.setattr(Guard, "state", property(meanwhile))
     assert held.cause == "withdrawn"
 
 
@@ -119,7 +119,7 @@ def test_loss_is_an_event_and_a_callback() -> None:
     told = threading.Event()
     seen: list[Any] = []
 
-    def on_lost(guard: Held) -> None:
+    def on_lost(guard: Guard) -> None:
         seen.append((guard, threading.current_thread().name))
         told.set()
 

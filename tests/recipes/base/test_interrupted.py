@@ -18,14 +18,14 @@ from typing import Any
 
 import pytest
 
-from coord.client.background import AsyncPrograms
+from coord._api.aio_methods import AsyncRecipes
+from coord._api.methods import Recipes
+from coord._client.background import AsyncPrograms
+from coord._core.coroutines import run_blocking
 from coord.errors import ClosedError
 from coord.ops import Get
-from coord.program import run_blocking
-from coord.recipes import AsyncRecipes
-from coord.recipes.blocking import Recipes
-from tests.unit.recipes import direct
-from tests.unit.recipes.direct import DirectPort, Place
+from tests.support import direct_backend as direct
+from tests.support.direct_backend import DirectBackend, Place
 
 RECIPES: dict[str, Callable[[Any], Any]] = {
     "register": lambda client: client.register("orders", "a:1"),
@@ -101,7 +101,7 @@ class Handler:
             raise Raised  # which also ends the profiling
 
 
-class Client(DirectPort, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
+class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
     """Its background programs run when the test says so."""
 
     def __init__(self, place: Place) -> None:
@@ -110,7 +110,7 @@ class Client(DirectPort, Recipes):  # pyright: ignore[reportIncompatibleVariable
         self.programs: list[Any] = []
         self.stopped: list[Any] = []
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         self.programs.append(program)
         return self
 
@@ -152,7 +152,7 @@ def test_a_signal_handler_raises(recipe: str) -> None:
 # --- cancellations
 
 
-class AsyncClient(DirectPort, AsyncRecipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # as above
+class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # as above
     """Every request and every wait gives way to the event loop, so that the task can be cancelled there."""
 
     def __init__(self, place: Place) -> None:
@@ -160,7 +160,7 @@ class AsyncClient(DirectPort, AsyncRecipes):  # pyright: ignore[reportIncompatib
         place.clients.append(self)
         self.programs = AsyncPrograms(self)
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         return self.programs.start(program, name=name)
 
     async def range(self, request: Any, *, deadline: float | None) -> Any:

@@ -11,9 +11,9 @@ from typing import Literal
 import pytest
 
 import coord
+from coord._core.model import KeyValue
 from coord.errors import UsageError
-from coord.model import KeyValue
-from coord.recipes._keys import is_contender
+from coord.recipes._base.keys import is_contender
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "layout.md"
 LEASE = 0x3DD7A1F72B64ED0A

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
 from coord.errors import ClosedError
-from coord.program import run_blocking
-from coord.recipes._live_view import FollowTask
+from coord.recipes._base.live_view import FollowTask
 
 
 class Follower:
@@ -21,7 +21,7 @@ class Follower:
     def __init__(self) -> None:
         self.then: Callable[[], object] = str
 
-    def move(self, port: Any) -> None:
+    def move(self, backend: Any) -> None:
         """There is only one."""
 
     async def next(self, deadline: float | None) -> list[None]:
@@ -37,8 +37,8 @@ def test_closing_is_no_failure() -> None:
     follower = Follower()
     following = FollowTask(follower)
     follower.then = following.close
-    port: Any = None
-    run_blocking(following.run(port))
+    backend: Any = None
+    run_blocking(following.run(backend))
     with pytest.raises(ClosedError):
         following.check()
 
@@ -53,18 +53,18 @@ def test_closing_during_a_step_lets_the_follower_clean_up() -> None:
         nonlocal calls
         calls += 1
         if calls > 1:
-            raise ClosedError("the port was stopped")
+            raise ClosedError("the backend was stopped")
         following.close()
         return []
 
     follower.next = answered  # type: ignore[method-assign,assignment]  # the answer comes after all
-    port: Any = None
-    run_blocking(following.run(port))
+    backend: Any = None
+    run_blocking(following.run(backend))
     assert calls == 2
 
 
 def test_a_watch_closed_by_others_is_a_failure() -> None:
     following = FollowTask(Follower())
-    port: Any = None
+    backend: Any = None
     with pytest.raises(ClosedError):
-        run_blocking(following.run(port))
+        run_blocking(following.run(backend))

@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from coord.recipes._wait_queue import Owner, describe_caller, parse_owner
+from coord.recipes._base.wait_queue import Owner, describe_caller, parse_owner
 
 
 class Client:

@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-from coord.client.port import CLEANUP_SECONDS
+from coord._client.backend import CLEANUP_SECONDS
 from coord.errors import LeadershipLost, LockLost, OutcomeUnknown
 from coord.ops import Delete, Txn
-from coord.recipes._guard import GuardBase
-from coord.recipes.blocking.election import Election, Leadership
-from coord.recipes.blocking.lock import Lock
-from coord.recipes.blocking.locks import Locks
-from coord.recipes.blocking.rlock import RLock
-from coord.recipes.blocking.semaphore import Semaphore
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._base.guard import GuardBase
+from coord.recipes._blocking.election import Election, Leadership
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.multi import Locks
+from coord.recipes._blocking.locks.rlock import RLock
+from coord.recipes._blocking.locks.semaphore import Semaphore
+from tests.support.direct_backend import DirectBackend, Place
 
 
 def keys(place: Place) -> list[bytes]:
@@ -179,6 +179,6 @@ def test_what_another_thread_gives_back_meanwhile_is_no_loss(monkeypatch: pytest
     assert held.cause == "withdrawn"
 
 
-def programs(client: DirectPort) -> Any:
+def programs(client: DirectBackend) -> Any:
     """It has what an election wants of a client."""
     return client

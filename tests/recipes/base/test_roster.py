@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
+from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, ClosedError, HistoryLost, PermissionDenied, Unavailable, UsageError
-from coord.model import Event, EventKind, KeyValue
 from coord.ops import Delete, Put, Txn
-from coord.program import run_blocking
-from coord.recipes._roster import ChangeKind
-from coord.recipes.discover import NO_INSTANCES, Change, InstanceFollower, PanicMode, Roster, Seen, differences
-from coord.recipes.register import Instance, new_instance, parse_instance, service_prefix
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._base.roster import ChangeKind
+from coord.recipes.registry.discover import NO_INSTANCES, Change, InstanceFollower, PanicMode, Roster, Seen, differences
+from coord.recipes.registry.register import Instance, new_instance, parse_instance, service_prefix
+from tests.support.direct_backend import DirectBackend, Place
 
 JOINED, UPDATED, LEFT = ChangeKind.JOINED, ChangeKind.UPDATED, ChangeKind.LEFT
 
@@ -26,12 +26,12 @@ def stored(instance: Instance, revision: int, value: bytes | None = None) -> Key
     return KeyValue(instance.key, data, create_revision=revision, mod_revision=revision)
 
 
-def put(instance: Instance, revision: int, value: bytes | None = None) -> Event:
-    return Event(EventKind.PUT, stored(instance, revision, value))
+def put(instance: Instance, revision: int, value: bytes | None = None) -> WatchEvent:
+    return WatchEvent(EventKind.PUT, stored(instance, revision, value))
 
 
-def gone(instance: Instance, revision: int) -> Event:
-    return Event(EventKind.DELETE, KeyValue(instance.key, mod_revision=revision))
+def gone(instance: Instance, revision: int) -> WatchEvent:
+    return WatchEvent(EventKind.DELETE, KeyValue(instance.key, mod_revision=revision))
 
 
 def told(changes: list[Change]) -> list[tuple[ChangeKind, str]]:
@@ -93,7 +93,7 @@ def test_random_ids_are_unique() -> None:
         (lambda: new_instance("s", "x", weight=1.5), "must be an integer"),  # type: ignore[arg-type]  # the mistake
         (lambda: new_instance("s", "x", weight=True), "must be an integer"),
         (lambda: new_instance("s", "x", zone=None), "zone is text"),  # type: ignore[arg-type]  # the mistake
-        (lambda: new_instance("s", "x", metadata={"port": 80}), "metadata must map text to text"),  # type: ignore[dict-item]  # the mistake
+        (lambda: new_instance("s", "x", metadata={"backend": 80}), "metadata must map text to text"),  # type: ignore[dict-item]  # the mistake
         (lambda: new_instance("s", "x", metadata=["a"]), "metadata must map"),  # type: ignore[arg-type]  # the mistake
         (lambda: new_instance("s", "x", id="a/b"), "an id has"),
         (lambda: new_instance("s", "x", id=""), "an id has"),
@@ -208,7 +208,7 @@ def test_an_invalid_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None
     roster = Roster()
     stranger = KeyValue(b"coord/services/s/!", b"?")
     roster.replace([stranger, stored(A, 2)], 2)
-    roster.apply([Event(EventKind.PUT, stranger)], 3)
+    roster.apply([WatchEvent(EventKind.PUT, stranger)], 3)
     roster.replace([stranger], 4)
     assert [record.getMessage() for record in caplog.records] == [
         "ignoring key b'coord/services/s/!': it is below the key of a service, but holds no instance"
@@ -234,7 +234,7 @@ def leave(place: Place, instance: Instance) -> None:
     place.server.txn(Txn(then=(Delete(instance.key),)))
 
 
-def following(place: Place) -> tuple[DirectPort, InstanceFollower]:
+def following(place: Place) -> tuple[DirectBackend, InstanceFollower]:
     client = place.client()
     return client, InstanceFollower(client, "s")
 

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord.model import Event, EventKind, KeyValue
-from coord.recipes._roster import ChangeKind
-from coord.recipes.discover import NO_INSTANCES, Change, Look, Roster, Seen, differences
-from coord.recipes.register import new_instance, parse_instance
+from coord._core.model import EventKind, KeyValue, WatchEvent
+from coord.recipes._base.roster import ChangeKind
+from coord.recipes.registry.discover import NO_INSTANCES, Change, Look, Roster, Seen, differences
+from coord.recipes.registry.register import new_instance, parse_instance
 
 NAMES = "abcd"
 
@@ -26,10 +26,10 @@ def item(name: str, says: int, revision: int) -> KeyValue:
     return KeyValue(made.key, made.encode(), create_revision=revision, mod_revision=revision)
 
 
-def event(name: str, says: int | None, revision: int) -> Event:
+def event(name: str, says: int | None, revision: int) -> WatchEvent:
     if says is None:
-        return Event(EventKind.DELETE, KeyValue(item(name, 0, 0).key, mod_revision=revision))
-    return Event(EventKind.PUT, item(name, says, revision))
+        return WatchEvent(EventKind.DELETE, KeyValue(item(name, 0, 0).key, mod_revision=revision))
+    return WatchEvent(EventKind.PUT, item(name, says, revision))
 
 
 def whole(before: Seen, after: Seen) -> list[Change]:

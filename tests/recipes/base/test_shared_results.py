@@ -10,7 +10,7 @@ import pytest
 
 @dataclasses.dataclass(frozen=True)
 class Limits:
-    ports: list[int]
+    backends: list[int]
 
 
 class Settings(pydantic.BaseModel):
@@ -33,7 +33,7 @@ def test_shared_results_are_read_only(coord_client: Any) -> None:
             membership.member.metadata,
             config.current.tags,
             config.current.limits,
-            config.current.limits["a"].ports,
+            config.current.limits["a"].backends,
             config.staged.labels,
             config.staged.fields,
         ]

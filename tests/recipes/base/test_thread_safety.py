@@ -15,22 +15,22 @@ from typing import Any
 import pytest
 
 import coord
+from coord._core.model import LeaseState
 from coord.errors import ClosedError
-from coord.model import LeaseState
-from coord.recipes import _live_view as live
-from coord.recipes import _queue_programs as putting
 from coord.recipes import cache, election
 from coord.recipes import counter as number
-from coord.recipes import lock as taking
 from coord.recipes import rate_limit as bucket
-from coord.recipes.blocking.counter import Counter
-from coord.recipes.blocking.election import Election
-from coord.recipes.blocking.queue import Queue
-from coord.recipes.blocking.rate_limit import RateLimit
-from coord.recipes.blocking.rlock import RLock
-from coord.recipes.blocking.semaphore import Permit, Semaphore
-from tests.unit.client.interrupts import HANG_SECONDS, Interrupt, Work, everywhere
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._base import live_view as live
+from coord.recipes._blocking.counter import Counter
+from coord.recipes._blocking.election import Election
+from coord.recipes._blocking.locks.rlock import RLock
+from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
+from coord.recipes._blocking.queue.queue import Queue
+from coord.recipes._blocking.rate_limit import RateLimit
+from coord.recipes.locks import lock as taking
+from coord.recipes.queue import operations as putting
+from tests.client.interrupts import HANG_SECONDS, Interrupt, Work, everywhere
+from tests.support.direct_backend import DirectBackend, Place
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def at_each_switch(
 class Halfway:
     """Has the other thread do `work`, but stop before its request until this one is about to make its own."""
 
-    def __init__(self, client: DirectPort, other: ThreadPoolExecutor, work: Work) -> None:
+    def __init__(self, client: DirectBackend, other: ThreadPoolExecutor, work: Work) -> None:
         self._other = other
         self._work = work
         self._plain = client._commit
@@ -79,7 +79,7 @@ class Halfway:
 
 
 def at_each_switch_halfway(
-    other: ThreadPoolExecutor, modules: tuple[ModuleType, ...], make: Callable[[DirectPort], Work]
+    other: ThreadPoolExecutor, modules: tuple[ModuleType, ...], make: Callable[[DirectBackend], Work]
 ) -> Iterator[int]:
     """The work that `make` returns, done once, and then in both threads; yields how often it was done."""
     for interrupt in everywhere(*modules):

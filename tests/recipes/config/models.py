@@ -14,8 +14,8 @@ from uuid import UUID
 import pydantic
 from typing_extensions import TypedDict
 
-from coord.recipes._config_model import schema_of
-from coord.recipes._config_sources import Layer, Layers
+from coord.recipes.config.schema import schema_of
+from coord.recipes.config.sources import Layer, Layers
 
 Port = NewType("Port", int)
 

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout
 from coord.ops import Get
-from coord.program import run_blocking
-from coord.recipes._config_sources import Change, KeyRanges, key_ranges_of
-from coord.recipes.blocking.config import Config
-from tests.unit.recipes.direct import DirectPort
-from tests.unit.recipes.direct import Place as Server
+from coord.recipes._blocking.config.config import Config
+from coord.recipes.config.sources import Change, KeyRanges, key_ranges_of
+from tests.support.direct_backend import DirectBackend
+from tests.support.direct_backend import Place as Server
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class Settings:
             raise ValueError("level is too large")
 
 
-class Client(DirectPort):
+class Client(DirectBackend):
     """A client that does not run its background programs. The test runs their steps."""
 
     timeout = 5.0
@@ -36,7 +36,7 @@ class Client(DirectPort):
         super().__init__(server, number)
         self.programs: list[Callable[..., Any]] = []
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         self.programs.append(program)
         return self
 
@@ -68,11 +68,11 @@ def key_ranges() -> KeyRanges:
 def catch_up(opened: Config[Any], deadline: float = 1.0) -> list[Change[Any]]:
     """Let the follower receive the next events; returns the changes."""
     following: Any = opened._following
-    following.follower.move(opened._client.port)
+    following.follower.move(opened._client._backend)
     changes: list[Change[Any]] = []
     try:
         while not changes:
-            changes = run_blocking(following.follower.next(opened._client.port.now() + deadline))
+            changes = run_blocking(following.follower.next(opened._client._backend.now() + deadline))
     except CallTimeout:
         return []
     following.tell()

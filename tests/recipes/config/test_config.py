@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 
 import coord
+from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, ClosedError, ConfigInvalid, RequestRefused, Unavailable, UsageError
-from coord.program import run_blocking
-from coord.recipes._config_model import schema_of
-from coord.recipes._config_sources import Change, ConfigFollower, Layers, PendingChange, Process
-from coord.recipes.config import AsyncConfig
-from tests.unit.recipes.direct import Place as Server
-from tests.unit.recipes.stepped import Client, Settings, catch_up, config, key_ranges, stored
+from coord.recipes.config.config import AsyncConfig
+from coord.recipes.config.schema import schema_of
+from coord.recipes.config.sources import Change, ConfigFollower, Layers, PendingChange, Process
+from tests.recipes.config.stepped import Client, Settings, catch_up, config, key_ranges, stored
+from tests.support.direct_backend import Place as Server
 
 
 @pytest.fixture
@@ -241,7 +241,7 @@ class Flaky:
 
 
 def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.recipes._config_sources.FIRST_RETRY_SECONDS", 0.001)
+    monkeypatch.setattr("coord.recipes.config.sources.FIRST_RETRY_SECONDS", 0.001)
     told = Flaky(3)
     with coord.connect("memory://") as client, client.config("app", on_change=told) as opened:
         opened.update(level="debug")
@@ -250,7 +250,7 @@ def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_callback_that_fails_is_called_again_on_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.recipes._config_sources.FIRST_RETRY_SECONDS", 0.001)
+    monkeypatch.setattr("coord.recipes.config.sources.FIRST_RETRY_SECONDS", 0.001)
     told = Flaky(3)
 
     async def main() -> None:

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import DEFAULT
 from coord.errors import ConfigInvalid, UsageError
-from coord.model import DEFAULT
-from coord.recipes._config_model import schema_of
-from coord.recipes._config_sources import Layer, read_defaults, read_environment, read_file
-from coord.recipes._config_update import apply_changes, requested_values
-from tests.unit.recipes.config_models import Db, Everything, Model, Port, PydanticDb, layers
+from coord.recipes.config.schema import schema_of
+from coord.recipes.config.sources import Layer, read_defaults, read_environment, read_file
+from coord.recipes.config.update import apply_changes, requested_values
+from tests.recipes.config.models import Db, Everything, Model, Port, PydanticDb, layers
 
 # --- changes
 

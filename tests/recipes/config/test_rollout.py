@@ -8,9 +8,11 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import DEFAULT
 from coord.errors import ConfigConflict, ConfigInvalid, UsageError
-from coord.model import DEFAULT
-from coord.recipes._config_sources import (
+from coord.recipes._blocking.config.config import Config
+from coord.recipes.config.config import AsyncConfig
+from coord.recipes.config.sources import (
     ROLLOUT_PATH,
     Process,
     Rollout,
@@ -19,11 +21,9 @@ from coord.recipes._config_sources import (
     this_process,
     visible_texts,
 )
-from coord.recipes.blocking.config import Config
-from coord.recipes.config import AsyncConfig
-from tests.unit.recipes.direct import DirectPort
-from tests.unit.recipes.direct import Place as Server
-from tests.unit.recipes.stepped import Client, Settings, catch_up, config, stored
+from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
+from tests.support.direct_backend import DirectBackend
+from tests.support.direct_backend import Place as Server
 
 
 @pytest.fixture
@@ -289,7 +289,7 @@ def test_a_record_is_staged_field_by_field() -> None:
 
 def test_asyncio(server: Server) -> None:
     async def program() -> None:
-        port: Any = DirectPort(server, 9)
+        port: Any = DirectBackend(server, 9)
         opened: AsyncConfig[Any] = AsyncConfig(port, "/app", Settings, id="m", labels={"a": "b"})
         assert (await opened.rollout({"level": 2}, labels={"a": "b"})).new == Settings(2)
         assert (await opened.rollout(percent=0)).new == Settings(0)

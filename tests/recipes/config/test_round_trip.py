@@ -17,9 +17,9 @@ from pydantic_settings import BaseSettings
 import coord
 from coord.errors import ConfigInvalid, UsageError
 from coord.integrations.pydantic_settings import live
-from tests.unit.recipes.config_models import Colour, Db, Level, PydanticDb
-from tests.unit.recipes.direct import Place
-from tests.unit.recipes.stepped import Client, config, stored
+from tests.recipes.config.models import Colour, Db, Level, PydanticDb
+from tests.recipes.config.stepped import Client, config, stored
+from tests.support.direct_backend import Place
 
 TEXT = st.text() | st.sampled_from(["5", "true", '"x"', "[]", "1e999", " 1"])
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)

@@ -16,9 +16,9 @@ import pydantic
 import pytest
 
 from coord.errors import ConfigInvalid, UsageError
-from coord.recipes._config_model import UNTYPED, Leaf, decode, encode, find_field, freeze, nest, schema_of
-from coord.recipes._config_update import apply_changes, requested_values
-from tests.unit.recipes.config_models import (
+from coord.recipes.config.schema import UNTYPED, Leaf, decode, encode, find_field, freeze, nest, schema_of
+from coord.recipes.config.update import apply_changes, requested_values
+from tests.recipes.config.models import (
     Colour,
     Db,
     Everything,

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
+from coord._core.model import DEFAULT, KeyValue
 from coord.errors import (
     CallTimeout,
     ConfigConflict,
@@ -18,15 +20,13 @@ from coord.errors import (
     Unavailable,
     UsageError,
 )
-from coord.model import DEFAULT, KeyValue
 from coord.ops import Delete, Put, Txn
-from coord.program import run_blocking
-from coord.recipes._config_sources import Change, ChangeMetadata, parse_entry
-from coord.recipes._config_update import MAX_OPERATIONS, Update, group_operations, read_history
-from coord.recipes.blocking.config import Config
-from coord.recipes.blocking.lock import Lock
-from tests.unit.recipes.direct import Place as Server
-from tests.unit.recipes.stepped import Client, Settings, catch_up, config, key_ranges, stored
+from coord.recipes._blocking.config.config import Config
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes.config.sources import Change, ChangeMetadata, parse_entry
+from coord.recipes.config.update import MAX_OPERATIONS, Update, group_operations, read_history
+from tests.recipes.config.stepped import Client, Settings, catch_up, config, key_ranges, stored
+from tests.support.direct_backend import Place as Server
 
 
 @pytest.fixture

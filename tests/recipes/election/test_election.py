@@ -1,4 +1,4 @@
-"""The blocking election on a port without network."""
+"""The blocking election on a backend without network."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
+from coord._core.model import LeaseState
 from coord.errors import HistoryLost, LeadershipLost, LockTimeout, NotOwner, PermissionDenied, SpaceExceeded, UsageError
-from coord.model import LeaseState
 from coord.ops import Delete, Put, Txn
-from coord.program import run_blocking
-from coord.recipes.blocking.election import Election, Leadership
-from coord.recipes.blocking.lock import Lock
+from coord.recipes._blocking.election import Election, Leadership
+from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes.election import Candidacy, Report
-from tests.unit.recipes.direct import DirectPort, Place, Stuck
+from tests.support.direct_backend import DirectBackend, Place, Stuck
 
 
-class Client(DirectPort):
+class Client(DirectBackend):
     """A client whose background programs are run at once."""
 
     timeout: float | None = 5.0
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         raise AssertionError(name)
 
 
@@ -369,10 +369,10 @@ def test_an_unrelated_not_owner_error_is_not_taken_for_a_loss() -> None:
         job()
 
 
-class Inline(DirectPort):
+class Inline(DirectBackend):
     """Background programs run to their end at once."""
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         run_blocking(program(self))
         return self
 

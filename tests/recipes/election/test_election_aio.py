@@ -1,4 +1,4 @@
-"""The asyncio election on a port without network."""
+"""The asyncio election on a backend without network."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from typing import Any
 
 import pytest
 
-from coord.client.background import AsyncPrograms
+from coord._client.background import AsyncPrograms
 from coord.errors import LeadershipLost
 from coord.ops import Delete, Txn
 from coord.recipes.election import AsyncElection, AsyncLeadership, Report
-from tests.unit.recipes.direct import DirectPort, Place
-from tests.unit.recipes.test_election import OtherCandidate, keys
-from tests.unit.recipes.test_lock_aio import lose_from_a_thread, run, turns
+from tests.recipes.election.test_election import OtherCandidate, keys
+from tests.recipes.locks.test_lock_aio import lose_from_a_thread, run, turns
+from tests.support.direct_backend import DirectBackend, Place
 
 
-class Client(DirectPort):
+class Client(DirectBackend):
     """A client with programs in tasks."""
 
     timeout: float | None = 5.0
     programs: AsyncPrograms | None = None
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         self.programs = self.programs or AsyncPrograms(self)
         return self.programs.start(program, name=name)
 

@@ -1,4 +1,4 @@
-"""Transfers of leadership, on a port without network."""
+"""Transfers of leadership, on a backend without network."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import LeaseState
 from coord.errors import (
     CallTimeout,
     LeadershipLost,
@@ -15,12 +16,11 @@ from coord.errors import (
     PermissionDenied,
     Unavailable,
 )
-from coord.model import LeaseState
 from coord.ops import Delete, Put, Txn
 from coord.recipes import election as election_module
-from coord.recipes.blocking.election import Election
-from tests.unit.recipes.direct import Place
-from tests.unit.recipes.test_election import Client, OtherCandidate, client_of, keys
+from coord.recipes._blocking.election import Election
+from tests.recipes.election.test_election import Client, OtherCandidate, client_of, keys
+from tests.support.direct_backend import Place
 
 
 @pytest.mark.parametrize("by", ["key", "id", "value", "candidate"])

@@ -1,4 +1,4 @@
-"""Periodic jobs: schedules, and the blocking and asyncio classes on a port without network."""
+"""Periodic jobs: schedules, and the blocking and asyncio classes on a backend without network."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import coord
+from coord._core.coroutines import run_blocking
+from coord._core.durations import LONGEST, seconds
 from coord.errors import CoordError, HistoryLost, SpaceExceeded, UsageError
 from coord.ops import Delete, Get, Put, Txn
-from coord.program import run_blocking
-from coord.recipes import every as every_module
-from coord.recipes._common import LONGEST, period
-from coord.recipes._guard import Held
-from coord.recipes.blocking.every import Every
-from coord.recipes.every import MIN_GRACE, AsyncEvery, Cron, Interval, JobOptions, PeriodicJob
-from coord.recipes.once import Outcome, Run
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._base.guard import Guard
+from coord.recipes._blocking.jobs.every import Every
+from coord.recipes.jobs import every as every_module
+from coord.recipes.jobs.every import MIN_GRACE, AsyncEvery, Cron, Interval, JobOptions, PeriodicJob
+from coord.recipes.jobs.once import Outcome, Run
+from tests.support.direct_backend import DirectBackend, Place
 
 RUNS = b"coord/every/cleanup/runs/"
 
@@ -52,7 +52,7 @@ def fails() -> None:
     raise ValueError("no")
 
 
-def every(client: DirectPort, **changes: object) -> Every:
+def every(client: DirectBackend, **changes: object) -> Every:
     return Every(client, 0.01, name="cleanup", **changes)  # type: ignore[arg-type]  # as the test says
 
 
@@ -115,14 +115,14 @@ def test_a_cron_job_is_run_once_each_night(day: str, hours: tuple[float, ...], m
     def lead(nights: int) -> None:
         client = place.client()
 
-        async def body(held: Held, run: Run) -> Run:
+        async def body(held: Guard, run: Run) -> Run:
             runs.append((run.due - berlin(f"{day} 02:30").timestamp()) / 3600)
             if len(runs) == nights:
                 raise Enough
             return run.done(run.due, None)
 
         async def program() -> None:
-            job = PeriodicJob(client, options, lambda: start + client.now(), partial(Held, client, "report"))
+            job = PeriodicJob(client, options, lambda: start + client.now(), partial(Guard, client, "report"))
             with await job.take(b"{}") as held:
                 await job.lead(held, b"{}", body)
 
@@ -154,22 +154,22 @@ def test_invalid_schedules(wrong: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("written", "seconds"),
+    ("written", "expected"),
     [("5m", 300), ("1h30m", 5400), ("250ms", 0.25), ("1d", 86400), ("1.5s", 1.5), (7, 7), (timedelta(hours=1), 3600)],
 )
-def test_durations_as_text(written: str | float | timedelta, seconds: float) -> None:
-    assert period(written, "every") == pytest.approx(seconds)
+def test_durations_as_text(written: str | float | timedelta, expected: float) -> None:
+    assert seconds(written, "every") == pytest.approx(expected)
 
 
 @pytest.mark.parametrize("written", ["", "5", "m", "5 m", "-5m", "5m!", "1h30", -1, True, None])
 def test_invalid_durations(written: object) -> None:
     with pytest.raises(UsageError, match="every"):
-        period(written, "every")  # type: ignore[arg-type]  # that is the point
+        seconds(written, "every")  # type: ignore[arg-type]  # that is the point
 
 
 @pytest.mark.parametrize("endless", [float("inf"), 10**400, timedelta.max, "9" * 400 + "d"])
 def test_longer_durations_are_reduced_to_the_longest(endless: Any) -> None:
-    assert period(endless, "every") == LONGEST
+    assert seconds(endless, "every") == LONGEST
     assert repr(Every(Place().client(), endless, name="x", offset=endless, grace=endless))
 
 
@@ -258,7 +258,7 @@ def test_a_clock_that_was_ahead_when_leadership_began(monkeypatch: pytest.Monkey
         next(looks)
         return 1e9 + sum(ahead) + place.clock.now()
 
-    monkeypatch.setattr("coord.recipes.every.time", SimpleNamespace(time=wall))
+    monkeypatch.setattr("coord.recipes.jobs.every.time", SimpleNamespace(time=wall))
     client.while_waiting = [ahead.clear]
     with pytest.raises(Enough):
         every(client).run(times(1))
@@ -271,9 +271,9 @@ def test_the_grace_period_has_a_minimum() -> None:
 
 def test_the_function_gets_the_guard() -> None:
     place = Place()
-    seen: list[Held] = []
+    seen: list[Guard] = []
 
-    def work(held: Held) -> None:
+    def work(held: Guard) -> None:
         held.put("mark", b"%d" % len(seen))
         seen.append(held)
         if len(seen) == 2:
@@ -290,7 +290,7 @@ def test_leads_again_after_a_loss() -> None:
     client = place.client()
     fences: list[int] = []
 
-    def work(held: Held) -> None:
+    def work(held: Guard) -> None:
         fences.append(held.fence)
         if len(fences) == 3:
             raise Enough

@@ -1,4 +1,4 @@
-"""A job that is run once, on a port without network, blocking and asyncio."""
+"""A job that is run once, on a backend without network, blocking and asyncio."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 import coord
-from coord import sync
+from coord._client.default import blocking as sync
 from coord.errors import CallTimeout, LockLost, LockTimeout, NotOwner, OnceFailed, OutcomeUnknown, UsageError
 from coord.ops import Get, Join, Put, Txn
-from coord.recipes.blocking.once import Once
-from coord.recipes.once import AsyncOnce, Outcome
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._blocking.jobs.once import Once
+from coord.recipes.jobs.once import AsyncOnce, Outcome
+from tests.support.direct_backend import DirectBackend, Place
 
 STATE = b"coord/once/migrate/state"
 
@@ -76,7 +76,7 @@ def test_as_a_decorator() -> None:
 
 
 def test_a_decorator_uses_the_default_client_only_when_called(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[DirectPort] = []
+    asked: list[DirectBackend] = []
     place = Place()
 
     def default_client() -> Any:
@@ -150,7 +150,7 @@ def test_after_a_reset_it_runs_again() -> None:
     assert queue_keys(place) == []
 
 
-def lose_answer(client: DirectPort, which: int, *, done: bool) -> None:
+def lose_answer(client: DirectBackend, which: int, *, done: bool) -> None:
     """Lose the answer to the `which`-th write of the state, which is applied if `done`."""
     plain, seen = client._commit, [0]
 

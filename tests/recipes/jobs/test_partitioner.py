@@ -1,4 +1,4 @@
-"""The partitioner: how shards are plain_assign_shards, and both APIs on a port without network."""
+"""The partitioner: how shards are plain_assign_shards, and both APIs on a backend without network."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from typing import Any
 import pytest
 
 import coord
+from coord._core.coroutines import run_blocking
+from coord._core.model import LeaseState
 from coord.errors import CallTimeout, ClosedError, LockLost, NotOwner, ShardLost, UsageError
-from coord.model import LeaseState
 from coord.ops import Delete, Txn
-from coord.program import run_blocking
-from coord.recipes import partitioner
-from coord.recipes.blocking.partitioner import Partitioner, Shard
-from coord.recipes.partitioner import AsyncPartitioner, AsyncShard, Change, assign_shards
-from tests.unit.recipes.direct import Place
-from tests.unit.recipes.stepped import Client
-from tests.waiting import until
+from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
+from coord.recipes.jobs import partitioner
+from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard, Change, assign_shards
+from tests.recipes.config.stepped import Client
+from tests.support.direct_backend import Place
+from tests.support.waiting import until
 
 GROUP = b"coord/partitions/orders/"
 
@@ -84,7 +84,7 @@ def catch_up(part: Partitioner | AsyncPartitioner) -> list[Change]:
     changes: list[Change] = []
     while True:
         try:
-            changes += run_blocking(following.follower.next(part._client.port.now() + 0.1))
+            changes += run_blocking(following.follower.next(part._client._backend.now() + 0.1))
         except CallTimeout:
             following.tell()
             return changes

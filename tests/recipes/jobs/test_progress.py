@@ -1,4 +1,4 @@
-"""Unit tests of progress, on a port without a network."""
+"""Unit tests of progress, on a backend without a network."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, ClosedError, PermissionDenied, UsageError
-from coord.model import Event, EventKind, KeyValue
 from coord.ops import Get
-from coord.recipes.blocking.progress import Progress, Reporter
-from coord.recipes.progress import (
+from coord.recipes._blocking.jobs.progress import Progress, Reporter
+from coord.recipes.jobs.progress import (
     END_TIMES,
     KEEP_ENDED_SECONDS,
     AsyncProgress,
@@ -27,8 +27,8 @@ from coord.recipes.progress import (
     start_part,
     update_part,
 )
-from tests.unit.recipes.direct import DirectPort, Place
-from tests.unit.recipes.test_registry import Looped
+from tests.recipes.registry.test_registry import Looped
+from tests.support.direct_backend import DirectBackend, Place
 
 RUNNING, FINISHED, FAILED = PartState.RUNNING, PartState.FINISHED, PartState.FAILED
 VANISHED, MISSED = PartState.VANISHED, PartState.MISSED
@@ -41,7 +41,7 @@ def place() -> Place:
 
 
 @pytest.fixture
-def client(place: Place) -> DirectPort:
+def client(place: Place) -> DirectBackend:
     return place.client()
 
 
@@ -57,12 +57,12 @@ def end(part: Part, state: PartState = FINISHED, revision: int = 1) -> KeyValue:
     return KeyValue(part.ended_key, end_part(part, state).encode(), create_revision=revision)
 
 
-def put(item: KeyValue) -> Event:
-    return Event(EventKind.PUT, item)
+def put(item: KeyValue) -> WatchEvent:
+    return WatchEvent(EventKind.PUT, item)
 
 
-def gone(part: Part) -> Event:
-    return Event(EventKind.DELETE, KeyValue(part.key))
+def gone(part: Part) -> WatchEvent:
+    return WatchEvent(EventKind.DELETE, KeyValue(part.key))
 
 
 def states(mirror: StatusMirror) -> dict[str, PartState]:
@@ -176,7 +176,7 @@ def test_late_events_do_not_change_an_ended_part() -> None:
     part = part_of("a", 5)
     mirror.replace([live(part)], 1)
     mirror.apply([put(end(part)), gone(part)], 2)
-    for late in ([put(live(part, 3))], [gone(part)], [Event(EventKind.DELETE, KeyValue(part.ended_key))]):
+    for late in ([put(live(part, 3))], [gone(part)], [WatchEvent(EventKind.DELETE, KeyValue(part.ended_key))]):
         assert mirror.apply(late, 4) == []
     assert mirror.replace([], 9) == [], "it was forgotten in the store, not here"
     assert states(mirror) == {"a": FINISHED}

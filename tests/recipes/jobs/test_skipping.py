@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from coord.recipes.blocking.once import Once
-from coord.recipes.blocking.unique import Unique
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._blocking.jobs.once import Once
+from coord.recipes._blocking.jobs.unique import Unique
+from tests.support.direct_backend import DirectBackend, Place
 
 Recipe = Callable[..., Any]
 
@@ -18,7 +18,7 @@ RECIPES = {"unique": Unique, "unique with expiry": partial(Unique, expiry="10m")
 pytestmark = pytest.mark.parametrize("recipe", RECIPES.values(), ids=RECIPES.keys())
 
 
-def runs(recipe: Recipe, client: DirectPort) -> bool:
+def runs(recipe: Recipe, client: DirectBackend) -> bool:
     ran: list[None] = []
     recipe(client, "sync").run(ran.append, None)
     return bool(ran)

@@ -1,4 +1,4 @@
-"""Work that runs once at a time and once per period, on a port without network, blocking and asyncio."""
+"""Work that runs once at a time and once per period, on a backend without network, blocking and asyncio."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 
 from coord.errors import CallTimeout, LockLost, LockTimeout, NotOwner, UsageError
 from coord.ops import Delete, Txn
-from coord.recipes.blocking.unique import Unique
-from coord.recipes.unique import AsyncUnique
-from tests.unit.recipes.direct import Place
+from coord.recipes._blocking.jobs.unique import Unique
+from coord.recipes.jobs.unique import AsyncUnique
+from tests.support.direct_backend import Place
 
 DONE = b"coord/unique/sync/done"
 

@@ -10,24 +10,24 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import LeaseState
 from coord.errors import LockTimeout, NotOwner
-from coord.model import LeaseState
 from coord.ops import Get
-from coord.recipes._guard import AsyncHeld, Held
-from coord.recipes.blocking.lock import Lock
-from coord.recipes.blocking.locks import Locks
-from coord.recipes.blocking.rlock import RLock
-from coord.recipes.blocking.rwlock import RWLock
-from coord.recipes.blocking.semaphore import Semaphore
-from coord.recipes.lock import AsyncLock
-from coord.recipes.locks import AsyncLocks
-from coord.recipes.rlock import AsyncRLock
-from coord.recipes.rwlock import AsyncRWLock
-from coord.recipes.semaphore import AsyncSemaphore
-from tests.unit.recipes.direct import DirectPort, Place
-from tests.waiting import in_thread
+from coord.recipes._base.guard import AsyncGuard, Guard
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.multi import Locks
+from coord.recipes._blocking.locks.rlock import RLock
+from coord.recipes._blocking.locks.rwlock import RWLock
+from coord.recipes._blocking.locks.semaphore import Semaphore
+from coord.recipes.locks.lock import AsyncLock
+from coord.recipes.locks.multi import AsyncLocks
+from coord.recipes.locks.rlock import AsyncRLock
+from coord.recipes.locks.rwlock import AsyncRWLock
+from coord.recipes.locks.semaphore import AsyncSemaphore
+from tests.support.direct_backend import DirectBackend, Place
+from tests.support.waiting import in_thread
 
-Make = Callable[[DirectPort], Any]
+Make = Callable[[DirectBackend], Any]
 
 KINDS: dict[str, Make] = {
     "lock": lambda client: Lock(client, "stock"),
@@ -174,5 +174,5 @@ def test_release_tells_a_loss() -> None:
 
 def test_guards_are_returned() -> None:
     client = Place().client()
-    assert isinstance(Lock(client, "stock").acquire(), Held)
-    assert isinstance(asyncio.run(AsyncLock(client, "till").acquire()), AsyncHeld)
+    assert isinstance(Lock(client, "stock").acquire(), Guard)
+    assert isinstance(asyncio.run(AsyncLock(client, "till").acquire()), AsyncGuard)

@@ -7,16 +7,16 @@ import json
 
 import pytest
 
-from coord.model import KeyValue
+from coord._core.coroutines import run_blocking
+from coord._core.model import KeyValue
 from coord.ops import Put, Txn
-from coord.program import run_blocking
-from coord.recipes._keys import RWLOCKS, SEMAPHORES, permits_of, place_in, readers_of, writers_of
-from coord.recipes.blocking.lock import Lock
-from coord.recipes.blocking.rwlock import RWLock
-from coord.recipes.blocking.semaphore import Semaphore
-from coord.recipes.lock import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
-from coord.recipes.lock_graph import LockGraph, LockState, read_graph, who
-from tests.unit.recipes.direct import Place
+from coord.recipes._base.keys import RWLOCKS, SEMAPHORES, permits_of, place_in, readers_of, writers_of
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.rwlock import RWLock
+from coord.recipes._blocking.locks.semaphore import Semaphore
+from coord.recipes.locks.graph import LockGraph, LockState, read_graph, who
+from coord.recipes.locks.lock import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
+from tests.support.direct_backend import Place
 
 
 def items(owners: str, below: bytes, below_readers: bytes = b"") -> list[KeyValue]:
@@ -150,13 +150,13 @@ def test_it_is_read_at_one_revision() -> None:
 
 
 class Reader:
-    """Reads a graph through a port, on both APIs."""
+    """Reads a graph through a backend, on both APIs."""
 
     def __init__(self, client: object) -> None:
         self.client = client
 
     def lock_graph(self, prefix: str) -> LockGraph:
-        graph: LockGraph = asyncio.run(read_graph(self.client, prefix, None))  # type: ignore[arg-type]  # a direct port
+        graph: LockGraph = asyncio.run(read_graph(self.client, prefix, None))  # type: ignore[arg-type]  # a direct backend
         return graph
 
 
@@ -170,8 +170,8 @@ def test_owners_that_say_nothing_are_told_by_their_lease() -> None:
 
 
 def test_many_keys_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.recipes.lock_graph.PAGE", 3)
-    monkeypatch.setattr("coord.recipes.lock_graph.BATCH", 2)
+    monkeypatch.setattr("coord.recipes.locks.graph.PAGE", 3)
+    monkeypatch.setattr("coord.recipes.locks.graph.BATCH", 2)
     place = Place()
     client = place.client()
     held = [Lock(client, f"shop/{number}").acquire() for number in range(5)]
@@ -181,7 +181,7 @@ def test_many_keys_are_read_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.recipes.lock_graph.PAGE", 1)
+    monkeypatch.setattr("coord.recipes.locks.graph.PAGE", 1)
     place = Place()
     client = place.client()
     held = Lock(client, "shop/a").acquire()

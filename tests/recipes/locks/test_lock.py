@@ -1,4 +1,4 @@
-"""The blocking lock on a port without network."""
+"""The blocking lock on a backend without network."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import LeaseState
 from coord.errors import CallTimeout, LockTimeout, OutcomeUnknown, PermissionDenied, Unavailable
-from coord.model import LeaseState
 from coord.ops import Get, Put, Txn
-from coord.recipes._guard import Held
-from coord.recipes._wait_queue import UNRELATED_KEYS
-from coord.recipes.blocking.lock import Lock
-from tests.unit.recipes.direct import Place, Stuck
+from coord.recipes._base.guard import Guard
+from coord.recipes._base.wait_queue import UNRELATED_KEYS
+from coord.recipes._blocking.locks.lock import Lock
+from tests.support.direct_backend import Place, Stuck
 
 
 def keys(place: Place, name: bytes = b"stock") -> list[bytes]:
@@ -217,7 +217,7 @@ def test_try_acquire_returns_a_guard_or_none() -> None:
     place = Place()
     lock = Lock(place.client(), "stock")
     held = lock.try_acquire()
-    assert isinstance(held, Held)
+    assert isinstance(held, Guard)
     assert lock.try_acquire() is None
     held.release()
     assert lock.try_acquire() is not None

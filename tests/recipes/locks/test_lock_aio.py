@@ -1,4 +1,4 @@
-"""The asyncio lock on a port without network."""
+"""The asyncio lock on a backend without network."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import LeaseState
 from coord.errors import LockLost, LockTimeout, NotOwner
-from coord.model import LeaseState
 from coord.ops import Delete, Get, Txn
-from coord.recipes._guard import AsyncHeld
-from coord.recipes.lock import AsyncLock
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._base.guard import AsyncGuard
+from coord.recipes.locks.lock import AsyncLock
+from tests.support.direct_backend import DirectBackend, Place
 
 
 def run(program: Coroutine[Any, Any, Any]) -> Any:
@@ -31,14 +31,14 @@ def keys(place: Place) -> list[bytes]:
     return sorted(place.server.keys(b"stock/"))
 
 
-def lose_from_a_thread(client: DirectPort) -> None:
+def lose_from_a_thread(client: DirectBackend) -> None:
     """Losses come from the keeper's thread."""
     thread = threading.Thread(target=client.lose)
     thread.start()
     thread.join()
 
 
-def take_away(place: Place, held: AsyncHeld, by: str) -> None:
+def take_away(place: Place, held: AsyncGuard, by: str) -> None:
     """As somebody else does; the client knows nothing of it."""
     if by == "revoke":
         place.server.revoke(held.lease)
@@ -87,7 +87,7 @@ def test_two_tasks_exclude_each_other() -> None:
         async with lock:
             assert await asyncio.create_task(lock.try_acquire()) is None
         held = await asyncio.create_task(lock.try_acquire())
-        assert isinstance(held, AsyncHeld)
+        assert isinstance(held, AsyncGuard)
 
     run(program())
 
@@ -192,7 +192,7 @@ def test_a_loss_inside_of_a_task_group_ends_the_group() -> None:
     run(program())
 
 
-async def _hold(client: DirectPort) -> None:
+async def _hold(client: DirectBackend) -> None:
     async with AsyncLock(client, "stock"):
         lose_from_a_thread(client)
         await asyncio.sleep(3600)
@@ -335,7 +335,7 @@ def test_on_lost_is_called_on_the_loop_and_may_be_a_coroutine() -> None:
         seen: list[Any] = []
         told = asyncio.Event()
 
-        async def on_lost(guard: AsyncHeld) -> None:
+        async def on_lost(guard: AsyncGuard) -> None:
             await asyncio.sleep(0)
             seen.append((guard, threading.current_thread()))
             told.set()
@@ -356,7 +356,7 @@ def test_an_on_lost_that_fails_does_not_keep_the_block_going() -> None:
         failures: list[Any] = []
         asyncio.get_running_loop().set_exception_handler(lambda _loop, context: failures.append(context["exception"]))
 
-        def on_lost(_guard: AsyncHeld) -> None:
+        def on_lost(_guard: AsyncGuard) -> None:
             raise ValueError("a mistake of the user's")
 
         async def block() -> None:
@@ -424,7 +424,7 @@ def test_release_says_that_it_was_lost_before() -> None:
 def test_a_loop_that_ended_is_not_told() -> None:
     place = Place()
     client = place.client()
-    held: AsyncHeld = run(AsyncLock(client, "stock").acquire())
+    held: AsyncGuard = run(AsyncLock(client, "stock").acquire())
     client.lose()
     assert held.state is LeaseState.LOST
 

@@ -1,4 +1,4 @@
-"""Several names as one lock on a port without network, on both APIs."""
+"""Several names as one lock on a backend without network, on both APIs."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import LeaseState
 from coord.errors import LockLost, LockTimeout, UsageError
-from coord.model import LeaseState
 from coord.ops import Delete, Get, Txn
-from coord.recipes.blocking.lock import Lock
-from coord.recipes.blocking.locks import Locks
-from coord.recipes.locks import AsyncLocks
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.multi import Locks
+from coord.recipes.locks.multi import AsyncLocks
+from tests.support.direct_backend import DirectBackend, Place
 
 
 def keys(place: Place) -> list[bytes]:
@@ -160,7 +160,7 @@ def test_a_dropped_guard_gives_all_of_them_back() -> None:
 
 @pytest.mark.parametrize("names", [(), ("",), ("a", ""), tuple(str(number) for number in range(101))])
 def test_names_that_are_none(names: tuple[str, ...]) -> None:
-    client: DirectPort = Place().client()
+    client: DirectBackend = Place().client()
     with pytest.raises(UsageError):
         Locks(client, *names)
     with pytest.raises(UsageError):

@@ -1,4 +1,4 @@
-"""The re-entrant lock on a port without network, on both APIs."""
+"""The re-entrant lock on a backend without network, on both APIs."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import LeaseState
 from coord.errors import LockLost, LockTimeout, UsageError
-from coord.model import LeaseState
-from coord.recipes.blocking.lock import Lock
-from coord.recipes.blocking.rlock import RLock
-from coord.recipes.rlock import AsyncRLock
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.rlock import RLock
+from coord.recipes.locks.rlock import AsyncRLock
+from tests.support.direct_backend import DirectBackend, Place
 
 
 def keys(place: Place) -> list[bytes]:
@@ -185,7 +185,7 @@ def test_dropped_guards_give_it_back_with_the_last_one() -> None:
 
 @pytest.mark.parametrize("owner", ["", 7, b"job"])
 def test_owners_that_are_none(owner: object) -> None:
-    client: DirectPort = Place().client()
+    client: DirectBackend = Place().client()
     for kind in (RLock, AsyncRLock):
         with pytest.raises(UsageError, match="owner is text"):
             kind(client, "stock", owner=owner)  # type: ignore[arg-type]  # a mistake

@@ -1,4 +1,4 @@
-"""The read/write lock on a port without network, on both APIs."""
+"""The read/write lock on a backend without network, on both APIs."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import logging
 
 import pytest
 
+from coord._core.model import KeyValue, LeaseState
 from coord.errors import LockTimeout, UsageError
-from coord.model import KeyValue, LeaseState
 from coord.ops import Put, Txn
-from coord.recipes._wait_queue import UNRELATED_KEYS
-from coord.recipes.blocking.lock import Lock
-from coord.recipes.blocking.rwlock import RWLock
-from coord.recipes.lock import rwlock_contenders
-from coord.recipes.rwlock import AsyncRWLock
-from tests.unit.recipes.direct import Place, Stuck
+from coord.recipes._base.wait_queue import UNRELATED_KEYS
+from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._blocking.locks.rwlock import RWLock
+from coord.recipes.locks.lock import rwlock_contenders
+from coord.recipes.locks.rwlock import AsyncRWLock
+from tests.support.direct_backend import Place, Stuck
 
 
 def keys(place: Place) -> list[bytes]:

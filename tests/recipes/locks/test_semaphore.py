@@ -1,4 +1,4 @@
-"""The semaphore on a port without network, on both APIs."""
+"""The semaphore on a backend without network, on both APIs."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ import pytest
 
 from coord.errors import LockTimeout, OutcomeUnknown, UsageError
 from coord.ops import Delete, Get, Put, Txn
-from coord.recipes.blocking.semaphore import Semaphore
-from coord.recipes.semaphore import AsyncSemaphore, parse_count
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._blocking.locks.semaphore import Semaphore
+from coord.recipes.locks.semaphore import AsyncSemaphore, parse_count
+from tests.support.direct_backend import DirectBackend, Place
 
 
 def places(place: Place) -> list[bytes]:
@@ -184,7 +184,7 @@ def test_other_keys_count_for_nothing() -> None:
 
 @pytest.mark.parametrize("permits", [0, -1, 10_001, True, 1.5, "3", None])
 def test_a_number_that_is_none(permits: object) -> None:
-    client: DirectPort = Place().client()
+    client: DirectBackend = Place().client()
     with pytest.raises(UsageError, match="permits is a whole number"):
         Semaphore(client, "pool", permits)  # type: ignore[arg-type]  # a mistake
     with pytest.raises(UsageError):

@@ -1,4 +1,4 @@
-"""Functions under a lock, on a port without network, on both APIs."""
+"""Functions under a lock, on a backend without network, on both APIs."""
 
 from __future__ import annotations
 
@@ -10,38 +10,30 @@ from typing import Any
 import pytest
 
 import coord
+from coord._api.aio_methods import AsyncRecipes
+from coord._api.methods import Recipes
 from coord.errors import LockTimeout, UsageError
-from coord.recipes import AsyncRecipes
-from coord.recipes._guard import AsyncHeld, Held
-from coord.recipes.blocking import Recipes
-from coord.recipes.blocking.lock import Lock
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._base.guard import AsyncGuard, Guard
+from coord.recipes._blocking.locks.lock import Lock
+from tests.support.direct_backend import Place
 
 
 class Client(Recipes):
-    """A blocking client on a port without network."""
+    """A blocking client on a backend without network."""
 
     def __init__(self) -> None:
-        self._port = Place().client()
-
-    @property
-    def port(self) -> DirectPort:
-        return self._port
+        self._backend = Place().client()
 
 
 class AsyncClient(AsyncRecipes):
-    """An asyncio client on a port without network."""
+    """An asyncio client on a backend without network."""
 
     def __init__(self) -> None:
-        self._port = Place().client()
-
-    @property
-    def port(self) -> DirectPort:
-        return self._port
+        self._backend = Place().client()
 
 
 def names(client: Client | AsyncClient) -> set[bytes]:
-    return {key.rpartition(b"/")[0] for key in client.port.place.server.keys(b"")}
+    return {key.rpartition(b"/")[0] for key in client._backend.place.server.keys(b"")}
 
 
 def test_a_call_holds_the_lock_while_it_runs() -> None:
@@ -102,7 +94,7 @@ def test_the_body_may_have_the_guard() -> None:
     client = Client()
 
     @client.synchronized("nightly", guard="held")
-    def work(x: int, held: Held | None = None) -> tuple[int, int]:
+    def work(x: int, held: Guard | None = None) -> tuple[int, int]:
         assert held is not None
         held.put("k", str(x))
         return x, held.fence
@@ -200,7 +192,7 @@ def test_asyncio() -> None:
         client = AsyncClient()
 
         @client.synchronized("user/{user_id}", timeout=0, guard="held")
-        async def work(user_id: int, held: AsyncHeld | None = None) -> set[bytes]:
+        async def work(user_id: int, held: AsyncGuard | None = None) -> set[bytes]:
             assert held is not None
             await held.put("k", "v")
             await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Members, parties and monitors, blocking and asyncio, on a port without network."""
+"""Members, parties and monitors, blocking and asyncio, on a backend without network."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import EventKind as StoreEvent
+from coord._core.model import KeyValue, WatchEvent
 from coord.errors import CallTimeout, ClosedError, PermissionDenied, UsageError
-from coord.model import Event, KeyValue
-from coord.model import EventKind as StoreEvent
-from coord.recipes._roster import ChangeKind
-from coord.recipes.blocking.monitor import Monitor
-from coord.recipes.blocking.party import Membership, Party
-from coord.recipes.monitor import AsyncMonitor, EventKind, MassExpiryDetector, MonitoredMembers, MonitorEvent
-from coord.recipes.party import AsyncMembership, AsyncParty, Member, new_member, parse_member, party_prefix
-from tests.unit.recipes.direct import Place
-from tests.unit.recipes.test_registry import Looped, Moved, client_of
+from coord.recipes._base.roster import ChangeKind
+from coord.recipes._blocking.membership.monitor import Monitor
+from coord.recipes._blocking.membership.party import Membership, Party
+from coord.recipes.membership.monitor import AsyncMonitor, EventKind, MassExpiryDetector, MonitoredMembers, MonitorEvent
+from coord.recipes.membership.party import AsyncMembership, AsyncParty, Member, new_member, parse_member, party_prefix
+from tests.recipes.registry.test_registry import Looped, Moved, client_of
+from tests.support.direct_backend import Place
 
 JOINED, UPDATED, LEFT = EventKind.JOINED, EventKind.UPDATED, EventKind.LEFT
 VANISHED, MISSED, MASS = EventKind.VANISHED, EventKind.MISSED, EventKind.MASS_EXPIRY
@@ -31,12 +31,12 @@ def item(name: str, revision: int, *, leaving: bool = False, **metadata: str) ->
     return KeyValue(member.key, member.encode(), create_revision=revision)
 
 
-def put(name: str, revision: int, *, leaving: bool = False, **metadata: str) -> Event:
-    return Event(StoreEvent.PUT, item(name, revision, leaving=leaving, **metadata))
+def put(name: str, revision: int, *, leaving: bool = False, **metadata: str) -> WatchEvent:
+    return WatchEvent(StoreEvent.PUT, item(name, revision, leaving=leaving, **metadata))
 
 
-def gone(name: str) -> Event:
-    return Event(StoreEvent.DELETE, KeyValue(party_prefix("p") + name.encode()))
+def gone(name: str) -> WatchEvent:
+    return WatchEvent(StoreEvent.DELETE, KeyValue(party_prefix("p") + name.encode()))
 
 
 def told(events: list[MonitorEvent]) -> list[tuple[EventKind, str]]:
@@ -104,7 +104,7 @@ class Watched:
         self.seen = MonitoredMembers(MassExpiryDetector(share, window=15, minimum=minimum), lambda: self.now)
         self.revision = itertools.count(1)
 
-    def apply(self, *events: Event) -> list[tuple[EventKind, str]]:
+    def apply(self, *events: WatchEvent) -> list[tuple[EventKind, str]]:
         return told(self.seen.apply(events, next(self.revision)))
 
     def replace(self, *items: KeyValue) -> list[tuple[EventKind, str]]:
@@ -137,7 +137,7 @@ def test_members_that_go_unseen_are_missed() -> None:
 def test_a_member_whose_key_is_overwritten_is_missed() -> None:
     watched = Watched()
     watched.replace(item("a", 1))
-    assert watched.apply(Event(StoreEvent.PUT, KeyValue(party_prefix("p") + b"a", b"?"))) == [(MISSED, "a")]
+    assert watched.apply(WatchEvent(StoreEvent.PUT, KeyValue(party_prefix("p") + b"a", b"?"))) == [(MISSED, "a")]
 
 
 def test_members_of_one_client_vanish_together() -> None:
@@ -176,7 +176,7 @@ def test_a_foreign_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     watched = Watched()
     foreign = KeyValue(party_prefix("p") + b"x", b"?")
     assert watched.replace(foreign) == []
-    assert watched.apply(Event(StoreEvent.PUT, foreign)) == []
+    assert watched.apply(WatchEvent(StoreEvent.PUT, foreign)) == []
     assert len(caplog.records) == 1
 
 

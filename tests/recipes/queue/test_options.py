@@ -11,10 +11,10 @@ import pytest
 
 from coord.errors import QueueFull, UsageError
 from coord.ops import Get, Txn
-from coord.recipes._queue_keys import QueueHead
-from coord.recipes.blocking.queue import DelayQueue, GatedQueue, PriorityQueue, Queue
-from coord.recipes.queue import AsyncGatedQueue
-from tests.unit.recipes.direct import Place, Stuck
+from coord.recipes._blocking.queue.queue import DelayQueue, GatedQueue, PriorityQueue, Queue
+from coord.recipes.queue.queue import AsyncGatedQueue
+from coord.recipes.queue.storage import QueueHead
+from tests.support.direct_backend import Place, Stuck
 
 ROOT = b"coord/queues/mail/"
 NOON = datetime(2026, 5, 1, 12, tzinfo=UTC)

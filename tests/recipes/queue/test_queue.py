@@ -1,4 +1,4 @@
-"""Unit tests of queues, on a port without a network."""
+"""Unit tests of queues, on a backend without a network."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
+from coord._core.model import LeaseState
 from coord.errors import (
     JobLost,
     NotOwner,
@@ -19,15 +21,13 @@ from coord.errors import (
     Unavailable,
     UsageError,
 )
-from coord.model import LeaseState
 from coord.ops import Txn
-from coord.program import run_blocking
-from coord.recipes._queue_keys import QueueKeys
-from coord.recipes._queue_programs import _FirstPlace
-from coord.recipes._wait_queue import AcquireOptions, WaitQueue, election_rules
-from coord.recipes.blocking.queue import DelayQueue, Queue
-from coord.recipes.queue import AsyncDelayQueue, AsyncGatedQueue, AsyncPriorityQueue, AsyncQueue
-from tests.unit.recipes.direct import DirectPort, Place, Stuck
+from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, election_rules
+from coord.recipes._blocking.queue.queue import DelayQueue, Queue
+from coord.recipes.queue.operations import _FirstPlace
+from coord.recipes.queue.queue import AsyncDelayQueue, AsyncGatedQueue, AsyncPriorityQueue, AsyncQueue
+from coord.recipes.queue.storage import QueueKeys
+from tests.support.direct_backend import DirectBackend, Place, Stuck
 
 ROOT = b"coord/queues/mail/"
 
@@ -183,7 +183,7 @@ def test_a_refused_take_leaves_no_job_taken() -> None:
     assert keys(place, b"taken/") == []
 
 
-def losing(client: DirectPort, *, happened: bool) -> None:
+def losing(client: DirectBackend, *, happened: bool) -> None:
     """Lose the answer to the next write, which happens or not."""
     plain = client._commit
     lost = [True]

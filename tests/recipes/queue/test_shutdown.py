@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import coord
-from coord.recipes.blocking.queue import Queue
-from tests.unit.recipes.direct import Place
+from coord.recipes._blocking.queue.queue import Queue
+from tests.support.direct_backend import Place
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def test_an_interrupted_take_does_not_count_as_a_try(monkeypatch: pytest.MonkeyP
 def test_no_iterable_falls_back_to_iteration_for_in() -> None:
     names = [
         module.name
-        for package in ("coord.recipes.blocking", "coord.client.blocking")
+        for package in ("coord.recipes._blocking", "coord._client._blocking")
         for module in pkgutil.iter_modules(importlib.import_module(package).__path__, f"{package}.")
     ]
     iterables = {

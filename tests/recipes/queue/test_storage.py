@@ -6,9 +6,10 @@ import logging
 
 import pytest
 
-from coord.model import KeyValue
+from coord._core.model import KeyValue
 from coord.ops import Put, Txn
-from coord.recipes._queue_keys import (
+from coord.recipes._blocking.queue.queue import Queue
+from coord.recipes.queue.storage import (
     QueueEntry,
     QueueHead,
     QueueKeys,
@@ -18,8 +19,7 @@ from coord.recipes._queue_keys import (
     parse_ready,
     parse_slot,
 )
-from coord.recipes.blocking.queue import Queue
-from tests.unit.recipes.direct import Place
+from tests.support.direct_backend import Place
 
 ROOT = b"coord/queues/mail/"
 

@@ -8,9 +8,9 @@ import warnings
 
 import pytest
 
-from coord.recipes.blocking.queue import Queue
-from coord.recipes.queue import AsyncQueue
-from tests.unit.recipes.direct import Place
+from coord.recipes._blocking.queue.queue import Queue
+from coord.recipes.queue.queue import AsyncQueue
+from tests.support.direct_backend import Place
 
 WARNING = "Job 'mail' is released, because it was neither acknowledged nor given back: use `with job:`"
 

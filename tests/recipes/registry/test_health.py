@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, CheckFailed, ClosedError, UsageError
-from coord.program import run_blocking
-from coord.recipes.discover import async_instances
-from coord.recipes.register import (
+from coord.recipes.registry.discover import async_instances
+from coord.recipes.registry.register import (
     AsyncHealthChecker,
     Check,
     CheckRun,
@@ -23,7 +23,7 @@ from coord.recipes.register import (
     make_check,
     new_instance,
 )
-from tests.unit.recipes.direct import DirectPort, Place, registration_of
+from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 # --- decisions
 
@@ -93,7 +93,7 @@ def test_no_check_at_all() -> None:
 
 
 class Moments:
-    """A port with a simulated clock. Each sleep calls the next function of the test."""
+    """A backend with a simulated clock. Each sleep calls the next function of the test."""
 
     def __init__(self, *moments: Callable[[], object]) -> None:
         self._moments = list(moments)
@@ -142,18 +142,18 @@ def nothing() -> None:
 
 
 def blocking(told: Told, *moments: Callable[[], object]) -> tuple[HealthChecker, Moments]:
-    checking, port = HealthChecker(told.check, "'s' at a:1", told.append), Moments(*moments)
+    checking, backend = HealthChecker(told.check, "'s' at a:1", told.append), Moments(*moments)
     with pytest.raises(ClosedError, match="the end"):
-        run_blocking(checking.run(port))  # type: ignore[arg-type]  # as much of a port as it needs
-    return checking, port
+        run_blocking(checking.run(backend))  # type: ignore[arg-type]  # as much of a backend as it needs
+    return checking, backend
 
 
 def test_a_check_is_called_in_every_period() -> None:
     told = Told()
     told.answers = [None, False, True]
-    checking, port = blocking(told, ended, nothing, ended, nothing, ended)
+    checking, backend = blocking(told, ended, nothing, ended, nothing, ended)
     assert told == [True, False, True]
-    assert port.slept == [4.0, 10.0, 14.0, 20.0, 24.0, 30.0]
+    assert backend.slept == [4.0, 10.0, 14.0, 20.0, 24.0, 30.0]
     assert checking.healthy
     assert checking.error is None
 
@@ -244,7 +244,7 @@ def on_asyncio(call: Callable[[], Any], told: list[bool], *moments: Callable[[],
     async def program() -> AsyncHealthChecker:
         checking = AsyncHealthChecker(Check(call, 10.0, 4.0, 1), "s", told.append)
         with pytest.raises(ClosedError, match="the end"):
-            await checking.run(Turns(*moments))  # type: ignore[arg-type]  # as much of a port as it needs
+            await checking.run(Turns(*moments))  # type: ignore[arg-type]  # as much of a backend as it needs
         for _ in range(5):
             await asyncio.sleep(0)
         return checking
@@ -317,14 +317,14 @@ class Handle:
         self.stopped = True
 
 
-class Client(DirectPort):
+class Client(DirectBackend):
     """A client as the registry knows it."""
 
     def __init__(self) -> None:
         super().__init__(Place(), 1)
         self.handles: list[Handle] = []
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         self.handles.append(Handle(program(self)))
         return self.handles[-1]
 

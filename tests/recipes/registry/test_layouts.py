@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
+from coord._core.model import KeyValue
 from coord.errors import ClosedError, UsageError
-from coord.model import KeyValue
-from coord.program import run_blocking
-from coord.recipes.blocking.discover import View
-from coord.recipes.discover import async_instances
-from coord.recipes.register import Check, Instance, new_instance, parse_instance, service_prefix
-from tests.unit.recipes.direct import DirectPort, Place, registration_of
+from coord.recipes._blocking.registry.discover import View
+from coord.recipes.registry.discover import async_instances
+from coord.recipes.registry.register import Check, Instance, new_instance, parse_instance, service_prefix
+from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 
 def go(address: str = "a:1", **facts: Any) -> Instance:
@@ -38,7 +38,7 @@ def test_encoding_round_trip() -> None:
     found = parsed(made.encode())
     assert found is not None
     assert (found.address, found.id, found.metadata, found.revision) == ("a:1", "a:1", {"v": "3"}, 7)
-    assert (found.layout, found.state, found.weight, found.takes_calls) == ("go", "up", 1, True)
+    assert (found.layout, found.state, found.weight, found.available) == ("go", "up", 1, True)
     assert found.key == b"orders/a:1"
     assert parsed(made.encode()) is found, "each is held once"
     assert pickle.loads(pickle.dumps(found)) == found
@@ -113,7 +113,7 @@ def test_invalid_services_and_layouts(service: str, layout: Any) -> None:
     with pytest.raises(UsageError):
         service_prefix(service, layout)
     with pytest.raises(UsageError):
-        View(DirectPort(Place(), 1), service, layout=layout)
+        View(DirectBackend(Place(), 1), service, layout=layout)
 
 
 # --- Traefik and CoreDNS
@@ -159,13 +159,13 @@ def test_other_keys_below_a_service(key: str) -> None:
 # --- registered
 
 
-class Client(DirectPort):
+class Client(DirectBackend):
     """A client whose background programs never run."""
 
     def __init__(self) -> None:
         super().__init__(Place(), 1)
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         program(self).close()
         return self
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import UsageError
-from coord.model import Event, EventKind, KeyValue
-from coord.recipes.blocking.discover import View
-from coord.recipes.discover import PanicMode, Roster
-from coord.recipes.register import LEAVING, Instance, new_instance
-from tests.unit.recipes.direct import Place
-from tests.unit.recipes.test_registry import client_of, registered
+from coord.recipes._blocking.registry.discover import View
+from coord.recipes.registry.discover import PanicMode, Roster
+from coord.recipes.registry.register import LEAVING, Instance, new_instance
+from tests.recipes.registry.test_registry import client_of, registered
+from tests.support.direct_backend import Place
 
 
 class Service:
@@ -34,13 +34,13 @@ class Service:
         self.revision += 1
         made = self._instance(number, state)
         item = KeyValue(made.key, made.encode(), create_revision=self.revision)
-        self.roster.apply([Event(EventKind.PUT, item)], self.revision)
+        self.roster.apply([WatchEvent(EventKind.PUT, item)], self.revision)
 
     def vanishes(self, *numbers: int) -> None:
         for number in numbers:
             self.revision += 1
             gone = KeyValue(self._instance(number, "up").key)
-            self.roster.apply([Event(EventKind.DELETE, gone)], self.revision)
+            self.roster.apply([WatchEvent(EventKind.DELETE, gone)], self.revision)
 
     def closes(self, *numbers: int) -> None:
         for number in numbers:

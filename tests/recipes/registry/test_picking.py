@@ -12,11 +12,11 @@ import pytest
 
 from coord.errors import ClosedError, NoInstances, UsageError
 from coord.ops import Put, Txn
-from coord.recipes.blocking.discover import View
-from coord.recipes.discover import AsyncView
-from coord.recipes.register import LEAVING, UNHEALTHY, Instance, new_instance
-from tests.unit.recipes.direct import Place
-from tests.unit.recipes.test_registry import Looped, Moved, client_of, leave
+from coord.recipes._blocking.registry.discover import View
+from coord.recipes.registry.discover import AsyncView
+from coord.recipes.registry.register import LEAVING, UNHEALTHY, Instance, new_instance
+from tests.recipes.registry.test_registry import Looped, Moved, client_of, leave
+from tests.support.direct_backend import Place
 
 
 @pytest.fixture

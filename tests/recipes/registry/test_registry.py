@@ -1,4 +1,4 @@
-"""Registrations and views, blocking and asyncio, on a port without network."""
+"""Registrations and views, blocking and asyncio, on a backend without network."""
 
 from __future__ import annotations
 
@@ -14,29 +14,29 @@ from typing import Any
 import pytest
 
 import coord
-from coord.client.background import AsyncPrograms
-from coord.client.declarations import Stage
+from coord._client.background import AsyncPrograms
+from coord._client.keepalive.declarations import Stage
+from coord._core.coroutines import run_blocking
+from coord._core.model import DEFAULT
 from coord.errors import CallTimeout, ClosedError, PermissionDenied, Unavailable, UsageError
-from coord.model import DEFAULT
 from coord.ops import Delete, Put, Txn
-from coord.program import run_blocking
-from coord.recipes._live_view import FollowTask
-from coord.recipes._roster import ChangeKind
-from coord.recipes.blocking.discover import View
-from coord.recipes.blocking.register import Registration
-from coord.recipes.discover import AsyncView, Change, InstanceFollower, async_instances
-from coord.recipes.register import AsyncRegistration, Instance, new_instance, service_prefix
-from tests.unit.recipes.direct import DirectPort, Place, registration_of
+from coord.recipes._base.live_view import FollowTask
+from coord.recipes._base.roster import ChangeKind
+from coord.recipes._blocking.registry.discover import View
+from coord.recipes._blocking.registry.register import Registration
+from coord.recipes.registry.discover import AsyncView, Change, InstanceFollower, async_instances
+from coord.recipes.registry.register import AsyncRegistration, Instance, new_instance, service_prefix
+from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 TTL = 10
 
 
-class Client(DirectPort):
+class Client(DirectBackend):
     """A client whose keeper is run by the test and not by a thread."""
 
     timeout: float | None = 5.0
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         return Handle(program(self))
 
 
@@ -263,7 +263,7 @@ class Moved(Client):
         self.turn = threading.Semaphore(0)
         self.stopping = False
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         self.stopping = False
         return Running(self, program(self))
 
@@ -450,7 +450,7 @@ class Looped(Client):
         super().__init__(place, number)
         self.programs = AsyncPrograms(self)
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         return self.programs.start(program, name=name)
 
     async def _wait(self, attempt: Any, listen: Any, *, until: float | None, session: Any = None) -> Any:

@@ -10,31 +10,27 @@ from typing import Any
 
 import pytest
 
+from coord._api.aio_methods import AsyncRecipes
+from coord._api.methods import Recipes
+from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, UsageError
-from coord.program import run_blocking
-from coord.recipes import AsyncRecipes
-from coord.recipes.blocking import Recipes
-from coord.recipes.blocking.register import Service
-from coord.recipes.discover import async_instances
-from coord.recipes.register import AsyncService
-from tests.unit.recipes.direct import DirectPort, Place
+from coord.recipes._blocking.registry.register import Service
+from coord.recipes.registry.discover import async_instances
+from coord.recipes.registry.register import AsyncService
+from tests.support.direct_backend import Place
 
 
 class Bare:
-    """A client on a port without network."""
+    """A client on a backend without network."""
 
     def __init__(self) -> None:
-        self._port = Place().client()
-
-    @property
-    def port(self) -> DirectPort:
-        return self._port
+        self._backend = Place().client()
 
     @property
     def timeout(self) -> float | None:
         return 5.0
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         raise AssertionError(f"{name}: nothing runs in the background here")
 
 
@@ -80,9 +76,9 @@ def test_an_exception_deregisters_the_instance() -> None:
 
 def test_the_address_can_be_a_function() -> None:
     client = Client()
-    ports = iter((1, 2))
+    backends = iter((1, 2))
 
-    @client.service("s", address=lambda: f"a:{next(ports)}")
+    @client.service("s", address=lambda: f"a:{next(backends)}")
     def main() -> list[str]:
         return there(client)
 
@@ -91,7 +87,7 @@ def test_the_address_can_be_a_function() -> None:
 
 def test_the_function_does_not_run_if_registering_fails() -> None:
     client = Client()
-    client.port.reachable = False
+    client._backend.reachable = False
 
     @client.service("s", address="a:1", timeout=1)
     def main() -> None:

@@ -1,4 +1,4 @@
-"""The address that a server is registered at, and the end of its process. tests/integrations has real web servers."""
+"""The address that a server is registered at, and the end of its process."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import prometheus_client
 import pytest
 
 import coord
-from coord import listening
-from tests.waiting import until
+from coord.recipes.registry import listening
+from tests.support.waiting import until
 
 
 @pytest.fixture

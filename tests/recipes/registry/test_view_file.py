@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
+from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, RequestRefused, Unavailable
-from coord.program import run_blocking
-from coord.recipes._roster import ChangeKind
-from coord.recipes.blocking.discover import View
-from coord.recipes.blocking.register import Registration
-from coord.recipes.discover import AsyncView
-from coord.recipes.register import new_instance
-from tests.unit.recipes.direct import DirectPort, Place, registration_of
+from coord.recipes._base.roster import ChangeKind
+from coord.recipes._blocking.registry.discover import View
+from coord.recipes._blocking.registry.register import Registration
+from coord.recipes.registry.discover import AsyncView
+from coord.recipes.registry.register import new_instance
+from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 DOWN = [Unavailable("no server")] * 30
 
@@ -39,7 +39,7 @@ class AsyncHandle(Handle):
         """It does not run."""
 
 
-class Client(DirectPort):
+class Client(DirectBackend):
     """A client whose background programs are run by the test."""
 
     handle: type[Handle] = Handle
@@ -48,7 +48,7 @@ class Client(DirectPort):
         super().__init__(place, number)
         self.handles: list[Handle] = []
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         self.handles.append(self.handle(name, program))
         return self.handles[-1]
 
@@ -65,7 +65,7 @@ def addresses(view: Any) -> list[str]:
 def catches_up(view: Any) -> None:
     """What the background program would see now."""
     following = view._following
-    following.follower.move(view._client.port)
+    following.follower.move(view._client._backend)
     try:
         run_blocking(following.follower.next(view._client.now() + 1.0))
     except CallTimeout:

@@ -14,9 +14,9 @@ import h2.config
 import h2.connection
 import h2.events
 
+from coord._wire.hpack import Header
 from coord.server.http2 import Connection, KeepalivePolicy, Stream
 from coord.server.transport.grpc_server import GrpcConnection, GrpcServer
-from coord.wire.hpack import Header
 
 HEADERS = [
     (":method", "POST"),

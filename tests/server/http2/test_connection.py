@@ -6,10 +6,10 @@ import h2.events
 import h2.settings
 import pytest
 
+from coord._wire import frames, hpack
+from coord._wire.frames import frame
 from coord.server.http2 import Connection, KeepalivePolicy
-from coord.wire import frames, hpack
-from coord.wire.frames import frame
-from tests.unit.http2.peer import HEADERS, Client, EchoServer, Loop, Network
+from tests.server.http2.peer import HEADERS, Client, EchoServer, Loop, Network
 
 
 def message(body: bytes) -> bytes:

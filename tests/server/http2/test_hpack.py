@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as some
 
-from coord.wire.hpack import LIST_BYTES, BadHeaders, Decoder, unpack
+from coord._wire.hpack import LIST_BYTES, BadHeaders, Decoder, unpack
 
 NAMES = some.sampled_from([b":method", b":path", b"content-type", b"user-agent", b"token"]) | some.binary(min_size=1)
 BLOCKS = some.lists(some.tuples(some.lists(some.tuples(NAMES, some.binary(max_size=80))), some.booleans()))

@@ -9,10 +9,10 @@ import h2.events
 import h2.settings
 import pytest
 
+from coord._wire import frames
+from coord._wire.frames import frame
 from coord.server import http2
-from coord.wire import frames
-from coord.wire.frames import frame
-from tests.unit.http2.peer import Client, Echo, EchoServer
+from tests.server.http2.peer import Client, Echo, EchoServer
 
 
 def slow_client(answers: dict[bytes, bytes]) -> Client:

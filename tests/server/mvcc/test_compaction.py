@@ -4,7 +4,7 @@ import pytest
 
 from coord.server.mvcc.store import FINISHED_COMPACTION, HISTORY_ITEM_LEN, Store, compact_steps, is_compaction_pending
 from coord.server.storage.backend import Bucket, MemoryBackend
-from tests.unit.mvcc.reference import restored
+from tests.server.mvcc.reference import restored
 
 
 @pytest.fixture

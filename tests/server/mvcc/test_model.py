@@ -6,10 +6,10 @@ import random
 
 import pytest
 
+from coord._wire.statuses import Refused
 from coord.server.mvcc.store import Store, compact_steps, hash_steps, is_compaction_pending
 from coord.server.storage.backend import MemoryBackend
-from coord.statuses import Refused
-from tests.unit.mvcc.reference import Reference, read, restored
+from tests.server.mvcc.reference import Reference, read, restored
 
 KEYS = [b"a", b"aa", b"ab", b"b", b"b\x00", b"c", b"d\xff", b"e"]
 BOUNDS = [*KEYS, b"", b"ac", b"zz", None]

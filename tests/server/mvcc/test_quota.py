@@ -2,7 +2,7 @@
 
 from coord.server.mvcc import watchers
 from coord.server.mvcc.watchers import TOO_MANY_WATCHERS, WatchQuota
-from tests.unit.mvcc.watching import Watched, create, responses
+from tests.server.mvcc.watching import Watched, create, responses
 
 
 def test_unread_streams_stay_within_the_quota_and_do_not_block_another(monkeypatch):

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coord._wire.mvcc_pb2 import Event, KeyValue
+from coord._wire.rpc_pb2 import WatchResponse
 from coord.server.mvcc import store
-from coord.wire.mvcc_pb2 import Event, KeyValue
-from coord.wire.rpc_pb2 import WatchResponse
 
 numbers = st.one_of(
     st.integers(0, 300), st.integers(2**14 - 2, 2**14 + 2), st.integers(2**28 - 2, 2**28 + 2), st.integers(1, 2**63 - 1)

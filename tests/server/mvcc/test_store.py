@@ -2,11 +2,11 @@ from __future__ import annotations
 
 import pytest
 
+from coord._wire.statuses import COMPACTED, FUTURE_REVISION, Refused
 from coord.server.invariant import InvariantBroken
 from coord.server.mvcc.store import Store, encode_record, encode_tombstone, record_value, revision_key
 from coord.server.storage.backend import Bucket, MemoryBackend
-from coord.statuses import COMPACTED, FUTURE_REVISION, Refused
-from tests.unit.mvcc.reference import restored
+from tests.server.mvcc.reference import restored
 
 
 def put(store: Store, key: bytes, value: bytes = b"v", lease: int = 0) -> int:

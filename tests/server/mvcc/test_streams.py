@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coord.server.mvcc.watchers import QUEUE_RESPONSES
-from tests.unit.mvcc.watching import Watched, create, responses, summaries
+from tests.server.mvcc.watching import Watched, create, responses, summaries
 
 
 @pytest.fixture

@@ -10,12 +10,12 @@ import random
 
 import pytest
 
+from coord._wire.rpc_pb2 import WatchCreateRequest, WatchResponse
 from coord.server.mvcc.store import compact_steps, is_creation
 from coord.server.mvcc.watchers import NO_DELETE, NO_PUT, WatchQuota, WatchStream
 from coord.server.storage.backend import Bucket
-from coord.wire.rpc_pb2 import WatchCreateRequest, WatchResponse
-from tests.unit.mvcc.reference import LoggedChange, Reference
-from tests.unit.mvcc.watching import Watched
+from tests.server.mvcc.reference import LoggedChange, Reference
+from tests.server.mvcc.watching import Watched
 
 KEYS = [b"a/1", b"a/2", b"b/1", b"b/2", b"c"]
 RANGES = [(b"a/1", b""), (b"c", b""), (b"a/", b"a0"), (b"", b"\0"), (b"b", b"\0"), (b"b/", b"b0"), (b"a/1", b"c")]

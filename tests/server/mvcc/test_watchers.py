@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from coord._wire.mvcc_pb2 import KeyValue
 from coord.server.mvcc.store import encode_event
 from coord.server.mvcc.watchers import BYTES_PER_RESPONSE, NO_DELETE, NO_PUT
-from coord.wire.mvcc_pb2 import KeyValue
-from tests.unit.mvcc.watching import CLUSTER, Watched, create, responses, summaries
+from tests.server.mvcc.watching import CLUSTER, Watched, create, responses, summaries
 
 
 @pytest.fixture

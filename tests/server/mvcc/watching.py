@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from coord._wire.rpc_pb2 import WatchCreateRequest, WatchResponse
 from coord.server.mvcc.store import Store, varint
 from coord.server.mvcc.watchers import WatchHub, WatchQuota, WatchStream
 from coord.server.storage.backend import MemoryBackend
-from coord.wire.rpc_pb2 import WatchCreateRequest, WatchResponse
 
 CLUSTER = 77
 

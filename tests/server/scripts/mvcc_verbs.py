@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from coord.keys import EVERYTHING, prefix_end
+from coord._core.keys import EVERYTHING, prefix_end
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import Refused
 from coord.server.machine import txn as validate
 from coord.server.mvcc.store import decode_record, is_tombstone, record_key, split_revision_key
 from coord.server.storage.backend import Bucket
-from coord.statuses import Refused
-from coord.wire import rpc_pb2 as pb
-from tests.unit.mvcc.watching import line as watch_line
-from tests.unit.mvcc.watching import responses
-from tests.unit.server.machine import Machine
+from tests.server.machine import Machine
+from tests.server.mvcc.watching import line as watch_line
+from tests.server.mvcc.watching import responses
 
 OPERATORS = {"=": pb.Compare.EQUAL, "!=": pb.Compare.NOT_EQUAL, ">": pb.Compare.GREATER, "<": pb.Compare.LESS}
 TARGETS = {"version": 0, "create": 1, "mod": 2, "value": 3, "lease": 4}

@@ -10,7 +10,7 @@ from typing import Any
 from coord.server.consensus import CONF_CHANGE, ConfState, Entry, Ready
 from coord.server.raft.core import Kind, Message
 from coord.server.raft.tracker import ChangeKind, ConfChange
-from tests.spec.raft.group import Group, Member
+from tests.server.raft.spec.group import Group, Member
 
 CHANGES = {
     "add": ChangeKind.ADD_VOTER,

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.scripts.raft_verbs import Interpreter
-from tests.scripts.runner import run, scripts
+from tests.server.scripts.raft_verbs import Interpreter
+from tests.server.scripts.runner import run, scripts
 
 
 @pytest.mark.parametrize("path", scripts("raft"), ids=lambda path: path.stem)

@@ -11,7 +11,7 @@ import pytest
 from coord.server.invariant import InvariantBroken
 from coord.server.storage.backend import CHUNK, FORMAT, FORMAT_KEY, Backend, Bucket, FlushJob, LmdbBackend
 from coord.server.storage.files import BackendFailed, BackendFull, RealFiles, UnsupportedFormat
-from tests.faulty_files import DATABASE, Fault, FaultyFiles, LossyFiles
+from tests.support.faulty_files import DATABASE, Fault, FaultyFiles, LossyFiles
 
 KEY, LEASE, META = Bucket.KEY, Bucket.LEASE, Bucket.META
 

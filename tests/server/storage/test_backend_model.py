@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from coord.server.storage.backend import Bucket, FlushJob, LmdbBackend
-from tests.faulty_files import LossyFiles
+from tests.support.faulty_files import LossyFiles
 
 BUCKETS = (Bucket.KEY, Bucket.LEASE)
 # Few keys, so that a key is often written, deleted and written again in different layers.

@@ -18,7 +18,7 @@ from coord.server.storage.files import (
     RealLock,
     write_at,
 )
-from tests.faulty_files import FDATASYNC, PREALLOCATE, PREFIX, WRITE, Fault, FaultyFiles, LossyFiles
+from tests.support.faulty_files import FDATASYNC, PREALLOCATE, PREFIX, WRITE, Fault, FaultyFiles, LossyFiles
 
 
 @pytest.fixture(params=["real", "lossy", "faulty"])

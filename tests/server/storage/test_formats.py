@@ -1,7 +1,7 @@
 """Every released storage format can still be opened.
 
-`python -m tests.unit.storage.test_formats <n>` created `fixtures/format-<n>.tar.gz`. It must never be created again for
-the same number: a change that cannot read it requires a new format.
+`python -m tests.server.storage.test_formats <n>` created `fixtures/format-<n>.tar.gz`. It must never be created again
+for the same number: a change that cannot read it requires a new format.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from coord.server.storage import backend, wal
 from coord.server.storage.backend import Bucket, LmdbBackend
 from coord.server.storage.files import RealFiles
 from coord.server.storage.wal import Wal
-from tests.faulty_files import LossyFiles
-from tests.unit.storage.wal_tools import METADATA, entry, new_log, open_log
+from tests.server.storage.wal_tools import METADATA, entry, new_log, open_log
+from tests.support.faulty_files import LossyFiles
 
 FIXTURES = Path(__file__).parent / "fixtures"
 ENTRIES = [entry(index, 3, b"value %d" % index, kind=index % 2) for index in range(1, 9)]

@@ -9,8 +9,8 @@ from coord.server.consensus import ConfState, HardState, SnapshotMetadata
 from coord.server.invariant import InvariantBroken
 from coord.server.storage.files import RealFiles, UnsupportedFormat, WalCorrupted, WalFailed
 from coord.server.storage.wal import Wal
-from tests.faulty_files import FDATASYNC, PREALLOCATE, WRITE, Fault, FaultyFiles, LossyFiles
-from tests.unit.storage.wal_tools import METADATA, entry, new_log, open_log
+from tests.server.storage.wal_tools import METADATA, entry, new_log, open_log
+from tests.support.faulty_files import FDATASYNC, PREALLOCATE, WRITE, Fault, FaultyFiles, LossyFiles
 
 
 def test_what_was_written_is_read_back(tmp_path: Path) -> None:

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from coord.server.consensus import ConfState, Entry, HardState, SnapshotMetadata
 from coord.server.storage.files import SECTOR, RealFiles, UnsupportedFormat, WalCorrupted, WalFailed
 from coord.server.storage.wal import Wal, build_frame
-from tests.faulty_files import FDATASYNC, Fault, FaultyFiles, LossyFiles, sectors
-from tests.unit.storage.wal_tools import Model, entry, new_log, open_log
+from tests.server.storage.wal_tools import Model, entry, new_log, open_log
+from tests.support.faulty_files import FDATASYNC, Fault, FaultyFiles, LossyFiles, sectors
 
 
 def _grow(wal: Wal, count: int, size: int, seed: int) -> list[Entry]:

@@ -5,7 +5,7 @@ settings, and then every delay, loss and crash. Time is virtual, so 2000 steps t
 
 ::
 
-    simulation  runner   one run; many runs with ``python -m tests.raft_simulator``
+    simulation  runner   one run; many runs with ``python -m tests.simulation.raft``
     shape  events        parameters of a run; virtual time
     disk  member         one process: a RaftNode with its disk
     network              loss, delay, reordering, duplicates, and broken links

@@ -1,7 +1,7 @@
-"""Entry point of ``python -m tests.raft_simulator``."""
+"""Entry point of ``python -m tests.simulation.raft``."""
 
 import sys
 
-from tests.raft_simulator.runner import main
+from tests.simulation.raft.runner import main
 
 sys.exit(main())

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from coord.server.raft.tracker import ChangeKind, ConfChange
 
 if TYPE_CHECKING:
-    from tests.raft_simulator.simulation import Simulation
+    from tests.simulation.raft.simulation import Simulation
 
 MAX_MEMBERS = 6
 """Maximum number of members at a time."""

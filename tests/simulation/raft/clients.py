@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from coord.server.consensus import Entry, ReadState
-from tests.simulator.world import Violation
+from tests.simulation.recipes.simulator.world import Violation
 
 if TYPE_CHECKING:
-    from tests.raft_simulator.member import Member
-    from tests.raft_simulator.simulation import Simulation
+    from tests.simulation.raft.member import Member
+    from tests.simulation.raft.simulation import Simulation
 
 _WORD = 8
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from tests.raft_simulator.member import Member
-from tests.raft_simulator.network import LATEST
-from tests.raft_simulator.shape import TICK
-from tests.simulator.world import Violation
+from tests.simulation.raft.member import Member
+from tests.simulation.raft.network import LATEST
+from tests.simulation.raft.shape import TICK
+from tests.simulation.recipes.simulator.world import Violation
 
 if TYPE_CHECKING:
-    from tests.raft_simulator.simulation import Simulation
+    from tests.simulation.raft.simulation import Simulation
 
 RECOVERY_TIMEOUTS: Final = 60
 """Election timeouts within which a repaired group must commit a write and apply it on all members."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from tests.raft_simulator.member import Member
-from tests.raft_simulator.shape import TICK
+from tests.simulation.raft.member import Member
+from tests.simulation.raft.shape import TICK
 
 if TYPE_CHECKING:
-    from tests.raft_simulator.simulation import Simulation
+    from tests.simulation.raft.simulation import Simulation
 
 
 class Faults:

@@ -10,9 +10,9 @@ from coord.server.raft import membership, reading, receiving, tracker
 from coord.server.raft.core import Core, Kind, Message, PendingReads
 from coord.server.raft.log import ChangeRefused, MemoryStorage
 from coord.server.raft.tracker import ConfChange, Config, quorum_index
-from tests.raft_simulator import member as simulated_member
-from tests.sim.proof import Mutants, swap
-from tests.sim.raft_mutants import handle, seed
+from tests.simulation.raft import member as simulated_member
+from tests.simulation.raft.mutants import handle, seed
+from tests.simulation.recipes.proof import Mutants, swap
 
 MUTANTS = Mutants()
 

@@ -11,11 +11,11 @@ from coord.server.raft.core import RESPONSES, Core, Kind, Message, Settings
 from coord.server.raft.log import ChangeRefused
 from coord.server.raft.node import RaftNode
 from coord.server.raft.tracker import ConfChange
-from tests.raft_simulator.disk import Disk
-from tests.raft_simulator.shape import TICK
+from tests.simulation.raft.disk import Disk
+from tests.simulation.raft.shape import TICK
 
 if TYPE_CHECKING:
-    from tests.raft_simulator.simulation import Simulation
+    from tests.simulation.raft.simulation import Simulation
 
 _JITTER = 0.1
 

@@ -19,9 +19,9 @@ from coord.server.raft.core import AFTER_SYNC, RESPONSES, Core, Kind, Message
 from coord.server.raft.log import Log, MemoryStorage, Unstable
 from coord.server.raft.node import RaftNode
 from coord.server.raft.tracker import Inflights
-from tests.raft_simulator.shape import drawn
-from tests.raft_simulator.simulation import Simulation
-from tests.sim.proof import Mutants, swap
+from tests.simulation.raft.shape import drawn
+from tests.simulation.raft.simulation import Simulation
+from tests.simulation.recipes.proof import Mutants, swap
 
 MUTANTS = Mutants()
 

@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from coord.server.raft.core import Kind, Message
-from tests.raft_simulator.events import Events
-from tests.raft_simulator.shape import TICK, Shape
+from tests.simulation.raft.events import Events
+from tests.simulation.raft.shape import TICK, Shape
 
 if TYPE_CHECKING:
-    from tests.raft_simulator.member import Member
+    from tests.simulation.raft.member import Member
 
 LATEST = 20 * TICK
 """Maximum extra delay of a late message."""

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 from coord.server.consensus import ConfState, Entry, Ready, Role, SnapshotMetadata
 from coord.server.raft.core import Kind, Message
-from tests.simulator.world import Violation
+from tests.simulation.recipes.simulator.world import Violation
 
 if TYPE_CHECKING:
-    from tests.raft_simulator.member import Member
-    from tests.raft_simulator.simulation import Simulation
+    from tests.simulation.raft.member import Member
+    from tests.simulation.raft.simulation import Simulation
 
 
 class Rules:

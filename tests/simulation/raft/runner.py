@@ -1,4 +1,4 @@
-"""Runs simulated groups: ``python -m tests.raft_simulator --schedules 20000 --jobs 2``.
+"""Runs simulated groups: ``python -m tests.simulation.raft --schedules 20000 --jobs 2``.
 
 Each run has one seed. A failure prints the seed, the last events, and the command that repeats the run.
 """
@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from tests.raft_simulator.simulation import STEPS, Simulation
+from tests.simulation.raft.simulation import STEPS, Simulation
 
 CHUNK: Final = 50  # seeds per job of a worker process
 PRINTED: Final = 3  # failures printed in full
@@ -92,7 +92,7 @@ def run(seeds: range, *, steps: int = STEPS, jobs: int = 1) -> Totals:
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the command and return its exit code."""
-    parser = argparse.ArgumentParser(prog="python -m tests.raft_simulator", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.simulation.raft", description=__doc__)
     parser.add_argument("--schedules", type=int, default=1000, help="seeds to run")
     parser.add_argument("--steps", type=int, default=STEPS, help="steps of each, at least")
     parser.add_argument("--seed", type=int, default=0, help="first seed")
@@ -100,7 +100,7 @@ def main(arguments: list[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     began = time.monotonic()
     totals = run(range(options.seed, options.seed + options.schedules), steps=options.steps, jobs=options.jobs)
-    repeat = f"python -m tests.raft_simulator --schedules 1 --steps {options.steps} --seed"
+    repeat = f"python -m tests.simulation.raft --schedules 1 --steps {options.steps} --seed"
     for failed, text in sorted(totals.failures)[:PRINTED]:
         print(f"seed {failed}: {repeat} {failed}\n{text}")
     if len(totals.failures) > 1:

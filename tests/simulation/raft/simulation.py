@@ -8,16 +8,16 @@ from typing import Final
 
 from coord.server.consensus import CONF_CHANGE, ConfState, Entry, HardState, Ready, SnapshotMetadata
 from coord.server.raft.tracker import ChangeKind, ConfChange
-from tests.raft_simulator.changes import Changes
-from tests.raft_simulator.clients import Clients
-from tests.raft_simulator.disk import Disk
-from tests.raft_simulator.ending import Ending
-from tests.raft_simulator.events import Events
-from tests.raft_simulator.faults import Faults
-from tests.raft_simulator.member import Member
-from tests.raft_simulator.network import Network
-from tests.raft_simulator.rules import Rules
-from tests.raft_simulator.shape import TICK, Shape, drawn
+from tests.simulation.raft.changes import Changes
+from tests.simulation.raft.clients import Clients
+from tests.simulation.raft.disk import Disk
+from tests.simulation.raft.ending import Ending
+from tests.simulation.raft.events import Events
+from tests.simulation.raft.faults import Faults
+from tests.simulation.raft.member import Member
+from tests.simulation.raft.network import Network
+from tests.simulation.raft.rules import Rules
+from tests.simulation.raft.shape import TICK, Shape, drawn
 
 STEPS: Final = 2000
 _GOOD_SHARE: Final = 0.2  # share of the steps that the final phase without faults takes

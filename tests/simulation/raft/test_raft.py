@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.raft_simulator import runner
-from tests.raft_simulator.simulation import Simulation
-from tests.sim import proof, raft_group_mutants, raft_mutants
+from tests.simulation.raft import group_mutants as raft_group_mutants
+from tests.simulation.raft import mutants as raft_mutants
+from tests.simulation.raft import runner
+from tests.simulation.raft.simulation import Simulation
+from tests.simulation.recipes import proof
 
 MUTANTS = raft_mutants.MUTANTS + raft_group_mutants.MUTANTS
 SEEDS = 100
@@ -42,7 +44,7 @@ def test_a_failure_tells_its_seed_and_what_happened(capsys: pytest.CaptureFixtur
         assert runner.main(["--schedules", "20"]) == 1
     told = capsys.readouterr().out
     assert "votes for" in told
-    assert "python -m tests.raft_simulator --schedules 1 --steps 2000 --seed" in told
+    assert "python -m tests.simulation.raft --schedules 1 --steps 2000 --seed" in told
     assert "VOTE" in told, "the last messages are not shown"
 
 

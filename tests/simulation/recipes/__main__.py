@@ -1,7 +1,7 @@
-"""``python -m tests.simulator``."""
+"""``python -m tests.simulation.recipes``."""
 
 import sys
 
-from tests.simulator.runner import main
+from tests.simulation.recipes.simulator.runner import main
 
 sys.exit(main())

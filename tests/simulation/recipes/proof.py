@@ -11,8 +11,8 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.simulator import runner, sweep
-from tests.simulator.runner import Build, Totals
+from tests.simulation.recipes.simulator import runner, sweep
+from tests.simulation.recipes.simulator.runner import Build, Totals
 
 Patch = Callable[[contextlib.ExitStack], None]
 

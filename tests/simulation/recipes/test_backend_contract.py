@@ -1,4 +1,4 @@
-"""The port contract over the simulator: what is proven there must hold for the ports that users have."""
+"""The backend contract over the simulator: what is proven there must hold for the backends that users have."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from coord.port import Session
-from tests.port_contract import SCENARIOS
-from tests.simulator.choices import Choices, FirstChoices, RandomChoices
-from tests.simulator.world import Program, SimWorld
+from coord._core.backend import Session
+from tests.simulation.recipes.simulator.choices import Choices, FirstChoices, RandomChoices
+from tests.simulation.recipes.simulator.world import Program, SimWorld
+from tests.support.backend_contract import SCENARIOS
 
 STEP_LIMIT = 20_000
 
@@ -36,12 +36,12 @@ class SimBench:
     def __init__(self, choices: Choices) -> None:
         self.world = SimWorld(choices)
         self._clients = [self.world.add_client() for _ in range(3)]
-        self.port = self._clients[0].port
-        self.other = self._clients[1].port
+        self.backend = self._clients[0].backend
+        self.other = self._clients[1].backend
 
     async def pause(self) -> None:
-        port = self._clients[2].port
-        await port.sleep(until=port.now() + 0.01)
+        backend = self._clients[2].backend
+        await backend.sleep(until=backend.now() + 0.01)
 
     def run(self, scenario: Coroutine[Any, Any, Any]) -> None:
         main = self._clients[2].start(scenario)
@@ -58,11 +58,11 @@ class SimBench:
         return SimJob(self, self._clients[0].start(program))
 
     async def lose(self, session: Session) -> None:
-        self.port.keeper.lose(session, "withdrawn")  # type: ignore[arg-type]  # sessions come from this port
+        self.backend.keeper.lose(session, "withdrawn")  # type: ignore[arg-type]  # sessions come from this backend
 
     async def close(self) -> None:
         self._clients[0].close()
-        while not self.port.keeper.closed:
+        while not self.backend.keeper.closed:
             await self.pause()
 
     async def compact(self, revision: int) -> None:

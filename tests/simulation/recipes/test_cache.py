@@ -1,15 +1,9 @@
-"""The cache under every fault, and the bugs that the simulator must find."""
+"""The cache under every fault."""
 
 from __future__ import annotations
 
-import pytest
-
-from tests.sim import proof
-from tests.sim.cache_mutants import MUTANTS
-from tests.simulator.scenarios.cache import CacheScenario, Shape, build
-
-SEEDS = 2000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.cache import CacheScenario, Shape, build
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -19,13 +13,3 @@ def test_sampled_schedules_keep_every_promise() -> None:
 
 def test_one_fault_at_every_position() -> None:
     proof.swept(lambda choices: CacheScenario(choices, Shape(writes=2)))
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 10)

@@ -1,16 +1,10 @@
-"""The counter under every fault, and the bugs that the simulator must find."""
+"""The counter under every fault."""
 
 from __future__ import annotations
 
-import pytest
-
-from tests.sim import proof
-from tests.sim.counter_mutants import MUTANTS
-from tests.simulator.choices import FirstChoices
-from tests.simulator.scenarios.counter import CounterScenario, Shape, build
-
-SEEDS = 2000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.counter import CounterScenario, Shape, build
+from tests.simulation.recipes.simulator.choices import FirstChoices
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -36,13 +30,3 @@ def test_requests() -> None:
     made.run()
     # The grant of the session, the receipt, five changes, the receipt's end.
     assert len(sent) == 8
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 30)

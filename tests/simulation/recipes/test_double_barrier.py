@@ -1,15 +1,9 @@
-"""The double barrier under every fault, and the bugs that the simulator must find."""
+"""The double barrier under every fault."""
 
 from __future__ import annotations
 
-import pytest
-
-from tests.sim import proof
-from tests.sim.double_barrier_mutants import MUTANTS
-from tests.simulator.scenarios.double_barrier import DoubleBarrierScenario, Shape, build
-
-SEEDS = 2000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.double_barrier import DoubleBarrierScenario, Shape, build
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -20,13 +14,3 @@ def test_sampled_schedules_keep_every_promise() -> None:
 
 def test_one_fault_at_every_position() -> None:
     proof.swept(lambda choices: DoubleBarrierScenario(choices, Shape()))
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 30)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sim import proof
-from tests.sim.election_mutants import MUTANTS
-from tests.simulator.scenarios.election import ElectionScenario, Shape, build
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.mutants.election import MUTANTS
+from tests.simulation.recipes.scenarios.election import ElectionScenario, Shape, build
 
 SEEDS = 4000
 ids = [found.name for found in MUTANTS]

@@ -1,20 +1,14 @@
-"""A periodic job under every fault and with clocks that differ and jump, and the bugs that the simulator must find."""
+"""A periodic job under every fault and with clocks that differ and jump."""
 
 from __future__ import annotations
 
 from itertools import pairwise
 
-import pytest
-
 from coord.ops import Get, Txn
-from tests.sim import proof
-from tests.sim.every_mutants import MUTANTS
-from tests.simulator.choices import FirstChoices, RandomChoices
-from tests.simulator.scenarios.every import PERIOD, EveryScenario, Shape, build
-from tests.simulator.world import Faults
-
-SEEDS = 1000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.every import PERIOD, EveryScenario, Shape, build
+from tests.simulation.recipes.simulator.choices import FirstChoices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -61,13 +55,3 @@ def test_one_fault_at_every_position_of_the_first_runs() -> None:
         lambda choices: EveryScenario(choices, Shape(skews=(0.0, -1.0), length=4.0, quiet=42.0)),
         lambda case: case.client == 0 and case.step <= 60,
     )
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 8)

@@ -6,12 +6,12 @@ from collections import Counter
 
 import pytest
 
-from coord.recipes._guard import GuardBase
-from tests.sim import proof
-from tests.sim.lock_mutants import MUTANTS
-from tests.simulator.choices import FirstChoices, RandomChoices
-from tests.simulator.scenarios.lock import LockScenario, Shape, build
-from tests.simulator.world import SimClient
+from coord.recipes._base.guard import GuardBase
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.mutants.lock import MUTANTS
+from tests.simulation.recipes.scenarios.lock import LockScenario, Shape, build
+from tests.simulation.recipes.simulator.choices import FirstChoices, RandomChoices
+from tests.simulation.recipes.simulator.world import SimClient
 
 SEEDS = 6000
 ids = [found.name for found in MUTANTS]
@@ -66,7 +66,7 @@ class Crowd(LockScenario):
         for number in range(waiters + 1):
             client = world.clients[number % 10]
             client.start(self.contend(client))
-            watchers = client.port.hub.watchers
+            watchers = client.backend.hub.watchers
             waiting = len(client.programs) - (client is world.clients[0])
             while len(watchers) < 2 * waiting or not all(each.registered for each in watchers.values()):
                 world.step()
@@ -80,7 +80,7 @@ class Crowd(LockScenario):
 
     async def body(self, client: SimClient, guard: GuardBase, hold: float) -> None:
         if len(self.entered) == 1:
-            await client.port.sleep(until=client.port.now() + hold)
+            await client.backend.sleep(until=client.backend.now() + hold)
 
 
 def test_each_hand_over_among_a_thousand_wakes_one_and_is_two_requests() -> None:

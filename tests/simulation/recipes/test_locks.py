@@ -1,15 +1,11 @@
-"""Several names as one lock under every fault, and the bugs that the simulator must find."""
+"""Several names as one lock under every fault."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.sim import proof
-from tests.sim.locks_mutants import MUTANTS
-from tests.simulator.scenarios.locks import LocksScenario, Shape, build
-
-SEEDS = 4000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.locks import LocksScenario, Shape, build
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -27,13 +23,3 @@ SHAPES = {
 @pytest.mark.parametrize("name", SHAPES)
 def test_one_fault_at_every_position(name: str) -> None:
     proof.swept(lambda choices: LocksScenario(choices, SHAPES[name]))
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 30)

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from coord.recipes._queue_keys import GateCondition
-from tests.sim import proof
-from tests.sim.queue_mutants import MUTANTS
-from tests.simulator import runner
-from tests.simulator.choices import FirstChoices
-from tests.simulator.scenarios.queue import QueueScenario, Shape, build
+from coord.recipes.queue.storage import GateCondition
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.mutants.queue import MUTANTS
+from tests.simulation.recipes.scenarios.queue import QueueScenario, Shape, build
+from tests.simulation.recipes.simulator import runner
+from tests.simulation.recipes.simulator.choices import FirstChoices
 
 SEEDS = 4000
 ids = [found.name for found in MUTANTS]

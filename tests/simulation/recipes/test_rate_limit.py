@@ -1,17 +1,11 @@
-"""The rate limit under every fault and with clocks that differ and jump, and the bugs that the simulator must find."""
+"""The rate limit under every fault and with clocks that differ and jump."""
 
 from __future__ import annotations
 
-import pytest
-
 from coord.recipes.rate_limit import Rate
-from tests.sim import proof
-from tests.sim.rate_limit_mutants import MUTANTS
-from tests.simulator.choices import FirstChoices
-from tests.simulator.scenarios.rate_limit import RateLimitScenario, Shape, build
-
-SEEDS = 2000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.rate_limit import RateLimitScenario, Shape, build
+from tests.simulation.recipes.simulator.choices import FirstChoices
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -38,13 +32,3 @@ def test_the_rate_is_reached_and_each_call_is_one_request() -> None:
     first = made.entered[0]
     assert [round(at - first, 3) for at in made.entered] == [0, 0, 0, *(0.5 * each for each in range(1, 9))]
     assert len(sent) == 11
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 30)

@@ -1,16 +1,12 @@
-"""The registry under every fault, and the bugs that the simulator must find."""
+"""The registry under every fault."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.sim import proof
-from tests.sim.registry_mutants import MUTANTS
-from tests.simulator import runner as sim
-from tests.simulator.scenarios.registry import RegistryScenario, Shape, build
-
-SEEDS = 4000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.registry import RegistryScenario, Shape, build
+from tests.simulation.recipes.simulator import runner as sim
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -29,16 +25,6 @@ SHAPES = {
 @pytest.mark.parametrize("name", SHAPES)
 def test_one_fault_at_every_position(name: str) -> None:
     proof.swept(lambda choices: RegistryScenario(choices, SHAPES[name]))
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found)
 
 
 def test_the_command_runs_it(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,18 +1,15 @@
-"""The read/write lock under every fault, and the bugs that the simulator must find."""
+"""The read/write lock under every fault."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.sim import proof
-from tests.sim.rwlock_mutants import MUTANTS
-from tests.simulator.choices import FirstChoices, RandomChoices
-from tests.simulator.scenarios.rwlock import RWLockScenario, Shape, build
-from tests.simulator.world import Faults
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.rwlock import RWLockScenario, Shape, build
+from tests.simulation.recipes.simulator.choices import FirstChoices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults
 
-SEEDS = 4000
 NO_FAULTS = Faults(0, 0, 0, 0, 0, 0, 0, 0, 0)
-ids = [found.name for found in MUTANTS]
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -71,13 +68,3 @@ def test_a_writer_behind_many_readers_looks_a_few_times() -> None:
     print(sorted(looks))
     assert len(looks) >= 10
     assert sum(looks) / len(looks) < 5
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 30)

@@ -1,15 +1,11 @@
-"""The semaphore under every fault, and the bugs that the simulator must find."""
+"""The semaphore under every fault."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.sim import proof
-from tests.sim.semaphore_mutants import MUTANTS
-from tests.simulator.scenarios.semaphore import SemaphoreScenario, Shape, build
-
-SEEDS = 4000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.semaphore import SemaphoreScenario, Shape, build
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -28,13 +24,3 @@ SHAPES = {
 @pytest.mark.parametrize("name", SHAPES)
 def test_one_fault_at_every_position(name: str) -> None:
     proof.swept(lambda choices: SemaphoreScenario(choices, SHAPES[name]))
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 30)

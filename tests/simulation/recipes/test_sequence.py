@@ -1,16 +1,10 @@
-"""The sequence under every fault, and the bugs that the simulator must find."""
+"""The sequence under every fault."""
 
 from __future__ import annotations
 
-import pytest
-
-from tests.sim import proof
-from tests.sim.sequence_mutants import MUTANTS
-from tests.simulator.choices import FirstChoices
-from tests.simulator.scenarios.sequence import START, SequenceScenario, Shape, build
-
-SEEDS = 2000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.sequence import START, SequenceScenario, Shape, build
+from tests.simulation.recipes.simulator.choices import FirstChoices
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -27,13 +21,3 @@ def test_without_faults_there_are_no_gaps() -> None:
     made = SequenceScenario(FirstChoices(), Shape(programs=(2, 1), calls=5))
     made.run()
     assert sorted(made.entered) == list(range(START, START + 15))
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 30)

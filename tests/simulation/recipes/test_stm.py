@@ -2,16 +2,10 @@
 
 from __future__ import annotations
 
-import pytest
-
-from tests.sim import proof
-from tests.sim.stm_mutants import MUTANTS
-from tests.simulator.choices import RandomChoices
-from tests.simulator.scenarios.stm import Shape, StmScenario, build
-from tests.simulator.world import Violation
-
-SEEDS = 2000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.stm import Shape, StmScenario, build
+from tests.simulation.recipes.simulator.choices import RandomChoices
+from tests.simulation.recipes.simulator.world import Violation
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -35,13 +29,3 @@ def test_read_committed_lets_write_skew_and_lost_updates_through() -> None:
             said.add(str(violation).split(" to ")[0].split(" {")[0])
     assert "nobody does either duty" in said
     assert said & {"the accounts add up", "a transaction reads"}
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 10)

@@ -1,15 +1,11 @@
-"""Topics under every fault, and the bugs that the simulator must find."""
+"""Topics under every fault."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.sim import proof
-from tests.sim.topic_mutants import MUTANTS
-from tests.simulator.scenarios.topic import Shape, TopicScenario, build
-
-SEEDS = 3000
-ids = [found.name for found in MUTANTS]
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.scenarios.topic import Shape, TopicScenario, build
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -35,13 +31,3 @@ SHAPES = {
 @pytest.mark.parametrize("name", SHAPES)
 def test_one_fault_at_every_position(name: str) -> None:
     proof.swept(lambda choices: TopicScenario(choices, SHAPES[name]))
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 40)

@@ -6,14 +6,14 @@ import pytest
 
 from coord.errors import CoordError, OutcomeUnknown
 from coord.ops import Delete, Put, Txn, missing
-from tests.simulator import runner as sim
-from tests.simulator.choices import FirstChoices, RandomChoices
-from tests.simulator.clock import ManualClock
-from tests.simulator.net import Network, Stage
-from tests.simulator.scenarios import lock
-from tests.simulator.scenarios.lock import LockScenario, Shape
-from tests.simulator.server import SimServer
-from tests.simulator.world import SimWorld, Violation
+from tests.simulation.recipes.scenarios import lock
+from tests.simulation.recipes.scenarios.lock import LockScenario, Shape
+from tests.simulation.recipes.simulator import runner as sim
+from tests.simulation.recipes.simulator.choices import FirstChoices, RandomChoices
+from tests.simulation.recipes.simulator.clock import ManualClock
+from tests.simulation.recipes.simulator.net import Network, Stage
+from tests.simulation.recipes.simulator.server import SimServer
+from tests.simulation.recipes.simulator.world import SimWorld, Violation
 
 
 def test_the_same_seed_gives_the_same_run() -> None:
@@ -103,7 +103,7 @@ def test_a_world_without_work_says_that_somebody_waits_for_ever() -> None:
     client = world.add_client()
 
     async def wait() -> None:
-        await client.port._wait(lambda: None, lambda post: lambda: None, until=None)
+        await client.backend._wait(lambda: None, lambda post: lambda: None, until=None)
 
     client.start(wait())
     world.step()
@@ -127,7 +127,7 @@ def test_the_command_prints_the_seed_of_a_failure(
     monkeypatch.setattr(lock, "build", broken)
     assert sim.main(["lock", "--schedules", "5"]) == 1
     told = capsys.readouterr().out
-    assert "seed 3: python -m tests.simulator lock --schedules 1 --seed 3" in told
+    assert "seed 3: python -m tests.simulation.recipes lock --schedules 1 --seed 3" in told
     assert "5 distinct schedules" in told
     assert "1 violations" in told
     assert sim.main(["lock", "--schedules", "2"]) == 0

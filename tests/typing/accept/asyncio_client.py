@@ -5,7 +5,7 @@ from typing import assert_type
 import coord
 from coord import aio
 from coord.recipes.election import AsyncLeadership, Leader
-from coord.recipes.party import Member
+from coord.recipes.membership.party import Member
 
 
 async def work() -> None:

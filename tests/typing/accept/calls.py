@@ -4,7 +4,7 @@ from datetime import timedelta
 from typing import assert_type
 
 import coord
-from coord.model import TxnResult
+from coord._core.model import TxnResult
 from coord.ops import exists, get, missing, mod_revision, put, value
 
 with coord.connect("memory://", timeout=None) as client, coord.use_as_default(client):

@@ -1,6 +1,6 @@
 """The stories, by the name of the recipe."""
 
-from tests.matrix.stories import (
+from tests.e2e.matrix.stories import (
     barrier,
     cache,
     config,
@@ -28,7 +28,7 @@ from tests.matrix.stories import (
     topic,
     unique,
 )
-from tests.matrix.story import Story
+from tests.e2e.matrix.story import Story
 
 STORIES: dict[str, Story] = {
     "barrier": barrier.STORY,

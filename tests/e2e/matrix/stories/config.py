@@ -3,8 +3,8 @@
 import signal
 from typing import Any
 
-from tests.matrix.story import Cast, Stage, Story
-from tests.process.actors import Actor
+from tests.e2e.matrix.story import Cast, Stage, Story
+from tests.e2e.support.actors import Actor
 
 COUNTS = 15
 

@@ -2,9 +2,9 @@
 
 import signal
 
-from tests.matrix.story import Cast, Stage, Story
-from tests.process.actors import Actor
-from tests.waiting import until
+from tests.e2e.matrix.story import Cast, Stage, Story
+from tests.e2e.support.actors import Actor
+from tests.support.waiting import until
 
 
 async def count(stage: Stage) -> None:

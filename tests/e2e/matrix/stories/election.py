@@ -1,6 +1,6 @@
 """The election, of which one leads."""
 
-from tests.matrix.story import TTL, Exclusive, Stage
+from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
 
 async def have(stage: Stage) -> None:

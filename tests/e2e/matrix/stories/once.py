@@ -2,8 +2,8 @@
 
 import signal
 
-from tests.matrix.story import TTL, Cast, Stage, Story
-from tests.process.actors import Actor
+from tests.e2e.matrix.story import TTL, Cast, Stage, Story
+from tests.e2e.support.actors import Actor
 
 
 async def migrate(stage: Stage) -> None:

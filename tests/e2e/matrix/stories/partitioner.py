@@ -3,9 +3,9 @@
 import signal
 from typing import Any
 
-from tests.matrix.story import TTL, Cast, Stage, Story
-from tests.process.actors import Actor
-from tests.waiting import until
+from tests.e2e.matrix.story import TTL, Cast, Stage, Story
+from tests.e2e.support.actors import Actor
+from tests.support.waiting import until
 
 SHARDS = 4
 

@@ -3,8 +3,8 @@
 import signal
 from urllib.parse import quote
 
-from tests.matrix.story import TTL, Cast, Stage, Story
-from tests.process.actors import Actor
+from tests.e2e.matrix.story import TTL, Cast, Stage, Story
+from tests.e2e.support.actors import Actor
 
 
 async def have(stage: Stage) -> None:

@@ -1,6 +1,6 @@
 """The read/write lock, of which the writers' side excludes."""
 
-from tests.matrix.story import TTL, Exclusive, Stage
+from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
 
 async def have(stage: Stage) -> None:

@@ -1,6 +1,6 @@
 """The semaphore, with one permit; the number of permits stays stored."""
 
-from tests.matrix.story import TTL, Exclusive, Stage
+from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
 
 async def have(stage: Stage) -> None:

@@ -4,9 +4,9 @@ import inspect
 import signal
 from typing import Any
 
-from coord.program import run_blocking
-from tests.matrix.story import Cast, Stage, Story
-from tests.process.actors import Actor
+from coord._core.coroutines import run_blocking
+from tests.e2e.matrix.story import Cast, Stage, Story
+from tests.e2e.support.actors import Actor
 
 
 def one_more(found: Any) -> str:

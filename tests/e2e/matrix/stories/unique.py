@@ -1,6 +1,6 @@
 """Work that one process runs at a time."""
 
-from tests.matrix.story import TTL, Exclusive, Stage
+from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
 
 async def have(stage: Stage) -> None:

@@ -8,7 +8,7 @@ from coord.server.consensus import ConfState
 from coord.server.raft.core import Kind
 from coord.server.raft.log import Log
 from coord.server.raft.tracker import ProgressState
-from tests.spec.raft.group import FOLLOWER, LEADER, Group, Member, entries, of, stored
+from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, entries, of, stored
 
 
 def log_of(*terms, committed=0, stable=True):

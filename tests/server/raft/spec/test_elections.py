@@ -16,7 +16,18 @@ from coord.server.invariant import InvariantBroken
 from coord.server.raft import roles
 from coord.server.raft.core import Kind
 from coord.server.raft.tracker import ChangeKind
-from tests.spec.raft.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, change, entries, of
+from tests.server.raft.spec.group import (
+    CANDIDATE,
+    FOLLOWER,
+    LEADER,
+    PRE_CANDIDATE,
+    E,
+    Group,
+    Member,
+    change,
+    entries,
+    of,
+)
 
 
 def in_role(role: object, **settings: Any) -> Member:

@@ -7,7 +7,7 @@ import pytest
 from coord.server.consensus import NORMAL, Entry, HardState
 from coord.server.raft.core import Kind
 from coord.server.raft.tracker import Inflights, ProgressState
-from tests.spec.raft.group import LEADER, Group, Member, of, stored
+from tests.server.raft.spec.group import LEADER, Group, Member, of, stored
 
 
 def replicating(**settings):

@@ -7,7 +7,7 @@ import pytest
 from coord.server.consensus import CONF_CHANGE, ConfState, Entry, HardState, SnapshotMetadata
 from coord.server.raft.core import Kind
 from coord.server.raft.tracker import ChangeKind
-from tests.spec.raft.group import FOLLOWER, LEADER, Member, change, entries, of, stored
+from tests.server.raft.spec.group import FOLLOWER, LEADER, Member, change, entries, of, stored
 
 DEMOTION = Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_LEARNER, 1)).encode())
 

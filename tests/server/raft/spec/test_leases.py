@@ -6,7 +6,7 @@ import pytest
 
 from coord.server.consensus import ConfState, HardState
 from coord.server.raft.core import TRANSFER, Kind
-from tests.spec.raft.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, of, stored
+from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, of, stored
 
 
 @pytest.mark.parametrize("heard", [True, False])

@@ -20,7 +20,7 @@ from coord.server.raft.tracker import (
     quorum_index,
     vote_result,
 )
-from tests.spec.raft.group import FOLLOWER, LEADER, E, Group, Member, change, of
+from tests.server.raft.spec.group import FOLLOWER, LEADER, E, Group, Member, change, of
 
 ADD, REMOVE, UPDATE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.UPDATE, ChangeKind.ADD_LEARNER
 

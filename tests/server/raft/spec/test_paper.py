@@ -13,7 +13,7 @@ import pytest
 from coord.server.consensus import NORMAL, Entry
 from coord.server.raft.core import Kind, Settings
 from coord.server.raft.tracker import ChangeKind
-from tests.spec.raft.group import CANDIDATE, FOLLOWER, LEADER, E, Group, Member, entries, led, of
+from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, E, Group, Member, entries, led, of
 
 ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, SnapshotMetadata
 from coord.server.raft.core import Kind, Message
 from coord.server.raft.tracker import ChangeKind
-from tests.spec.raft.group import LEADER, E, Group, Member, entries, led
+from tests.server.raft.spec.group import LEADER, E, Group, Member, entries, led
 
 ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER
 

@@ -7,7 +7,7 @@ import pytest
 from coord.server.consensus import ReadState
 from coord.server.raft.core import Kind, Message
 from coord.server.raft.tracker import ChangeKind
-from tests.spec.raft.group import FOLLOWER, LEADER, Group, Member, change, of
+from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, change, of
 
 
 def reading(group, rounds=2):

@@ -11,7 +11,7 @@ from coord.server.consensus import ConfState, HardState, SnapshotMetadata, SoftS
 from coord.server.invariant import InvariantBroken
 from coord.server.raft.core import Kind, Settings
 from coord.server.raft.log import MemoryStorage, Unstable
-from tests.spec.raft.group import CANDIDATE, FOLLOWER, Member, entries, of, stored
+from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, Member, entries, of, stored
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from coord.server.invariant import InvariantBroken
 from coord.server.raft import replication
 from coord.server.raft.core import Kind
 from coord.server.raft.log import Log
-from tests.spec.raft.group import CANDIDATE, LEADER, Group, Member, entries, of, stored
+from tests.server.raft.spec.group import CANDIDATE, LEADER, Group, Member, entries, of, stored
 
 
 def log_of(*terms, committed=0, stable=True):

@@ -8,7 +8,7 @@ from coord.server.consensus import ConfState, HardState, SnapshotMetadata
 from coord.server.raft.core import Kind
 from coord.server.raft.log import Compacted, MemoryStorage, SnapshotUnavailable
 from coord.server.raft.tracker import ProgressState
-from tests.spec.raft.group import FOLLOWER, E, Group, Member, entries, of
+from tests.server.raft.spec.group import FOLLOWER, E, Group, Member, entries, of
 
 
 def installed(conf, index=11, term=11):

@@ -11,7 +11,7 @@ from coord.server.consensus import CONF_CHANGE, HardState, ReadState
 from coord.server.invariant import InvariantBroken
 from coord.server.raft.core import TRANSFER, Kind
 from coord.server.raft.tracker import ChangeKind
-from tests.spec.raft.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, entries, led, of
+from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, entries, led, of
 
 ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER
 

@@ -6,7 +6,7 @@ import pytest
 
 from coord.server.raft.core import Kind
 from coord.server.raft.tracker import ChangeKind
-from tests.spec.raft.group import FOLLOWER, LEADER, E, Group, Member, change, of
+from tests.server.raft.spec.group import FOLLOWER, LEADER, E, Group, Member, change, of
 
 
 @pytest.mark.parametrize("asked_at", [1, 2, 3])

@@ -6,11 +6,12 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
+from coord._core.backend import WatchTarget
+from coord._core.model import EventKind
 from coord.errors import CallTimeout, Compacted, OutcomeUnknown
-from coord.model import EventKind
 from coord.ops import Delete, Get, Txn
-from coord.port import WatchTarget
 from coord.recipes import election
+from coord.recipes._base.live_view import RangeFollower
 from coord.recipes.election import (
     Candidacy,
     Candidate,
@@ -22,13 +23,12 @@ from coord.recipes.election import (
     parse_candidate,
     parse_candidates,
 )
-from tests.sim import lock_mutants
-from tests.sim.following_mutants import ignore_compaction
-from tests.sim.proof import Mutants, Patch, swap
-from tests.simulator.choices import RandomChoices
-from tests.simulator.scenarios.election import ElectionScenario, Shape
-from tests.simulator.watch import SimHub
-from tests.simulator.world import Faults
+from tests.simulation.recipes.mutants import lock as lock_mutants
+from tests.simulation.recipes.proof import Mutants, Patch, swap
+from tests.simulation.recipes.scenarios.election import ElectionScenario, Shape
+from tests.simulation.recipes.simulator.choices import RandomChoices
+from tests.simulation.recipes.simulator.watch import SimHub
+from tests.simulation.recipes.simulator.world import Faults
 
 MUTANTS = Mutants()
 
@@ -83,11 +83,11 @@ def _(stack: contextlib.ExitStack) -> None:
         before = self.election.leader
         changes = await plain(self, deadline)
         if before is not None and changes and self._watch is not None:
-            found = await self._port.range(Get(self._start, self._end), deadline=deadline)
+            found = await self._backend.range(Get(self._start, self._end), deadline=deadline)
             self.election._candidates = {each.key: each for each in parse_candidates(self.election._name, found.items)}
             self._watch.close()
             revision = found.header.revision
-            self._watch = self._port.watch([WatchTarget(self._start, self._end)], from_revision=revision + 1)
+            self._watch = self._backend.watch([WatchTarget(self._start, self._end)], from_revision=revision + 1)
             return self.election._changed(revision)
         return changes
 
@@ -227,7 +227,7 @@ def _(stack: contextlib.ExitStack) -> None:
         queue, _ = await self._read_queue()
         await self._guard._release()
         ahead = [each.key for each in queue if each.key not in (self._target, self._guard.key)]
-        await self._port.txn(Txn(then=tuple(map(Delete, ahead))), deadline=self._port.now() + 2.0)
+        await self._backend.txn(Txn(then=tuple(map(Delete, ahead))), deadline=self._backend.now() + 2.0)
 
     swap(stack, LeadershipTransfer, "complete", complete)
 
@@ -252,7 +252,7 @@ def _(stack: contextlib.ExitStack) -> None:
 def _(stack: contextlib.ExitStack) -> None:
     async def commit(self: LeadershipTransfer, request: Txn) -> Any:
         try:
-            return await self._port.txn(request, deadline=self._retrier.attempt())
+            return await self._backend.txn(request, deadline=self._retrier.attempt())
         except OutcomeUnknown as unknown:
             raise CallTimeout("taken for not done") from unknown
 
@@ -285,7 +285,7 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(programs=(1, 1), transfers=True, hold=1.0, visitors=2),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    swap(stack, Candidate, "steps_behind", property(lambda self: True))
+    swap(stack, Candidate, "can_requeue", property(lambda self: True))
 
 
 @mutant(
@@ -310,7 +310,7 @@ def _(stack: contextlib.ExitStack) -> None:
 )
 def _(stack: contextlib.ExitStack) -> None:
     async def stay_leader(self: Candidacy[Any], guard: Any, until: float) -> bool:
-        await self._port.sleep(until=until)
+        await self._backend.sleep(until=until)
         return True
 
     swap(stack, Candidacy, "_stay_leader", stay_leader)
@@ -337,3 +337,27 @@ def _(stack: contextlib.ExitStack) -> None:
 
     swap(stack, Candidacy, "_enter_queue", enter_queue)
     swap(stack, Candidacy, "_leave_queue", leave_queue)
+
+
+def ignore_compaction(stack: contextlib.ExitStack, follower: type[RangeFollower[Any]]) -> None:
+    """A follower that was compacted away watches from now on instead of reading again."""
+    plain = follower._step
+
+    async def step(self: Any, deadline: float | None) -> Any:
+        if not self._since:
+            return await plain(self, deadline)
+        watch = self._watch or _watch_anew(self, self._since)
+        try:
+            batch = await watch.next(deadline=deadline)
+        except Compacted:
+            watch.close()
+            _watch_anew(self, 0)
+            return []
+        return self.mirror.apply(batch.events, batch.revision)
+
+    swap(stack, follower, "_step", step)
+
+
+def _watch_anew(follower: Any, revision: int) -> Any:
+    follower._watch = follower._backend.watch([WatchTarget(follower._start, follower._end)], from_revision=revision)
+    return follower._watch

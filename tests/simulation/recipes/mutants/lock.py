@@ -9,20 +9,20 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from coord.client.keeper import Ledger, Ticket
-from coord.client.lease_session import Phase, Session
-from coord.client.port import PortBase
+from coord._client.backend import BackendBase
+from coord._client.keepalive.keeper import Ledger, Ticket
+from coord._client.keepalive.session import Phase, Session
 from coord.errors import CallTimeout, CoordError, LockTimeout, OutcomeUnknown
 from coord.ops import Get, Order, Target, Txn
-from coord.recipes._common import Retrier
-from coord.recipes._guard import OwnedTxn
-from coord.recipes._wait_queue import AcquireOptions, PlaceLost, WaitQueue
-from coord.recipes._wait_queue import Ownership as Owned
-from tests.sim.proof import Mutants, Patch, swap
-from tests.simulator.choices import RandomChoices
-from tests.simulator.port import SimPort
-from tests.simulator.scenarios.lock import LockScenario, Shape
-from tests.simulator.world import Faults
+from coord.recipes._base.guard import OwnedTxn
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, WaitQueue
+from coord.recipes._base.wait_queue import Ownership as Owned
+from tests.simulation.recipes.proof import Mutants, Patch, swap
+from tests.simulation.recipes.scenarios.lock import LockScenario, Shape
+from tests.simulation.recipes.simulator.backend import SimBackend
+from tests.simulation.recipes.simulator.choices import RandomChoices
+from tests.simulation.recipes.simulator.world import Faults
 
 MUTANTS = Mutants()
 
@@ -41,9 +41,9 @@ def mutant(name: str, story: str, shows: str, *shapes: Shape, faults: Faults = A
     return MUTANTS.enter(name, story, shows, build)
 
 
-def strike(port: Any, ticket: Ticket) -> None:
+def strike(backend: Any, ticket: Ticket) -> None:
     """Forget a ticket as if there were no ledger."""
-    port.keeper.ledger._remove(ticket)
+    backend.keeper.ledger._remove(ticket)
 
 
 def oldest(line: WaitQueue) -> Get:
@@ -101,7 +101,7 @@ def _(stack: contextlib.ExitStack) -> None:
     "do not end|left behind",
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = PortBase.claim
+    plain = BackendBase.claim
 
     async def claim(self: Any, ticket: Ticket, request: Any, *, deadline: float | None) -> Any:
         try:
@@ -110,7 +110,7 @@ def _(stack: contextlib.ExitStack) -> None:
             strike(self, ticket)
             raise PlaceLost from None
 
-    swap(stack, PortBase, "claim", claim)
+    swap(stack, BackendBase, "claim", claim)
 
 
 @mutant(
@@ -120,25 +120,25 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(programs=(1, 1, 1), hold=4.0, limit=2.0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = PortBase.withdraw
+    plain = BackendBase.withdraw
 
     async def take(self: WaitQueue, session: Any, value: bytes, options: AcquireOptions, own: Any) -> Any:
-        port: Any = self._port
-        retrier = Retrier(port, options.deadline, session)
-        ticket = port.ticket(session, self._rules.name)
+        backend: Any = self._backend
+        retrier = Retrier(backend, options.deadline, session)
+        ticket = backend.ticket(session, self._rules.name)
         try:
             fence, first = await self._join(ticket, value, retrier)
             while not first:
                 first = await self._advance(ticket, fence, options, retrier)
             session.check()
             owner = own(place(ticket, fence))
-            port.hold(ticket, owner)
+            backend.hold(ticket, owner)
             return owner
         except (LockTimeout, CallTimeout):
-            strike(port, ticket)
+            strike(backend, ticket)
             raise
         except BaseException:
-            await plain(port, ticket)
+            await plain(backend, ticket)
             raise
 
     swap(stack, WaitQueue, "take_with", take)
@@ -173,7 +173,7 @@ def _(stack: contextlib.ExitStack) -> None:
             pass
         return True
 
-    swap(stack, PortBase, "withdraw", withdraw)
+    swap(stack, BackendBase, "withdraw", withdraw)
 
 
 # --- and others of the same kind
@@ -267,12 +267,12 @@ def _(stack: contextlib.ExitStack) -> None:
     "without a live lease",
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = SimPort._check
+    plain = SimBackend._check
 
-    def check(self: SimPort, session: Any) -> None:
+    def check(self: SimBackend, session: Any) -> None:
         plain(self, None)
 
-    swap(stack, SimPort, "_check", check)
+    swap(stack, SimBackend, "_check", check)
     swap(stack, Session, "check", lambda self: None)
 
 

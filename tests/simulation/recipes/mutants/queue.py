@@ -9,16 +9,16 @@ from dataclasses import replace
 from typing import Any
 
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missing
-from coord.recipes import _queue_keys
-from coord.recipes._common import Retrier
-from coord.recipes._queue_keys import GateCondition, GatedQueueHead, HeadPage, QueueEntry, QueueHead, ReadyJob
-from coord.recipes._queue_programs import Consumer, JobCompletion, Producer, PutCounter, QueueMaintenance
-from coord.recipes.queue import JobBase
-from tests.sim.proof import Mutants, Patch, swap
-from tests.simulator import sweep
-from tests.simulator.choices import RandomChoices
-from tests.simulator.scenarios.queue import QueueScenario, Shape
-from tests.simulator.world import Faults
+from coord.recipes._base.retry import Retrier
+from coord.recipes.queue import storage as _queue_keys
+from coord.recipes.queue.operations import Consumer, JobCompletion, Producer, PutCounter, QueueMaintenance
+from coord.recipes.queue.queue import JobBase
+from coord.recipes.queue.storage import GateCondition, GatedQueueHead, HeadPage, QueueEntry, QueueHead, ReadyJob
+from tests.simulation.recipes.proof import Mutants, Patch, swap
+from tests.simulation.recipes.scenarios.queue import QueueScenario, Shape
+from tests.simulation.recipes.simulator import sweep
+from tests.simulation.recipes.simulator.choices import RandomChoices
+from tests.simulation.recipes.simulator.world import Faults
 
 MUTANTS = Mutants()
 
@@ -96,16 +96,16 @@ def _(stack: contextlib.ExitStack) -> None:
 )
 def _(stack: contextlib.ExitStack) -> None:
     async def take(self: Consumer, session: Any, terms: Any, own: Any) -> Any:
-        port: Any = self._port
-        ticket = port.ticket(session, self.keys.claims)
-        port.keeper.ledger._remove(ticket)
-        retrier = Retrier(port, terms.deadline, session)
+        backend: Any = self._backend
+        ticket = backend.ticket(session, self.keys.claims)
+        backend.keeper.ledger._remove(ticket)
+        retrier = Retrier(backend, terms.deadline, session)
         claimed = await self._take_available(ticket, self._last_page, retrier)
         if isinstance(claimed, HeadPage):
             claimed = await self._wait_for_job(ticket, terms)
         job = own(claimed)
-        port.keeper.ledger._tickets[ticket.key] = ticket
-        port.hold(ticket, job)
+        backend.keeper.ledger._tickets[ticket.key] = ticket
+        backend.hold(ticket, job)
         return job
 
     swap(stack, Consumer, "_take_with", take)
@@ -258,7 +258,7 @@ def _(stack: contextlib.ExitStack) -> None:
     async def settle(self: JobCompletion, what: str, ops: Any, deadline: float | None, *, is_done: Any) -> bool:
         claimed: Any = self.claimed
         then = (Delete(claimed.place.ticket.key), Delete(self._keys.taken_key(claimed.entry.job)), *ops)
-        await Retrier(self._port, deadline).txn(Txn(then=then))
+        await Retrier(self._backend, deadline).txn(Txn(then=then))
         return True
 
     swap(stack, JobCompletion, "_complete", settle)
@@ -304,7 +304,7 @@ def _(stack: contextlib.ExitStack) -> None:
 def _(stack: contextlib.ExitStack) -> None:
     def extend(self: JobBase, hold: Any = None) -> None:
         if self._completion.hold is not None:
-            self.port.limit(self._ownership.ticket, self.port.now() + self._completion.hold, lambda: None)
+            self.backend.limit(self._ownership.ticket, self.backend.now() + self._completion.hold, lambda: None)
 
     swap(stack, JobBase, "extend", extend)
 
@@ -373,7 +373,7 @@ def _(stack: contextlib.ExitStack) -> None:
 @mutant("counts and puts", "producers that count at the same time all put", "there is room for", ROOM)
 def _(stack: contextlib.ExitStack) -> None:
     async def put(self: Producer, session: Any, job: Any, terms: Any) -> str:
-        await self._wait_for_room(Retrier(self._port, terms.deadline, session), terms)
+        await self._wait_for_room(Retrier(self._backend, terms.deadline, session), terms)
         return await self._put(session, job, terms, ())
 
     swap(stack, Producer, "_put_when_room", put)

@@ -14,15 +14,15 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
+from coord._core.model import WatchEvent
 from coord.errors import CallTimeout
-from coord.model import Event
 from coord.ops import Get
-from coord.recipes import barrier
-from coord.recipes._keys import barrier_of
-from coord.recipes.barrier import CLOSED, OPEN, WaitLimit, is_open, wait_for_key
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, SimClient, Violation
+from coord.recipes._base.keys import barrier_of
+from coord.recipes.barriers import barrier
+from coord.recipes.barriers.barrier import CLOSED, OPEN, WaitLimit, is_open, wait_for_key
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 NAME = b"B"
 KEY = barrier_of(NAME)
@@ -69,30 +69,30 @@ class BarrierScenario(Scenario):
     # --- what programs do
 
     async def _operate(self, client: SimClient) -> None:
-        port = client.port
+        backend = client.backend
         for state in (CLOSED, OPEN) * self.shape.cycles:
             self._sure = None
             try:
-                await barrier.set_state(port, NAME, state, port.now() + self.shape.patience)
+                await barrier.set_state(backend, NAME, state, backend.now() + self.shape.patience)
             except CallTimeout:
                 self.timeouts += 1
                 continue
             self._sure = state
-            await port.sleep(until=port.now() + self.shape.hold)
+            await backend.sleep(until=backend.now() + self.shape.hold)
 
     async def _wait(self, client: SimClient) -> None:
-        port = client.port
+        backend = client.backend
         for _ in range(self.shape.cycles):
-            began = port.now()
+            began = backend.now()
             try:
-                await wait_for_key(port, KEY, is_open, WaitLimit(began + self.shape.limit))
+                await wait_for_key(backend, KEY, is_open, WaitLimit(began + self.shape.limit))
             except CallTimeout:
                 self.timeouts += 1
                 continue
             if not self._is_open and self._opened < began:
                 raise Violation(f"passed a barrier that was closed from {self._opened} on, waiting since {began}")
             self.entered.append(self.world.server.machine.revision)
-            await port.sleep(until=port.now() + self.shape.hold)
+            await backend.sleep(until=backend.now() + self.shape.hold)
 
     # --- what must be true
 
@@ -100,7 +100,7 @@ class BarrierScenario(Scenario):
     def _is_open(self) -> bool:
         return is_open(self.world.server.range(Get(KEY)).first)
 
-    def _note(self, _revision: int, events: list[Event]) -> None:
+    def _note(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             if event.item.key == KEY:
                 before, self._state = self._state, event.item.value
@@ -116,7 +116,7 @@ class BarrierScenario(Scenario):
         for client in self.world.clients:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
-            if client.port.hub.watchers and self._is_open:
+            if client.backend.hub.watchers and self._is_open:
                 raise Violation(f"client {client.index} waits though the barrier is open")
 
     @property

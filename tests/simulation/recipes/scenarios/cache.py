@@ -13,13 +13,13 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from typing import Any
 
+from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown, Unavailable
-from coord.model import Event, EventKind, KeyValue
 from coord.ops import Delete, Put, Txn
 from coord.recipes.cache import CacheFollower, Change, Snapshot, confirm_current, sorted_changes
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Program, SimClient, Violation
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Program, SimClient, Violation
 
 START, END = b"c/", b"c0"
 KEYS = (b"c/a", b"c/b", b"c/c", b"other")
@@ -63,7 +63,7 @@ class CacheScenario(Scenario):
         self.world.idle_checks.append(self._caches_are_the_present)
         for programs in shape.writers:
             client = self.world.add_client()
-            follower = CacheFollower(client.port, START, END)
+            follower = CacheFollower(client.backend, START, END)
             self._followers.append((client, follower))
             self._following[id(follower)] = client.start(self._follow(follower))
             for _ in range(programs):
@@ -97,18 +97,18 @@ class CacheScenario(Scenario):
             follower.close()
 
     async def _write(self, client: SimClient, follower: CacheFollower | None) -> None:
-        port = client.port
+        backend = client.backend
         for _ in range(self.shape.writes):
             revision = 0
             try:
                 for request in self._requests():
-                    revision = (await port.txn(request, deadline=port.now() + 5)).header.revision
+                    revision = (await backend.txn(request, deadline=backend.now() + 5)).header.revision
             except (OutcomeUnknown, Unavailable, CallTimeout):
                 self.timeouts += 1
             else:
                 if follower is not None:
                     await self._see(client, follower, revision)
-            await port.sleep(until=port.now() + self.shape.pause)
+            await backend.sleep(until=backend.now() + self.shape.pause)
 
     def _requests(self) -> list[Txn]:
         """One transaction on one or two keys, or two after which all is as it was."""
@@ -126,15 +126,15 @@ class CacheScenario(Scenario):
         return [Txn(then=(write,))]
 
     async def _see(self, client: SimClient, follower: CacheFollower, revision: int) -> None:
-        port, mirror = client.port, follower.cache_mirror
-        until = port.now() + 60
+        backend, mirror = client.backend, follower.cache_mirror
+        until = backend.now() + 60
         while mirror.revision < revision:
-            await confirm_current(port, START, END, mirror, None)
+            await confirm_current(backend, START, END, mirror, None)
             if mirror.revision < revision:
-                await port.sleep(until=port.now() + LOOK_SECONDS)
+                await backend.sleep(until=backend.now() + LOOK_SECONDS)
             if self._following[id(follower)].over:
                 return  # cancelled: there is nobody who could see it
-            if port.now() > until:
+            if backend.now() > until:
                 raise Violation(f"revision {revision} is not seen at {mirror.revision}")
         seen = follower.seen
         if _values(seen) != self._stored(seen.revision):
@@ -153,7 +153,7 @@ class CacheScenario(Scenario):
                 raise Violation(f"a cache went back from revision {known} to {now}")
             self._known[id(follower)] = now
 
-    def _remember(self, revision: int, events: list[Event]) -> None:
+    def _remember(self, revision: int, events: list[WatchEvent]) -> None:
         state = dict(self._past[-1][1])
         for event in events:
             if not START <= event.item.key < END:

@@ -21,12 +21,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from coord._core.backend import Backend
+from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, ConfigConflict, ConfigInvalid, OutcomeUnknown, RevisionNotFound
-from coord.model import Event, EventKind, KeyValue
 from coord.ops import Delete, Get, Op, Put, Txn
-from coord.port import Port
-from coord.recipes._config_model import schema_of
-from coord.recipes._config_sources import (
+from coord.recipes.config.schema import schema_of
+from coord.recipes.config.sources import (
     ROLLOUT_PATH,
     ChangeMetadata,
     ConfigFollower,
@@ -41,10 +41,10 @@ from coord.recipes._config_sources import (
     promote_rollout,
     start_rollout,
 )
-from coord.recipes._config_update import Snapshot, Transform, Update, apply_changes, find_entry, read_history
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, Program, SimClient, Violation
+from coord.recipes.config.update import Snapshot, Transform, Update, apply_changes, find_entry, read_history
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 KEYS = key_ranges_of("app")
 STRANGE_KEY = KEYS.prefix + b"/no/field"
@@ -56,7 +56,7 @@ ROLLOUTS = (
     ("begin", "begin", "everybody", "promote", "promote"),
 )
 State = Mapping[str, str]
-MakeFollower = Callable[[Port, str], ConfigFollower["Settings"]]
+MakeFollower = Callable[[Backend, str], ConfigFollower["Settings"]]
 
 
 @dataclass(frozen=True)
@@ -82,9 +82,9 @@ def layers() -> Layers:
     return Layers(Settings, schema_of(Settings), (), lambda _: None)
 
 
-def follower(port: Port, side: str) -> ConfigFollower[Settings]:
+def follower(backend: Backend, side: str) -> ConfigFollower[Settings]:
     """A follower of the configuration, in a process of this side."""
-    return ConfigFollower(port, KEYS, layers(), Process("m", {"side": side}))
+    return ConfigFollower(backend, KEYS, layers(), Process("m", {"side": side}))
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,13 +152,13 @@ class ConfigScenario(Scenario):
         self.world.idle_checks.append(self._views_are_the_present)
         for number in range(shape.writers):
             client = self.world.add_client()
-            client.start(self._write(client.port, number))
+            client.start(self._write(client.backend, number))
         if shape.rollouts:
             client = self.world.add_client()
-            client.start(self._roll_out(client.port))
+            client.start(self._roll_out(client.backend))
         if shape.strangers:
             client = self.world.add_client()
-            client.start(self._meddle(client.port))
+            client.start(self._meddle(client.backend))
         self._ending = list(self.world.programs)
         for number in range(shape.followers):
             client = self.world.add_client()
@@ -166,32 +166,34 @@ class ConfigScenario(Scenario):
 
     # --- what programs do
 
-    async def _write(self, port: Port, number: int) -> None:
+    async def _write(self, backend: Backend, number: int) -> None:
         for turn in range(self.shape.changes):
-            await self._change(port, f"{number}-{turn}", _count_up)
-            await port.sleep(until=port.now() + self.shape.hold)
+            await self._change(backend, f"{number}-{turn}", _count_up)
+            await backend.sleep(until=backend.now() + self.shape.hold)
         if self.shape.rollbacks and number == 0:
-            await self._roll_back(port)
+            await self._roll_back(backend)
 
-    async def _roll_out(self, port: Port) -> None:
+    async def _roll_out(self, backend: Backend) -> None:
         for number, step in enumerate(self.shape.rollouts):
-            await port.sleep(until=port.now() + self.shape.hold)
+            await backend.sleep(until=backend.now() + self.shape.hold)
             name = f"{step} {number}"
             self._attempts[name] = Attempt(step=step)
-            await self._change(port, name, partial(_step, step, str(number)))
+            await self._change(backend, name, partial(_step, step, str(number)))
 
-    async def _roll_back(self, port: Port) -> None:
+    async def _roll_back(self, backend: Backend) -> None:
         try:
-            known = await read_history(port, KEYS, port.now() + self.shape.retrier)
+            known = await read_history(backend, KEYS, backend.now() + self.shape.retrier)
             goal = find_entry(known, known[0].revision if known else 0)
         except (CallTimeout, RevisionNotFound):
             return
         self._attempts["rollback"] = Attempt(goal=self._stored(goal.revision))
-        await self._change(port, "rollback", lambda _: goal.texts)
+        await self._change(backend, "rollback", lambda _: goal.texts)
 
-    async def _change(self, port: Port, name: str, decide: Transform) -> None:
+    async def _change(self, backend: Backend, name: str, decide: Transform) -> None:
         attempt = self._attempts.setdefault(name, Attempt())
-        update = Update(port, KEYS, ChangeMetadata(name, name, 0.0), self.shape.keep, port.now() + self.shape.retrier)
+        update = Update(
+            backend, KEYS, ChangeMetadata(name, name, 0.0), self.shape.keep, backend.now() + self.shape.retrier
+        )
         try:
             written = await update.apply(decide)
         except (CallTimeout, ConfigInvalid, ConfigConflict):
@@ -204,18 +206,18 @@ class ConfigScenario(Scenario):
             if written.before != written.after and attempt.made != [written.revision]:
                 raise Violation(f"change {name} was answered with revision {written.revision}, made {attempt.made}")
 
-    async def _meddle(self, port: Port) -> None:
+    async def _meddle(self, backend: Backend) -> None:
         """What etcdctl would do; nothing of it is repeated."""
         for level in self.shape.strangers:
             op: Op = Put(KEYS.field_key("level"), level.encode()) if level else Delete(KEYS.field_key("level"))
             try:
-                await port.txn(Txn(then=(op,)), deadline=port.now() + self.shape.retrier)
+                await backend.txn(Txn(then=(op,)), deadline=backend.now() + self.shape.retrier)
             except (CallTimeout, OutcomeUnknown):
                 pass
-            await port.sleep(until=port.now() + self.shape.hold)
+            await backend.sleep(until=backend.now() + self.shape.hold)
 
     async def _follow(self, client: SimClient, side: str) -> None:
-        follower = self._make_follower(client.port, side)
+        follower = self._make_follower(client.backend, side)
         self._sides[follower] = side
         self._followers.append((client, follower))
         revision = 0
@@ -231,7 +233,7 @@ class ConfigScenario(Scenario):
 
     # --- what must be true of every commit
 
-    def _remember(self, revision: int, events: list[Event]) -> None:
+    def _remember(self, revision: int, events: list[WatchEvent]) -> None:
         before = self._past[-1][1]
         after = dict(before)
         made: list[Entry] = []

@@ -12,16 +12,16 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
-from coord.client.keeper import TicketOwner
+from coord._client.keepalive.keeper import TicketOwner
+from coord._core.model import WatchEvent
 from coord.errors import CoordError, LockLost, LockTimeout, NotOwner
-from coord.model import Event
 from coord.ops import Put
-from coord.recipes._guard import GuardBase, OwnedTxn
-from coord.recipes._wait_queue import AcquireOptions, QueueRules, Waiter, election_rules
-from tests.simulator.choices import Choices
-from tests.simulator.scenario import Scenario
-from tests.simulator.watch import SimWatcher
-from tests.simulator.world import Faults, SimClient, Violation
+from coord.recipes._base.guard import GuardBase, OwnedTxn
+from coord.recipes._base.wait_queue import AcquireOptions, QueueRules, Waiter, election_rules
+from tests.simulation.recipes.simulator.choices import Choices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.watch import SimWatcher
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 NAME = b"L"
 DATA = b"data"
@@ -55,9 +55,9 @@ class Contention(Scenario):
         """True if these may not own it together; each of them is provably valid."""
         return len(owners) > 1
 
-    def make_guard(self, port: Any, place: Any) -> GuardBase:
+    def make_guard(self, backend: Any, place: Any) -> GuardBase:
         """What `take` gets to make of what was won."""
-        return SimGuard(port, "L", place, None)
+        return SimGuard(backend, "L", place, None)
 
     def places_of(self, guard: GuardBase) -> dict[bytes, int]:
         """Its keys, each with its fence."""
@@ -91,12 +91,12 @@ class Contention(Scenario):
         Raises:
             Violation: what was given back is said to have been lost, and was not.
         """
-        port, taken = client.port, 0
+        backend, taken = client.backend, 0
         for _ in range(cycles):
-            deadline = None if limit is None else port.now() + (limit or 5.0)
+            deadline = None if limit is None else backend.now() + (limit or 5.0)
             options = AcquireOptions(self.world.ttl, deadline, wait=limit != 0)
             try:
-                guard = await take(b"", options, lambda place: self.make_guard(port, place))
+                guard = await take(b"", options, lambda place: self.make_guard(backend, place))
             except LockTimeout:
                 self.timeouts += 1
                 continue
@@ -113,16 +113,16 @@ class Contention(Scenario):
 
     async def body(self, client: SimClient, guard: GuardBase, hold: float) -> None:
         """What is done under it: time passes, and something is written."""
-        port = client.port
+        backend = client.backend
         if hold:
-            await port.sleep(until=port.now() + hold)
+            await backend.sleep(until=backend.now() + hold)
         marks = self.marks(guard)
         if not marks:
             return
         try:
             # Without asking the clock first: the store alone must refuse it if ownership is over.
             write = OwnedTxn(guard).then(*(Put(key, b"%d" % fence) for key, fence in marks.items()))
-            answer = await port.txn(write.op, deadline=port.now() + 2.0)
+            answer = await backend.txn(write.op, deadline=backend.now() + 2.0)
         except CoordError:
             return
         if not answer.succeeded:
@@ -186,7 +186,7 @@ class Contention(Scenario):
                     return ticket.owner is TicketOwner.KEEPER
         return True  # of a process that crashed, or of a lease that is gone
 
-    def _writes_grow(self, _revision: int, events: list[Event]) -> None:
+    def _writes_grow(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             if event.item.key.startswith(DATA):
                 fence, before = int(event.item.value), self._written.get(event.item.key, 0)
@@ -196,7 +196,7 @@ class Contention(Scenario):
 
     def _the_right_ones_are_woken(self, client: SimClient, watcher: SimWatcher) -> None:
         """Of those who still stand in the queue, only those are woken together who can do something about it."""
-        handle = [each for each in client.port.hub.watchers.values() if each.inbox is watcher.inbox]
+        handle = [each for each in client.backend.hub.watchers.values() if each.inbox is watcher.inbox]
         if handle[-1] is watcher:
             return  # its own key: it does not wait for a turn any more
         if not self.world.server.create_revision(handle[-1].spec.key):
@@ -213,11 +213,11 @@ class Contention(Scenario):
         for client in self.world.clients:
             if client.stopped or self.world.clock.now() < client.cut_until:
                 continue
-            for watcher in client.port.hub.watchers.values():
+            for watcher in client.backend.hub.watchers.values():
                 key = watcher.spec.key
                 if not watcher.spec.range_end and not server.create_revision(key):
                     raise Violation(f"client {client.index} waits for {key!r}, which is gone")
-            if sum(not program.over for program in client.programs) == 1 and client.port.hub.watchers:
+            if sum(not program.over for program in client.programs) == 1 and client.backend.hub.watchers:
                 for ticket in client.keeper.tickets:
                     if stands_in_line(ticket) and not server.create_revision(ticket.key):
                         raise Violation(f"client {client.index} waits although its own {ticket.key!r} is gone")

@@ -12,12 +12,12 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
+from coord._core.model import WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown
-from coord.model import Event
 from coord.recipes.counter import SharedNumber, counter_key, receipts_prefix
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, SimCancelled, SimClient, Violation
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, SimCancelled, SimClient, Violation
 
 NAME = b"N"
 START = 7
@@ -55,17 +55,17 @@ class CounterScenario(Scenario):
         self.world.server.listeners.append(self._hear)
         for programs in shape.programs:
             client = self.world.add_client()
-            number = SharedNumber(client.port, NAME, START)
+            number = SharedNumber(client.backend, NAME, START)
             for _ in range(programs):
                 client.start(self._count(client, number))
 
     # --- what programs do
 
     async def _count(self, client: SimClient, number: SharedNumber) -> None:
-        port, shape = client.port, self.shape
+        backend, shape = client.backend, self.shape
         for _ in range(shape.calls):
             by = 2 ** next(self._steps)
-            deadline = port.now() + shape.retrier
+            deadline = backend.now() + shape.retrier
             try:
                 told = await self._change(number, by, deadline)
             except CallTimeout:
@@ -106,7 +106,7 @@ class CounterScenario(Scenario):
         if by in self._made:
             raise Violation(f"{by} was added, and its caller was told that it was not")
 
-    def _hear(self, _revision: int, events: list[Event]) -> None:
+    def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             if event.item.key != counter_key(NAME):
                 continue

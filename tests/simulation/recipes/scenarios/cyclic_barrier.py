@@ -18,18 +18,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from coord.client.keeper import CONFIRM_FIRST
+from coord._client.keepalive.keeper import CONFIRM_FIRST
+from coord._core.backend import Ticket
+from coord._core.model import WatchEvent
 from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown
-from coord.model import Event
 from coord.ops import Get
-from coord.port import Ticket
-from coord.recipes._common import Retrier
-from coord.recipes._keys import cyclic_of, cyclic_round_of
-from coord.recipes.barrier import WaitLimit
-from coord.recipes.cyclic_barrier import Arrival, BarrierState, StoredCyclicBarrier, parse_arrival
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, SimClient, Violation
+from coord.recipes._base.keys import cyclic_of, cyclic_round_of
+from coord.recipes._base.retry import Retrier
+from coord.recipes.barriers.barrier import WaitLimit
+from coord.recipes.barriers.cyclic_barrier import Arrival, BarrierState, StoredCyclicBarrier, parse_arrival
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 NAME = b"B"
 PLACES = cyclic_of(NAME) + b"/"
@@ -92,17 +92,17 @@ class CyclicBarrierScenario(Scenario):
                 client.start(self._party(client))
 
     async def _party(self, client: SimClient) -> None:
-        port, shape = client.port, self.shape
+        backend, shape = client.backend, self.shape
         for _ in range(shape.cycles):
-            party = KnownParty(port, NAME, shape.parties)
+            party = KnownParty(backend, NAME, shape.parties)
 
             act = None if shape.hold is None else partial(self._act, client, party)
             try:
-                index = await party.meet(self.world.ttl, WaitLimit(port.now() + shape.limit), act)
+                index = await party.meet(self.world.ttl, WaitLimit(backend.now() + shape.limit), act)
             except BarrierBroken as broken:
                 self._did_not_meet(party)
                 try:
-                    await party.reset(port.now() + shape.limit, broken.round)
+                    await party.reset(backend.now() + shape.limit, broken.round)
                 except CallTimeout:
                     self.timeouts += 1
             except CallTimeout:
@@ -130,13 +130,13 @@ class CyclicBarrierScenario(Scenario):
         self._acted.add(number)
         self._acting += 1
         try:
-            await client.port.sleep(until=client.port.now() + (self.shape.hold or 0.0))
+            await client.backend.sleep(until=client.backend.now() + (self.shape.hold or 0.0))
         finally:
             self._acting -= 1
 
     # --- what must be true
 
-    def _note(self, _revision: int, events: list[Event]) -> None:
+    def _note(self, _revision: int, events: list[WatchEvent]) -> None:
         met: list[Arrival] = []
         for event in events:
             key, before = event.item.key, self._arrivals.pop(event.item.key, None)
@@ -185,7 +185,9 @@ class CyclicBarrierScenario(Scenario):
         now = self.world.clock.now()
         if any(client.stopped or client.closing or now < client.cut_until for client in self.world.clients):
             return
-        watched = {watcher.spec.key for client in self.world.clients for watcher in client.port.hub.watchers.values()}
+        watched = {
+            watcher.spec.key for client in self.world.clients for watcher in client.backend.hub.watchers.values()
+        }
         state = BarrierState(NAME, self.world.server.range(EVERYTHING).items, 0)
         waiting = {arrival.item.key for arrival in state.waiting}
         if not waiting or not watched.issuperset(waiting) or self._acting:

@@ -14,16 +14,16 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
-from coord.client.keeper import CONFIRM_FIRST
+from coord._client.keepalive.keeper import CONFIRM_FIRST
+from coord._core.model import WatchEvent
 from coord.errors import CallTimeout, LeaseLost
-from coord.model import Event
 from coord.ops import Get
-from coord.recipes._keys import double_of
-from coord.recipes.barrier import WaitLimit
-from coord.recipes.double_barrier import StoredDoubleBarrier
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, SimClient, Violation
+from coord.recipes._base.keys import double_of
+from coord.recipes.barriers.barrier import WaitLimit
+from coord.recipes.barriers.double_barrier import StoredDoubleBarrier
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 NAME = b"B"
 PLACES = double_of(NAME) + b"/"
@@ -64,23 +64,23 @@ class DoubleBarrierScenario(Scenario):
                 client.start(self._member(client))
 
     async def _member(self, client: SimClient) -> None:
-        port, shape = client.port, self.shape
-        barrier = StoredDoubleBarrier(port, NAME, shape.parties)
+        backend, shape = client.backend, self.shape
+        barrier = StoredDoubleBarrier(backend, NAME, shape.parties)
         for _ in range(shape.cycles):
             try:
-                member = await barrier.enter(self.world.ttl, WaitLimit(port.now() + shape.limit))
+                member = await barrier.enter(self.world.ttl, WaitLimit(backend.now() + shape.limit))
             except (CallTimeout, LeaseLost):
                 self.timeouts += 1
                 continue
             self.entered.append(member.group)
             try:
-                await port.sleep(until=port.now() + shape.hold)
-                await barrier.leave(member, WaitLimit(port.now() + shape.limit))
+                await backend.sleep(until=backend.now() + shape.hold)
+                await barrier.leave(member, WaitLimit(backend.now() + shape.limit))
             except (CallTimeout, LeaseLost):
                 self.timeouts += 1
                 continue
             except BaseException:
-                await port.withdraw(member.ticket)
+                await backend.withdraw(member.ticket)
                 raise
             own = member.ticket.key  # It may still exist: the deletion is repeated until it is acknowledged.
             inside = [key for key, value in self._stored.items() if value == member.group and key != own]
@@ -89,7 +89,7 @@ class DoubleBarrierScenario(Scenario):
 
     # --- what must be true
 
-    def _note(self, _revision: int, events: list[Event]) -> None:
+    def _note(self, _revision: int, events: list[WatchEvent]) -> None:
         let_in = []
         for event in events:
             key, before = event.item.key, self._stored.pop(event.item.key, None)
@@ -124,7 +124,9 @@ class DoubleBarrierScenario(Scenario):
     def _nobody_waits_in_vain(self) -> None:
         if any(client.stopped or client.closing for client in self.world.clients):
             return
-        watched = {watcher.spec.key for client in self.world.clients for watcher in client.port.hub.watchers.values()}
+        watched = {
+            watcher.spec.key for client in self.world.clients for watcher in client.backend.hub.watchers.values()
+        }
         waiting = [key for key, value in self._stored.items() if value.startswith(b"waits ")]
         if len(waiting) >= self.shape.parties and watched.issuperset(waiting):
             raise Violation(f"{waiting} wait though they are enough")

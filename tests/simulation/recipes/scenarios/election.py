@@ -22,19 +22,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from coord.client.keeper import Ticket
+from coord._client.keepalive.keeper import Ticket
+from coord._core.model import EventKind, LeaseState, WatchEvent
 from coord.errors import CallTimeout, CoordError, LeadershipLost, LockTimeout, NoCandidate, NotOwner, OutcomeUnknown
-from coord.model import Event, EventKind, LeaseState
 from coord.ops import Put, Txn, missing
-from coord.recipes._guard import GuardBase, OwnedTxn
-from coord.recipes._keys import is_contender
-from coord.recipes._wait_queue import AcquireOptions, WaitQueue, election_rules
+from coord.recipes._base.guard import GuardBase, OwnedTxn
+from coord.recipes._base.keys import is_contender
+from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, election_rules
 from coord.recipes.election import Candidacy, Leader, LeadershipBase, LeadershipTransfer, Observer, Report
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenarios import lock
-from tests.simulator.scenarios.contention import NAME
-from tests.simulator.scenarios.lock import LockScenario
-from tests.simulator.world import Faults, Program, SimClient, Violation
+from tests.simulation.recipes.scenarios import lock
+from tests.simulation.recipes.scenarios.contention import NAME
+from tests.simulation.recipes.scenarios.lock import LockScenario
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 SAID = b"said "
 PATIENCE = 15.0  # seconds that a transfer may take
@@ -95,15 +95,15 @@ class ElectionScenario(LockScenario):
 
     async def contend(self, client: SimClient) -> int:
         """Campaign, proclaim, lead, and transfer leadership or resign."""
-        port, world, shape = client.port, self.world, self.election
-        line = WaitQueue(port, election_rules(NAME))
+        backend, world, shape = client.backend, self.world, self.election
+        line = WaitQueue(backend, election_rules(NAME))
         led = 0
         for cycle in range(shape.cycles):
-            deadline = None if shape.limit is None else port.now() + shape.limit
+            deadline = None if shape.limit is None else backend.now() + shape.limit
             terms = AcquireOptions(world.ttl, deadline)
             try:
                 guard = await line.take(
-                    b"candidate %d" % cycle, terms, lambda place: SimLeadership(port, "L", place, None)
+                    b"candidate %d" % cycle, terms, lambda place: SimLeadership(backend, "L", place, None)
                 )
             except LockTimeout:
                 self.timeouts += 1
@@ -118,11 +118,11 @@ class ElectionScenario(LockScenario):
         return led
 
     async def _lead(self, client: SimClient, guard: SimLeadership) -> None:
-        port, shape = client.port, self.election
+        backend, shape = client.backend, self.election
         if shape.proclaims:
             await self._say(guard)
         if shape.hold:
-            await port.sleep(until=port.now() + shape.hold)
+            await backend.sleep(until=backend.now() + shape.hold)
         if shape.proclaims:
             await self._say(guard)
         if shape.transfers:
@@ -130,10 +130,10 @@ class ElectionScenario(LockScenario):
 
     async def _say(self, guard: SimLeadership) -> None:
         """Proclaim a value without checking the guard: the store must refuse it if the term is over."""
-        port = guard.port
+        backend = guard.backend
         try:
             proclamation = OwnedTxn(guard).put(guard.key, SAID + b"%d" % guard.term, lease=guard.lease)
-            answer = await port.txn(proclamation.op, deadline=port.now() + 2.0)
+            answer = await backend.txn(proclamation.op, deadline=backend.now() + 2.0)
         except CoordError:
             return
         if not answer.succeeded:
@@ -143,13 +143,13 @@ class ElectionScenario(LockScenario):
         others = [(term, key) for key, (term, _, _) in self._stands.items() if key != guard.key]
         if not others:
             return
-        port, (_, target) = guard.port, max(others)
+        backend, (_, target) = guard.backend, max(others)
         try:
             await LeadershipTransfer(guard, target, PATIENCE).complete()
         except (NoCandidate, CallTimeout) as stays:
             if guard._suspended or guard._released:
                 raise Violation(f"{guard!r} was given up although {stays!r}") from stays
-            await port.sleep(until=port.now() + 1.0)  # it goes on leading
+            await backend.sleep(until=backend.now() + 1.0)  # it goes on leading
         except OutcomeUnknown as unknown:
             if not guard._released:
                 raise Violation(f"{guard!r} goes on although {unknown!r}") from unknown
@@ -160,27 +160,27 @@ class ElectionScenario(LockScenario):
 
     async def _visit(self, client: SimClient) -> None:
         """Act as a Go client: its key has no number, and it does not notice when the key is deleted."""
-        port, world = client.port, self.world
-        session = await port.session(world.ttl, deadline=None)
+        backend, world = client.backend, self.world
+        session = await backend.session(world.ttl, deadline=None)
         ledger = client.keeper.ledger
         ticket = Ticket(ledger, session, b"%s/%x" % (NAME, session.lease))
         ledger._tickets[ticket.key] = ticket
         try:
             claim = Txn((missing(ticket.key),), (Put(ticket.key, b"go", session.lease),))
-            await port.claim(ticket, claim, deadline=port.now() + 2.0)
-            await port.sleep(until=port.now() + VISIT, session=session)
-            alive = session.proven_until > port.now() and session.lease not in world.revoked
+            await backend.claim(ticket, claim, deadline=backend.now() + 2.0)
+            await backend.sleep(until=backend.now() + VISIT, session=session)
+            alive = session.proven_until > backend.now() and session.lease not in world.revoked
             if alive and not world.server.create_revision(ticket.key):
                 raise Violation(f"somebody deleted {ticket.key!r}")
         except CoordError:
             return
         finally:
-            await port.withdraw(ticket)
+            await backend.withdraw(ticket)
 
     async def _report(self, client: SimClient) -> None:
-        port, world = client.port, self.world
-        own = partial(SimLeadership, port, "L", on_lost=None)
-        candidacy = Candidacy(port, NAME, b"reporter", world.ttl, world.ttl / 2, own)
+        backend, world = client.backend, self.world
+        own = partial(SimLeadership, backend, "L", on_lost=None)
+        candidacy = Candidacy(backend, NAME, b"reporter", world.ttl, world.ttl / 2, own)
         reports: list[Report] = []
         guard: SimLeadership | None = None
         try:
@@ -203,7 +203,7 @@ class ElectionScenario(LockScenario):
             await candidacy.leave()
 
     async def _observe(self, client: SimClient) -> None:
-        observer = Observer(client.port, NAME)
+        observer = Observer(client.backend, NAME)
         self._watching.append((client, observer))
         reads: list[int] = []
         plain = observer.election.replace
@@ -224,7 +224,7 @@ class ElectionScenario(LockScenario):
 
     # --- what must be true
 
-    def _remember(self, revision: int, events: list[Event]) -> None:
+    def _remember(self, revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             item = event.item
             if event.kind is not EventKind.PUT:

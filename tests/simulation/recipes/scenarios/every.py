@@ -3,7 +3,7 @@
 The checks:
 
 1. No two runs happen at the same time, and each leader has waited for its turn
-   (`tests.simulator.scenarios.contention`).
+   (`tests.simulation.recipes.scenarios.contention`).
 2. There is at most one run for each due time, and due times grow, however much clocks differ and jump.
 3. By the clock of its leader, a run begins neither before it is due nor after the next one is due.
 4. Only the leader records runs, and no more runs are remembered than configured.
@@ -16,14 +16,14 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
-from coord.model import Event, EventKind
-from coord.recipes._guard import GuardBase
-from coord.recipes._wait_queue import Ownership, election_rules
-from coord.recipes.every import LEADERSHIP_ENDED, Interval, JobOptions, PeriodicJob, every_queue_of, every_runs_of
-from coord.recipes.once import Outcome, Run, parse_run
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenarios.contention import NAME, Contention, SimGuard
-from tests.simulator.world import Faults, Program, SimClient, Violation
+from coord._core.model import EventKind, WatchEvent
+from coord.recipes._base.guard import GuardBase
+from coord.recipes._base.wait_queue import Ownership, election_rules
+from coord.recipes.jobs.every import LEADERSHIP_ENDED, Interval, JobOptions, PeriodicJob, every_queue_of, every_runs_of
+from coord.recipes.jobs.once import Outcome, Run, parse_run
+from tests.simulation.recipes.scenarios.contention import NAME, Contention, SimGuard
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 RUNS = every_runs_of(NAME)
 BY = b'{"host":"h","pid":1}'
@@ -86,16 +86,16 @@ class EveryScenario(Contention):
     # --- what programs do
 
     async def _pass_time(self, client: SimClient) -> None:
-        await client.port.sleep(until=client.port.now() + self.shape.length)
+        await client.backend.sleep(until=client.backend.now() + self.shape.length)
 
     async def _take_part(self, client: SimClient, skew: float) -> None:
-        port = client.port
+        backend = client.backend
 
         def own(place: Ownership) -> SimGuard:
-            return SimGuard(port, "job", place, None)
+            return SimGuard(backend, "job", place, None)
 
         options = JobOptions(NAME, Interval(int(PERIOD * 1000)), self.shape.keep, self.world.ttl)
-        job = PeriodicJob(port, options, lambda: self.wall(client, skew), own)
+        job = PeriodicJob(backend, options, lambda: self.wall(client, skew), own)
 
         async def body(guard: SimGuard, run: Run) -> Run:
             self._may_run(run, self.wall(client, skew))
@@ -103,7 +103,7 @@ class EveryScenario(Contention):
             try:
                 if self.shape.lasts:
                     # Without the session: a function that blocks goes on when leadership is lost.
-                    await port.sleep(until=port.now() + self.shape.lasts)
+                    await backend.sleep(until=backend.now() + self.shape.lasts)
             finally:
                 self.guards.pop(guard.key, None)
             return run.failed(0.0, ValueError("no")) if self.shape.fails else run.done(0.0, None)
@@ -126,7 +126,7 @@ class EveryScenario(Contention):
         if run.began < run.due or run.began >= run.due + PERIOD:
             raise Violation(f"the slot {run.due} was begun at {run.began}")
 
-    def _hear(self, revision: int, events: list[Event]) -> None:
+    def _hear(self, revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             if event.kind is EventKind.DELETE or not event.item.key.startswith(RUNS):
                 continue

@@ -16,12 +16,12 @@ from typing import Any
 
 from coord.errors import CallTimeout, OutcomeUnknown
 from coord.ops import Get
-from coord.recipes._keys import latch_calls_of, latch_count_of
-from coord.recipes.barrier import WaitLimit
-from coord.recipes.latch import StoredLatch
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, SimClient, Violation
+from coord.recipes._base.keys import latch_calls_of, latch_count_of
+from coord.recipes.barriers.barrier import WaitLimit
+from coord.recipes.barriers.latch import StoredLatch
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 NAME = b"B"
 
@@ -64,16 +64,16 @@ class LatchScenario(Scenario):
         client.start(self._wait(client))
 
     def _latch(self, client: SimClient) -> StoredLatch:
-        return StoredLatch(client.port, NAME, self.shape.count)
+        return StoredLatch(client.backend, NAME, self.shape.count)
 
     # --- what programs do
 
     async def _count(self, client: SimClient) -> None:
-        port, shape = client.port, self.shape
+        backend, shape = client.backend, self.shape
         for _ in range(shape.each):
             self._possible += shape.steps
             try:
-                left = await self._latch(client).count_down(shape.steps, port.now() + shape.patience)
+                left = await self._latch(client).count_down(shape.steps, backend.now() + shape.patience)
             except CallTimeout:
                 self._possible -= shape.steps
                 self.timeouts += 1
@@ -85,7 +85,7 @@ class LatchScenario(Scenario):
 
     async def _wait(self, client: SimClient) -> None:
         try:
-            await self._latch(client).wait_for_zero(WaitLimit(client.port.now() + self.shape.limit))
+            await self._latch(client).wait_for_zero(WaitLimit(client.backend.now() + self.shape.limit))
         except CallTimeout:
             self.timeouts += 1
             return
@@ -110,7 +110,7 @@ class LatchScenario(Scenario):
         for client in self.world.clients:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
-            if client.port.hub.watchers and not self._left:
+            if client.backend.hub.watchers and not self._left:
                 raise Violation(f"client {client.index} waits though nothing is left")
 
     @property

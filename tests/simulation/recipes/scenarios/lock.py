@@ -1,6 +1,6 @@
 """The lock in the simulator: one owner at a time, in the order in which they asked.
 
-What must be true whatever happens is told in `tests.simulator.scenarios.contention`.
+What must be true whatever happens is told in `tests.simulation.recipes.scenarios.contention`.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
-from coord.recipes._wait_queue import WaitQueue, lock_rules
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenarios.contention import NAME, Contention
-from tests.simulator.world import Faults, SimClient
+from coord.recipes._base.wait_queue import WaitQueue, lock_rules
+from tests.simulation.recipes.scenarios.contention import NAME, Contention
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults, SimClient
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class LockScenario(Contention):
 
     async def contend(self, client: SimClient) -> int:
         """One program: take the lock, write under it, give it back; returns how often it was had."""
-        shape, line = self.shape, WaitQueue(client.port, lock_rules(NAME))
+        shape, line = self.shape, WaitQueue(client.backend, lock_rules(NAME))
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
 

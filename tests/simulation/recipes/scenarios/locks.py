@@ -1,7 +1,7 @@
 """Several names as one lock in the simulator: sets of names that overlap, wanted in any order, beside plain locks.
 
-Beside what `tests.simulator.scenarios.contention` says of each name: no two owners share a name, all names are owned
-when a body is entered, and nobody waits in a circle.
+Beside what `tests.simulation.recipes.scenarios.contention` says of each name: no two owners share a name, all names are
+owned when a body is entered, and nobody waits in a circle.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from typing import Any
 
 from coord.ops import Delete, Txn
-from coord.recipes._guard import GuardBase
-from coord.recipes._wait_queue import QueueRules, election_rules
-from coord.recipes.locks import AllHeldBase, WaitQueues, Won, in_order
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenarios.contention import DATA, NAME, Contention
-from tests.simulator.world import Faults, SimClient
+from coord.recipes._base.guard import GuardBase
+from coord.recipes._base.wait_queue import QueueRules, election_rules
+from coord.recipes.locks.multi import MultiGuardBase, WaitQueues, Won, in_order
+from tests.simulation.recipes.scenarios.contention import DATA, NAME, Contention
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults, SimClient
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,14 +39,14 @@ class Shape:
     meddled: bool = False
 
 
-class SimAllHeld(AllHeldBase):
+class SimAllHeld(MultiGuardBase):
     """A guard over several names without threads."""
 
     __slots__ = ("_won",)
 
-    def __init__(self, port: Any, won: Sequence[Won]) -> None:
+    def __init__(self, backend: Any, won: Sequence[Won]) -> None:
         self._won = won
-        super().__init__(port, "L", won[-1].ownership, None)
+        super().__init__(backend, "L", won[-1].ownership, None)
 
 
 class LocksScenario(Contention):
@@ -66,11 +66,11 @@ class LocksScenario(Contention):
 
     async def _program(self, client: SimClient, names: str) -> int:
         shape = self.shape
-        lines = WaitQueues(client.port, in_order([b"%s/%s" % (NAME, name.encode()) for name in names]))
+        lines = WaitQueues(client.backend, in_order([b"%s/%s" % (NAME, name.encode()) for name in names]))
         return await self.take_turns(client, lines.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
     async def _meddle(self, client: SimClient) -> None:
-        await client.port.sleep(until=client.port.now() + 0.5)
+        await client.backend.sleep(until=client.backend.now() + 0.5)
         if self.world.net.messages:
             return  # Somebody may be told that all is won while it is not any more, which nobody can prevent.
         entered = {key for guard in self.guards.values() for key in self.places_of(guard)}
@@ -79,9 +79,9 @@ class LocksScenario(Contention):
                 self.world.server.txn(Txn(then=(Delete(key),)))
                 return
 
-    def make_guard(self, port: Any, place: Any) -> SimAllHeld:
+    def make_guard(self, backend: Any, place: Any) -> SimAllHeld:
         """One over all names."""
-        return SimAllHeld(port, place)
+        return SimAllHeld(backend, place)
 
     def places_of(self, guard: GuardBase) -> dict[bytes, int]:
         """One for each name."""

@@ -21,12 +21,12 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from typing import Any, Final
 
-from coord.model import Event, KeyValue
-from coord.model import EventKind as StoreEvent
-from coord.port import Port
-from coord.recipes._roster import ChangeKind
-from coord.recipes.monitor import EventKind, MassExpiryDetector, MonitorEvent, MonitorFollower
-from coord.recipes.party import (
+from coord._core.backend import Backend
+from coord._core.model import EventKind as StoreEvent
+from coord._core.model import KeyValue, WatchEvent
+from coord.recipes._base.roster import ChangeKind
+from coord.recipes.membership.monitor import EventKind, MassExpiryDetector, MonitorEvent, MonitorFollower
+from coord.recipes.membership.party import (
     AsyncMembership,
     AsyncParty,
     Change,
@@ -36,9 +36,9 @@ from coord.recipes.party import (
     new_member,
     party_prefix,
 )
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.kept import KeptScenario, SimOwner
-from tests.simulator.world import Faults, Program, SimClient, Violation
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.kept import KeptScenario, SimOwner
+from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 PARTY: Final = "p"
 STRANGERS: Final = (party_prefix(PARTY) + b"!", party_prefix("p2") + b"x")
@@ -78,8 +78,8 @@ class Shape:
 class SimMonitor(MonitorFollower):
     """A monitor that reports a mass expiry even for a single member, and counts how often it reads."""
 
-    def __init__(self, port: Port) -> None:
-        super().__init__(port, PARTY, MassExpiryDetector(0.5, minimum=1))
+    def __init__(self, backend: Backend) -> None:
+        super().__init__(backend, PARTY, MassExpiryDetector(0.5, minimum=1))
         self.reads = 0
         self.began = 0  # the revision that it read first
 
@@ -136,7 +136,7 @@ class MembershipScenario(KeptScenario):
     # --- what programs do
 
     async def _take_part(self, client: SimClient, name: str) -> None:
-        port, shape = client.port, self.shape
+        backend, shape = client.backend, self.shape
         for cycle in range(shape.cycles):
             member = new_member(PARTY, {"cycle": str(cycle)}, name)
             membership = AsyncMembership(SimOwner(client), member, self.world.ttl, None)
@@ -146,10 +146,10 @@ class MembershipScenario(KeptScenario):
                 await membership._settled(None)
                 self._is_there(membership)
                 for update in range(shape.updates):
-                    await port.sleep(until=port.now() + shape.hold)
+                    await backend.sleep(until=backend.now() + shape.hold)
                     await membership.update({"cycle": str(cycle), "update": str(update)}, timeout=None)
                     self._is_there(membership)
-                await port.sleep(until=port.now() + shape.hold)
+                await backend.sleep(until=backend.now() + shape.hold)
                 staying = shape.stays and cycle == shape.cycles - 1
             finally:
                 if not staying:
@@ -157,7 +157,7 @@ class MembershipScenario(KeptScenario):
                     await membership._withdraw()
 
     async def _follow(self, client: SimClient) -> None:
-        follower = MembersFollower(client.port, PARTY, Members())
+        follower = MembersFollower(client.backend, PARTY, Members())
         self._parties.append((client, follower))
         told: dict[bytes, Member] = {}
         try:
@@ -171,7 +171,7 @@ class MembershipScenario(KeptScenario):
             follower.close()
 
     async def _watch(self, client: SimClient) -> None:
-        monitor = SimMonitor(client.port)
+        monitor = SimMonitor(client.backend)
         self._monitors.append((client, monitor))
         told: dict[bytes, Member] = {}
         heard: list[tuple[int, EventKind, bytes]] = []
@@ -200,7 +200,7 @@ class MembershipScenario(KeptScenario):
 
     # --- what must be true
 
-    def _remember(self, revision: int, events: list[Event]) -> None:
+    def _remember(self, revision: int, events: list[WatchEvent]) -> None:
         state = dict(self._past[-1][1])
         for event in events:
             key = event.item.key

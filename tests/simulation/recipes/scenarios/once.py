@@ -3,7 +3,7 @@
 The checks:
 
 1. No two runs are owned at the same time, and each owner has waited for its turn
-   (`tests.simulator.scenarios.contention`).
+   (`tests.simulation.recipes.scenarios.contention`).
 2. After the job was recorded as done, nothing is recorded any more, so it does not begin again.
 3. Only the owner records: the beginning before the job runs, and the end after it has returned.
 4. The job does not begin more often than `tries` allows, including runs without a recorded end.
@@ -18,14 +18,14 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
+from coord._core.model import EventKind, WatchEvent
 from coord.errors import LockLost, LockTimeout, OnceFailed, OutcomeUnknown
-from coord.model import Event, EventKind
 from coord.ops import Get
-from coord.recipes._wait_queue import AcquireOptions, Ownership, election_rules
-from coord.recipes.once import OnceJob, Outcome, Run, once_queue_of, once_state_of, parse_run
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenarios.contention import NAME, Contention, SimGuard
-from tests.simulator.world import Faults, SimClient, Violation
+from coord.recipes._base.wait_queue import AcquireOptions, Ownership, election_rules
+from coord.recipes.jobs.once import OnceJob, Outcome, Run, once_queue_of, once_state_of, parse_run
+from tests.simulation.recipes.scenarios.contention import NAME, Contention, SimGuard
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 STATE = once_state_of(NAME)
 BY = b'{"host":"h","pid":1}'
@@ -69,13 +69,15 @@ class OnceScenario(Contention):
     # --- what programs do
 
     async def _want(self, client: SimClient) -> None:
-        port, limit = client.port, self.shape.limit
-        terms = AcquireOptions(self.world.ttl, None if limit is None else port.now() + (limit or 5.0), wait=limit != 0)
+        backend, limit = client.backend, self.shape.limit
+        terms = AcquireOptions(
+            self.world.ttl, None if limit is None else backend.now() + (limit or 5.0), wait=limit != 0
+        )
 
         def own(place: Ownership) -> SimGuard:
-            return SimGuard(port, "job", place, None)
+            return SimGuard(backend, "job", place, None)
 
-        job = OnceJob(port, NAME, self.shape.tries, self.world.clock.now, own)
+        job = OnceJob(backend, NAME, self.shape.tries, self.world.clock.now, own)
         try:
             guard, run = await (job.enter_or_skip(BY, terms.ttl) if limit == 0 else job.enter(BY, terms))
         except LockTimeout:
@@ -97,12 +99,12 @@ class OnceScenario(Contention):
             await guard._release()
 
     async def _work(self, client: SimClient, job: OnceJob[SimGuard], guard: SimGuard, run: Run) -> None:
-        port, failed = client.port, self._failures > 0
+        backend, failed = client.backend, self._failures > 0
         self._failures -= 1
         if self.shape.hold:
-            await port.sleep(until=port.now() + self.shape.hold)
+            await backend.sleep(until=backend.now() + self.shape.hold)
         self._ended.add(guard.fence)
-        ended = run.failed(port.now(), ValueError("no")) if failed else run.done(port.now(), 1)
+        ended = run.failed(backend.now(), ValueError("no")) if failed else run.done(backend.now(), 1)
         try:
             await job.record(guard, ended)
         except OutcomeUnknown:
@@ -119,7 +121,7 @@ class OnceScenario(Contention):
 
     # --- what must be true
 
-    def _hear(self, revision: int, events: list[Event]) -> None:
+    def _hear(self, revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             if event.item.key != STATE:
                 continue

@@ -20,16 +20,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from coord._core.backend import Backend
+from coord._core.model import EventKind, LeaseState, WatchEvent
 from coord.errors import ClosedError
-from coord.model import Event, EventKind, LeaseState
 from coord.ops import Get
-from coord.port import Port
-from coord.recipes._wait_queue import Ownership
-from coord.recipes.blocking.partitioner import Shard
-from coord.recipes.partitioner import Share, ShareOptions
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, Program, SimClient, Violation
+from coord.recipes._base.wait_queue import Ownership
+from coord.recipes._blocking.jobs.partitioner import Shard
+from coord.recipes.jobs.partitioner import Share, ShareOptions
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 NAME = "P"
 
@@ -74,7 +74,7 @@ class PartitionerScenario(Scenario):
         self._broken = ""
         self.world.server.listeners.append(self._note)
         bystander = self.world.add_client()
-        bystander.start(bystander.port.sleep(until=bystander.port.now() + shape.lasts))
+        bystander.start(bystander.backend.sleep(until=bystander.backend.now() + shape.lasts))
         counts = shape.counts or (shape.shards,) * len(shape.stays)
         for stays, comes, shards in zip(shape.stays, shape.comes, counts, strict=True):
             client = self.world.add_client()
@@ -89,13 +89,13 @@ class PartitionerScenario(Scenario):
     # --- what programs do
 
     async def _take_part(self, client: SimClient, stays: float | None, comes: float, shards: int) -> None:
-        port, shape = client.port, self.shape
-        await port.sleep(until=port.now() + comes)
+        backend, shape = client.backend, self.shape
+        await backend.sleep(until=backend.now() + comes)
         options = ShareOptions(NAME, f"m{client.index}", shards, self.world.ttl, shape.grace)
         release = None if shape.finish is None else partial(self._finish, client)
-        share = Share(port, options, self._make, release, partial(self._spawn, client))
+        share = Share(backend, options, self._make, release, partial(self._spawn, client))
         self._members.append((client, share))
-        until = None if stays is None else port.now() + stays
+        until = None if stays is None else backend.now() + stays
         try:
             while True:
                 self.entered += [change for change in await share.next(until) if change.gained]
@@ -103,8 +103,8 @@ class PartitionerScenario(Scenario):
             self.timeouts += 1
             await share.leave()
 
-    def _make(self, port: Port, number: int, place: Ownership) -> Shard:
-        shard = Shard(port, NAME, number, place)
+    def _make(self, backend: Backend, number: int, place: Ownership) -> Shard:
+        shard = Shard(backend, NAME, number, place)
         if any(_overlap(shard, other) for other in self._believed()):
             raise Violation(f"shard {number} came to one while another owns it")
         self._guards.append(shard)
@@ -122,24 +122,24 @@ class PartitionerScenario(Scenario):
         """True if the lease is alive and the grace period has not ended."""
         session = shard.ticket.session
         alive = session.state is not LeaseState.LOST and session.lease not in self.world.revoked
-        return alive and not client.crashed and not client.closing and client.port.now() < shard.release_deadline
+        return alive and not client.crashed and not client.closing and client.backend.now() < shard.release_deadline
 
     async def _finish(self, client: SimClient, shards: Sequence[Shard]) -> None:
         entry = (client, shards)
         self._finishing.append(entry)
         try:
-            await client.port.sleep(until=client.port.now() + (self.shape.finish or 0.0))
+            await client.backend.sleep(until=client.backend.now() + (self.shape.finish or 0.0))
         except ClosedError:
             return
         finally:
             self._finishing.remove(entry)
 
-    def _spawn(self, client: SimClient, program: Callable[[Port], Coroutine[Any, Any, None]]) -> None:
-        client.start(program(client.port))
+    def _spawn(self, client: SimClient, program: Callable[[Backend], Coroutine[Any, Any, None]]) -> None:
+        client.start(program(client.backend))
 
     # --- what must be true
 
-    def _note(self, _revision: int, events: list[Event]) -> None:
+    def _note(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             key = event.item.key
             if b"/shards/" not in key:

@@ -15,10 +15,10 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
+from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CoordError
-from coord.model import Event, EventKind, KeyValue
-from coord.recipes._live_view import RangeFollower
-from coord.recipes.progress import (
+from coord.recipes._base.live_view import RangeFollower
+from coord.recipes.jobs.progress import (
     ENDED,
     AsyncReporter,
     Part,
@@ -30,9 +30,9 @@ from coord.recipes.progress import (
     parse_part,
     prepare_part,
 )
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.kept import KeptScenario, SimOwner
-from tests.simulator.world import Faults, Program, SimClient, Violation
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.kept import KeptScenario, SimOwner
+from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 KEYS: Final = ProgressKeys("j")
 TOTAL: Final = 8
@@ -101,7 +101,7 @@ class ProgressScenario(KeptScenario):
                 await worker._settled(None)
                 for report in range(self.shape.reports):
                     worker.report(report + 1, f"turn {turn}")
-                    await client.port.sleep(until=client.port.now() + self.shape.pause)
+                    await client.backend.sleep(until=client.backend.now() + self.shape.pause)
                 state = PartState.FINISHED
                 staying = self.shape.stays and turn == self.shape.turns - 1
             finally:
@@ -123,7 +123,7 @@ class ProgressScenario(KeptScenario):
 
     async def _follow(self, client: SimClient) -> None:
         mirror = StatusMirror(KEYS)
-        follower = RangeFollower(client.port, KEYS.start, KEYS.end, mirror, "progress")
+        follower = RangeFollower(client.backend, KEYS.start, KEYS.end, mirror, "progress")
         self._mirrors.append((client, follower, mirror))
         ended: dict[tuple[int, str], Part] = {}
         try:
@@ -138,7 +138,7 @@ class ProgressScenario(KeptScenario):
 
     # --- what must be true
 
-    def _remember(self, revision: int, events: list[Event]) -> None:
+    def _remember(self, revision: int, events: list[WatchEvent]) -> None:
         ends = {event.item.key for event in events if event.kind is EventKind.PUT}
         for event in events:
             key = event.item.key

@@ -15,22 +15,22 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from coord._core.backend import Backend
+from coord._core.model import EventKind, WatchEvent
 from coord.errors import CallTimeout, ClosedError, CoordError, JobLost, NotOwner, OutcomeUnknown, QueueEmpty, QueueFull
-from coord.model import Event, EventKind
-from coord.port import Port
-from coord.recipes._queue_keys import DEFAULT_PRIORITY, Content, GateCondition, GatedQueueHead, QueueHead, QueueKeys
-from coord.recipes._queue_programs import ClaimedJob, Consumer, JobCompletion, NewJob, Producer
-from coord.recipes._wait_queue import AcquireOptions
-from coord.recipes.queue import AsyncGatedQueue, JobBase
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.kept import SimOwner
-from tests.simulator.scenario import Scenario
-from tests.simulator.scenarios.queue_model import MIDNIGHT, QueueModel, Rules
-from tests.simulator.world import Faults, Program, SimCancelled, SimClient, Violation
+from coord.recipes._base.wait_queue import AcquireOptions
+from coord.recipes.queue.operations import ClaimedJob, Consumer, JobCompletion, NewJob, Producer
+from coord.recipes.queue.queue import AsyncGatedQueue, JobBase
+from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, GateCondition, GatedQueueHead, QueueHead, QueueKeys
+from tests.simulation.recipes.scenarios.queue_model import MIDNIGHT, QueueModel, Rules
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.kept import SimOwner
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, Program, SimCancelled, SimClient, Violation
 
 QUEUE: Final = "q"
 
-MakeConsumer = Callable[[Port, QueueHead, int | None, Callable[[], float]], Consumer]
+MakeConsumer = Callable[[Backend, QueueHead, int | None, Callable[[], float]], Consumer]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,9 +89,9 @@ class SimJob(JobBase):
 
     __slots__ = ("_completion",)
 
-    def __init__(self, port: Port, completion: JobCompletion) -> None:
+    def __init__(self, backend: Backend, completion: JobCompletion) -> None:
         self._completion = completion
-        super().__init__(port, QUEUE, completion.claimed.place, None)
+        super().__init__(backend, QUEUE, completion.claimed.place, None)
 
 
 class QueueScenario(Scenario):
@@ -149,13 +149,15 @@ class QueueScenario(Scenario):
     # --- what programs do
 
     async def _produce(self, client: SimClient, number: int, count: int) -> None:
-        port, choose = client.port, self.world.choices.number
+        backend, choose = client.backend, self.world.choices.number
         shape = self.shape
-        producer = Producer(port, self.keys, lambda: self._wall(client), capacity=shape.capacity, window=shape.window)
+        producer = Producer(
+            backend, self.keys, lambda: self._wall(client), capacity=shape.capacity, window=shape.window
+        )
         try:
             for position in range(count):
                 if self.shape.pause:
-                    await port.sleep(until=port.now() + self.shape.pause)
+                    await backend.sleep(until=backend.now() + self.shape.pause)
                 value = b"%d/%d" % (number, position)
                 delay = self.shape.delays[choose(len(self.shape.delays))]
                 due = self._wall(client) + delay if delay else None
@@ -170,7 +172,7 @@ class QueueScenario(Scenario):
                 try:
                     put = await producer.put(
                         NewJob(Content(value, facts), priority, due, key, task),
-                        AcquireOptions(self.world.ttl, port.now() + 30.0),
+                        AcquireOptions(self.world.ttl, backend.now() + 30.0),
                     )
                     self._was_put(value, key, put)
                 except (CallTimeout, OutcomeUnknown, QueueFull):
@@ -197,7 +199,7 @@ class QueueScenario(Scenario):
             raise Violation(f"{value!r} was put under {key!r} as {job}, which is {self.model.jobs[job]}")
 
     async def _control(self, client: SimClient) -> None:
-        port, queue = client.port, AsyncGatedQueue(SimOwner(client), QUEUE)
+        backend, queue = client.backend, AsyncGatedQueue(SimOwner(client), QUEUE)
         for _ in range(self.shape.controls):
             for opens, move in ((False, queue.halt), (True, queue.go)):
                 self.model.told = self.model.told or opens
@@ -206,12 +208,12 @@ class QueueScenario(Scenario):
                     self.model.told = opens
                 except (CallTimeout, OutcomeUnknown):
                     self.timeouts += 1
-                await port.sleep(until=port.now() + 3.0)
+                await backend.sleep(until=backend.now() + 3.0)
 
     async def _operate(self, client: SimClient) -> None:
-        port, queue = client.port, AsyncGatedQueue(SimOwner(client), QUEUE)
+        backend, queue = client.backend, AsyncGatedQueue(SimOwner(client), QUEUE)
         for _ in range(self.shape.revivals):
-            await port.sleep(until=port.now() + 4.0)
+            await backend.sleep(until=backend.now() + 4.0)
             try:
                 for dead in (await queue.dead(timeout=30.0))[:1]:
                     if self.world.choices.number(3):
@@ -223,12 +225,12 @@ class QueueScenario(Scenario):
                 self.timeouts += 1
 
     async def _consume(self, client: SimClient) -> None:
-        port = client.port
-        consumer = self._make_consumer(port, self._head, self.shape.tries, lambda: self._wall(client))
+        backend = client.backend
+        consumer = self._make_consumer(backend, self._head, self.shape.tries, lambda: self._wall(client))
         while self._more_may_come():
             try:
                 job = await consumer.take(
-                    AcquireOptions(self.world.ttl, port.now() + self.shape.retrier),
+                    AcquireOptions(self.world.ttl, backend.now() + self.shape.retrier),
                     lambda claimed: self._own(client, consumer, claimed),
                 )
             except (QueueEmpty, CallTimeout):
@@ -237,7 +239,7 @@ class QueueScenario(Scenario):
             self._given(job)
             try:
                 if self.shape.work:
-                    await port.sleep(until=port.now() + self.shape.work)
+                    await backend.sleep(until=backend.now() + self.shape.work)
                 await self._settle(job)
             except CoordError as error:
                 if isinstance(error, ClosedError):
@@ -262,8 +264,10 @@ class QueueScenario(Scenario):
 
     def _own(self, client: SimClient, consumer: Consumer, claimed: ClaimedJob) -> SimJob:
         return SimJob(
-            client.port,
-            JobCompletion(client.port, consumer.maintenance, claimed, lambda: self._wall(client), hold=self.shape.hold),
+            client.backend,
+            JobCompletion(
+                client.backend, consumer.maintenance, claimed, lambda: self._wall(client), hold=self.shape.hold
+            ),
         )
 
     async def _settle(self, job: SimJob) -> None:
@@ -296,7 +300,7 @@ class QueueScenario(Scenario):
             raise Violation(f"{job!r} was given out without a live lease")
         self.held.append(job)
 
-    def _commit(self, revision: int, events: list[Event]) -> None:
+    def _commit(self, revision: int, events: list[WatchEvent]) -> None:
         before = {name for name, job in self.model.jobs.items() if job.done}
         for event in events:
             due = self.keys.parse_due(event.item.key) if event.kind is EventKind.DELETE else None
@@ -321,7 +325,7 @@ class QueueScenario(Scenario):
                 continue
             if any(_wakes_soon(program, world.clock.now()) for program in client.programs):
                 continue
-            if any(watcher.spec.key == self.keys.ready for watcher in client.port.hub.watchers.values()):
+            if any(watcher.spec.key == self.keys.ready for watcher in client.backend.hub.watchers.values()):
                 late = [name for name in self.model.standing("later") if self._overdue(client, name)]
                 ready, orphans = self.model.standing("ready") if self._goes_on else [], self.model.orphans
                 if ready or orphans or late:

@@ -17,9 +17,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from coord.model import Event, EventKind
-from coord.recipes._queue_keys import GateCondition
-from tests.simulator.world import Violation
+from coord._core.model import EventKind, WatchEvent
+from coord.recipes.queue.storage import GateCondition
+from tests.simulation.recipes.simulator.world import Violation
 
 MIDNIGHT: Final = 1_700_000_000.0
 """The wall clock when a run begins."""
@@ -95,7 +95,7 @@ class QueueModel:
         """Taken by somebody who is gone."""
         return [name for name in self.standing("taken") if self.jobs[name].taker not in self.takers]
 
-    def commit(self, revision: int, events: list[Event]) -> None:
+    def commit(self, revision: int, events: list[WatchEvent]) -> None:
         """Take one commit.
 
         Raises:
@@ -141,7 +141,7 @@ class QueueModel:
         self.open = state == b"open"
         self._met = False
 
-    def _is_ours(self, event: Event) -> bool:
+    def _is_ours(self, event: WatchEvent) -> bool:
         return event.item.key.startswith(self.root)
 
     def _put(self, path: str, value: bytes, revision: int, ready: dict[str, tuple[int, int, int]]) -> None:

@@ -14,12 +14,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from coord._core.model import KeyValue, WatchEvent
 from coord.errors import CallTimeout
-from coord.model import Event, KeyValue
 from coord.recipes.rate_limit import SECOND, BucketState, Rate, TokenBucket, bucket_key, parse_state
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, SimClient, Violation
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 NAME = b"N"
 EPOCH = 1_000_000.0
@@ -108,25 +108,25 @@ class RateLimitScenario(Scenario):
     # --- what programs do
 
     async def _use(self, client: SimClient, skew: float) -> None:
-        port, shape = client.port, self.shape
+        backend, shape = client.backend, self.shape
         salt = f"{client.index}"
-        bucket = Asked(port, NAME, shape.rate, lambda: self._wall(client, skew), salt)
+        bucket = Asked(backend, NAME, shape.rate, lambda: self._wall(client, skew), salt)
         bucket.now, bucket.asked = self.world.clock.now, self._asked
         for number in range(1, shape.calls + 1):
-            deadline = None if shape.retrier is None else port.now() + shape.retrier
+            deadline = None if shape.retrier is None else backend.now() + shape.retrier
             try:
                 taken = await bucket.take(self._size(number), deadline)
             except CallTimeout:
                 self.timeouts += 1
                 continue
             if taken.granted:
-                await port.sleep(until=taken.ready)
+                await backend.sleep(until=taken.ready)
                 self._passes(f"{salt}-{number}")
             else:
                 self.timeouts += 1
                 if f"{salt}-{number}" in self._ready and not self._lost_any:
                     raise Violation("somebody was told that nothing was taken")
-            await port.sleep(until=port.now() + shape.rest)
+            await backend.sleep(until=backend.now() + shape.rest)
 
     @property
     def _lost_any(self) -> bool:
@@ -138,7 +138,7 @@ class RateLimitScenario(Scenario):
 
     # --- what must be true
 
-    def _hear(self, _revision: int, events: list[Event]) -> None:
+    def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             if event.item.key != bucket_key(NAME):
                 continue

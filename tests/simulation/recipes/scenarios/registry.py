@@ -20,14 +20,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from coord.client.lease_session import SERVER_REQUEST_TIMEOUT
+from coord._client.keepalive.session import SERVER_REQUEST_TIMEOUT
+from coord._core.backend import Backend
+from coord._core.model import EventKind, WatchEvent
 from coord.errors import CheckFailed
-from coord.model import Event, EventKind
-from coord.port import Port
-from coord.recipes._layouts import Layout
-from coord.recipes._roster import ChangeKind
-from coord.recipes.discover import Change, InstanceFollower, PanicMode
-from coord.recipes.register import (
+from coord.recipes._base.roster import ChangeKind
+from coord.recipes.registry.discover import Change, InstanceFollower, PanicMode
+from coord.recipes.registry.layouts import Layout
+from coord.recipes.registry.register import (
     LEAVING,
     UP,
     AsyncRegistration,
@@ -38,10 +38,10 @@ from coord.recipes.register import (
     new_instance,
     service_prefix,
 )
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.kept import KeptScenario, SimOwner
-from tests.simulator.server import ELECTION_SECONDS
-from tests.simulator.world import Faults, Program, SimClient, Violation
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.kept import KeptScenario, SimOwner
+from tests.simulation.recipes.simulator.server import ELECTION_SECONDS
+from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 SERVICE = "s"
 FAILURES = 2
@@ -82,8 +82,8 @@ State = dict[bytes, bytes]
 class CountingFollower(InstanceFollower):
     """Starts panic mode as soon as more than half have vanished, even if that is one instance. Counts its reads."""
 
-    def __init__(self, port: Port, service: str, layout: Layout) -> None:
-        super().__init__(port, service, PanicMode(0.5, minimum=1), layout=layout)
+    def __init__(self, backend: Backend, service: str, layout: Layout) -> None:
+        super().__init__(backend, service, PanicMode(0.5, minimum=1), layout=layout)
         self.reads = 0
 
     async def read(self, deadline: float | None) -> list[Change]:
@@ -147,7 +147,7 @@ class RegistryScenario(KeptScenario):
         *,
         faults: Faults | None = None,
         budget: int = 0,
-        make_follower: Callable[[Port, str, Layout], CountingFollower] = CountingFollower,
+        make_follower: Callable[[Backend, str, Layout], CountingFollower] = CountingFollower,
     ) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
@@ -180,7 +180,7 @@ class RegistryScenario(KeptScenario):
     # --- what programs do
 
     async def _serve(self, client: SimClient, name: str) -> None:
-        port, shape = client.port, self.shape
+        backend, shape = client.backend, self.shape
         for cycle in range(shape.cycles):
             registration = SimRegistration(
                 SimOwner(client),
@@ -200,17 +200,17 @@ class RegistryScenario(KeptScenario):
                 await registration.settle()
                 self._is_there(registration)
                 for update in range(shape.updates):
-                    await port.sleep(until=port.now() + shape.hold)
+                    await backend.sleep(until=backend.now() + shape.hold)
                     await registration.update(address=f"cycle {cycle} update {update}")
                     self._is_there(registration)
-                await port.sleep(until=port.now() + shape.hold)
+                await backend.sleep(until=backend.now() + shape.hold)
                 staying = shape.stays and cycle == shape.cycles - 1
             finally:
                 if not staying:
                     await registration.close()
 
     async def _follow(self, client: SimClient) -> None:
-        follower = self._make_follower(client.port, SERVICE, self.shape.layout)
+        follower = self._make_follower(client.backend, SERVICE, self.shape.layout)
         self._followers.append((client, follower))
         if self.shape.stale:
             follower.roster.restore([self._gone], 1)
@@ -231,7 +231,7 @@ class RegistryScenario(KeptScenario):
 
     # --- what must be true
 
-    def _remember(self, revision: int, events: list[Event]) -> None:
+    def _remember(self, revision: int, events: list[WatchEvent]) -> None:
         state, closed = dict(self._past[-1][1]), self._closed_at[-1][1]
         for event in events:
             key = event.item.key

@@ -1,7 +1,7 @@
 """The re-entrant lock in the simulator: an owner enters again what it holds, and others wait until it has left it all.
 
-Beside what `tests.simulator.scenarios.contention` says: an owner that holds it never waits for itself, and what it
-holds is there until its last guard is given back, in whatever order they are.
+Beside what `tests.simulation.recipes.scenarios.contention` says: an owner that holds it never waits for itself, and
+what it holds is there until its last guard is given back, in whatever order they are.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from coord.errors import LockLost, LockTimeout
-from coord.recipes._wait_queue import AcquireOptions, WaitQueue, lock_rules
-from coord.recipes.rlock import Holds, ReentrantBase, SharedHold
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenarios.contention import NAME, Contention
-from tests.simulator.world import Faults, SimClient, Violation
+from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, lock_rules
+from coord.recipes.locks.rlock import Holds, ReentrantBase, SharedHold
+from tests.simulation.recipes.scenarios.contention import NAME, Contention
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,9 +43,9 @@ class SimReentrant(ReentrantBase):
 
     __slots__ = ("_hold",)
 
-    def __init__(self, port: Any, hold: SharedHold) -> None:
+    def __init__(self, backend: Any, hold: SharedHold) -> None:
         self._hold = hold
-        super().__init__(port, "L", hold.ownership, None)
+        super().__init__(backend, "L", hold.ownership, None)
         if not hold.join(self):
             raise Violation(f"{self!r} joins what is over")
 
@@ -62,13 +62,13 @@ class RLockScenario(Contention):
                 client.start(self._program(client, holds, f"owner {number}"))
 
     async def _program(self, client: SimClient, holds: Holds, owner: str) -> None:
-        shape, port, line = self.shape, client.port, WaitQueue(client.port, lock_rules(NAME))
+        shape, backend, line = self.shape, client.backend, WaitQueue(client.backend, lock_rules(NAME))
         for _ in range(shape.cycles):
-            deadline = None if shape.limit is None else port.now() + (shape.limit or 5.0)
+            deadline = None if shape.limit is None else backend.now() + (shape.limit or 5.0)
             options = AcquireOptions(self.world.ttl, deadline, wait=shape.limit != 0)
 
             def make(hold: SharedHold) -> SimReentrant:
-                return SimReentrant(port, hold)
+                return SimReentrant(backend, hold)
 
             try:
                 outer = make(await holds.find_or_take((NAME, owner), lambda own: line.take(b"", options, own)))  # noqa: B023  # awaited at once
@@ -84,7 +84,7 @@ class RLockScenario(Contention):
 
     async def _twice(self, client: SimClient, holds: Holds, owner: str, outer: SimReentrant) -> None:
         if self.shape.hold:
-            await client.port.sleep(until=client.port.now() + self.shape.hold)
+            await client.backend.sleep(until=client.backend.now() + self.shape.hold)
         try:
             hold = holds.find((NAME, owner))
         except LockLost:
@@ -93,7 +93,7 @@ class RLockScenario(Contention):
             raise Violation(f"{outer!r} is not known to its owner")
         if hold is not outer._hold:
             raise Violation(f"{outer!r} is taken for another's: {hold.ownership}")
-        inner = SimReentrant(client.port, hold)
+        inner = SimReentrant(client.backend, hold)
         if not outer._ownership.ticket.session.remaining():
             raise Violation(f"{inner!r} entered without a live lease")
         first, second = (inner, outer) if self.shape.inner_first else (outer, inner)

@@ -1,7 +1,7 @@
 """The read/write lock in the simulator: readers together, a writer alone, in the order in which they asked.
 
-Beside what `tests.simulator.scenarios.contention` says: a writer enters before every reader that came later, and a
-reader as soon as no earlier writer is left, whatever comes later; so neither starves.
+Beside what `tests.simulation.recipes.scenarios.contention` says: a writer enters before every reader that came later,
+and a reader as soon as no earlier writer is left, whatever comes later; so neither starves.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from coord.recipes._guard import GuardBase
-from coord.recipes._keys import both_of, writers_of
-from coord.recipes._wait_queue import QueueRules, WaitQueue, reader_rules, writer_rules
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenarios.contention import NAME, Contention
-from tests.simulator.world import Faults, SimClient
+from coord.recipes._base.guard import GuardBase
+from coord.recipes._base.keys import both_of, writers_of
+from coord.recipes._base.wait_queue import QueueRules, WaitQueue, reader_rules, writer_rules
+from tests.simulation.recipes.scenarios.contention import NAME, Contention
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults, SimClient
 
 READS, WRITES = reader_rules(NAME), writer_rules(NAME)
 WRITERS = writers_of(NAME) + b"/"
@@ -52,7 +52,7 @@ class RWLockScenario(Contention):
                 client.start(self._program(client, program == "w"))
 
     async def _program(self, client: SimClient, writes: bool) -> int:
-        shape, line = self.shape, WaitQueue(client.port, WRITES if writes else READS)
+        shape, line = self.shape, WaitQueue(client.backend, WRITES if writes else READS)
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
     def lane_of(self, key: bytes) -> QueueRules:

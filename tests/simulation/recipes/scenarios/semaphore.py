@@ -1,7 +1,7 @@
 """The semaphore in the simulator: so many at once, in the order in which they asked, while the number is changed.
 
-Beside what `tests.simulator.scenarios.contention` says: nobody waits while a permit is free, and a release wakes one
-waiter at most that has reason to look (more only after the number was lowered).
+Beside what `tests.simulation.recipes.scenarios.contention` says: nobody waits while a permit is free, and a release
+wakes one waiter at most that has reason to look (more only after the number was lowered).
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from typing import Any
 
 from coord.errors import CallTimeout, UsageError
 from coord.ops import Get
-from coord.recipes._guard import GuardBase
-from coord.recipes._keys import permit_count_of, permits_of
-from coord.recipes._wait_queue import QueueRules, permit_rules
-from coord.recipes.semaphore import PermitQueue, resize
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenarios.contention import NAME, Contention, stands_in_line
-from tests.simulator.world import Faults, SimClient, Violation
+from coord.recipes._base.guard import GuardBase
+from coord.recipes._base.keys import permit_count_of, permits_of
+from coord.recipes._base.wait_queue import QueueRules, permit_rules
+from coord.recipes.locks.semaphore import PermitQueue, resize
+from tests.simulation.recipes.scenarios.contention import NAME, Contention, stands_in_line
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 LANE = permit_rules(NAME)
 PLACES = permits_of(NAME) + b"/"
@@ -63,7 +63,7 @@ class SemaphoreScenario(Contention):
             client.start(self._resize(client))
 
     async def _program(self, client: SimClient) -> int:
-        shape, line = self.shape, PermitQueue(client.port, NAME, self.shape.permits)
+        shape, line = self.shape, PermitQueue(client.backend, NAME, self.shape.permits)
         try:
             return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
         except UsageError:
@@ -72,10 +72,10 @@ class SemaphoreScenario(Contention):
             return 0  # It asked, or asked again, with the old number.
 
     async def _resize(self, client: SimClient) -> None:
-        port = client.port
-        await port.sleep(until=port.now() + 0.5)
+        backend = client.backend
+        await backend.sleep(until=backend.now() + 0.5)
         try:
-            await resize(port, NAME, self.shape.resized, port.now() + 30.0)
+            await resize(backend, NAME, self.shape.resized, backend.now() + 30.0)
         except CallTimeout:
             return
 
@@ -131,7 +131,7 @@ class SemaphoreScenario(Contention):
         for client in self.world.clients:
             if client.stopped or now < client.cut_until:
                 continue
-            watched = {watcher.spec.key for watcher in client.port.hub.watchers.values()}
+            watched = {watcher.spec.key for watcher in client.backend.hub.watchers.values()}
             for ticket in client.keeper.tickets:
                 waits = stands_in_line(ticket) and ticket.key in watched
                 if not waits or not server.create_revision(ticket.key) or self._behind_the_mute(ticket.key):

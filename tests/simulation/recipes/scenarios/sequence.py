@@ -15,9 +15,9 @@ from typing import Any
 from coord.errors import CallTimeout
 from coord.ops import Get
 from coord.recipes.sequence import IdAllocator, sequence_key
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, SimClient, Violation
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 NAME = b"N"
 START = 5
@@ -49,16 +49,16 @@ class SequenceScenario(Scenario):
         self._given: set[int] = set()
         for number, programs in enumerate(shape.programs):
             client = self.world.add_client()
-            blocks = IdAllocator(client.port, NAME, START, b"%d" % number)
+            blocks = IdAllocator(client.backend, NAME, START, b"%d" % number)
             for position in range(programs):
                 client.start(self._take(client, blocks, shape.blocks[(number + position) % len(shape.blocks)]))
 
     async def _take(self, client: SimClient, blocks: IdAllocator, size: int) -> None:
-        port = client.port
+        backend = client.backend
         for _ in range(self.shape.calls):
             highest = max(self._given, default=0)
             try:
-                ids = await blocks.reserve(size, port.now() + self.shape.retrier)
+                ids = await blocks.reserve(size, backend.now() + self.shape.retrier)
             except CallTimeout:
                 self.timeouts += 1
                 continue

@@ -15,13 +15,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from coord._core.model import WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown, TxnConflict, Unavailable
-from coord.model import Event
 from coord.ops import Delete, Put, Txn
 from coord.recipes.stm import Attempt, Isolation, TransactionRunner, isolation_level
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, SimClient, Violation
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 ACCOUNTS: tuple[bytes, ...] = (b"account/a", b"account/b", b"account/c")
 DUTIES: tuple[bytes, ...] = (b"duty/x", b"duty/y")
@@ -120,10 +120,10 @@ class StmScenario(Scenario):
 
     async def _think(self, client: SimClient) -> None:
         if self.shape.think:
-            await client.port.sleep(until=client.port.now() + self.shape.think)
+            await client.backend.sleep(until=client.backend.now() + self.shape.think)
 
     async def _transact(self, client: SimClient, work: Any) -> None:
-        port, shape = client.port, self.shape
+        backend, shape = client.backend, self.shape
         self._marks += 1
         mark = b"%s%d" % (DONE, self._marks)
 
@@ -132,9 +132,9 @@ class StmScenario(Scenario):
             return mark
 
         level = isolation_level(shape.isolation)
-        runner = TransactionRunner(port, body, level, shape.attempts, (), lambda: self.world.choices.number(4) / 4)
+        runner = TransactionRunner(backend, body, level, shape.attempts, (), lambda: self.world.choices.number(4) / 4)
         try:
-            self.entered.append(await runner.execute(port.now() + shape.limit))
+            self.entered.append(await runner.execute(backend.now() + shape.limit))
         except OutcomeUnknown:
             self.timeouts += 1
         except (TxnConflict, CallTimeout):
@@ -147,14 +147,14 @@ class StmScenario(Scenario):
     async def _disturb(self, client: SimClient) -> None:
         for _ in range(self.shape.each * 2):
             try:
-                await client.port.txn(Txn(then=(Delete(FLAG),)), deadline=client.port.now() + 1)
+                await client.backend.txn(Txn(then=(Delete(FLAG),)), deadline=client.backend.now() + 1)
             except (OutcomeUnknown, CallTimeout, Unavailable):
                 self.timeouts += 1
-            await client.port.sleep(until=client.port.now() + 0.5)
+            await client.backend.sleep(until=client.backend.now() + 0.5)
 
     # --- what must be true
 
-    def _note(self, _revision: int, events: list[Event]) -> None:
+    def _note(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             key = event.item.key
             self._stored.pop(key, None)

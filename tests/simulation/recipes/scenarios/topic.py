@@ -15,13 +15,13 @@ import random
 from dataclasses import dataclass
 from typing import Any, Final
 
+from coord._core.backend import Backend
+from coord._core.model import EventKind, WatchEvent
 from coord.errors import CoordError, MessagesMissed, OutcomeUnknown
-from coord.model import Event, EventKind
-from coord.port import Port
 from coord.recipes.topic import Message, Publisher, Reader, TopicKeys
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Faults, Program, SimClient, Violation
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
 
 KEYS: Final = TopicKeys("t")
 STRANGER: Final = TopicKeys("t2").start + b"x"
@@ -79,7 +79,7 @@ class TopicScenario(Scenario):
             client = self.world.add_client()
             publisher = Publisher(KEYS, self.world.clock.now, shape.keep, None)
             for program in range(programs):
-                client.start(self._publish(client.port, publisher, f"{number}-{program}"))
+                client.start(self._publish(client.backend, publisher, f"{number}-{program}"))
         self._publishing = list(self.world.programs)
         for turns in shape.readers:
             client = self.world.add_client()
@@ -90,11 +90,11 @@ class TopicScenario(Scenario):
 
     # --- what programs do
 
-    async def _publish(self, port: Port, publisher: Publisher, name: str) -> None:
+    async def _publish(self, backend: Backend, publisher: Publisher, name: str) -> None:
         for number in range(self.shape.messages):
             value = f"{name} {number}".encode()
             try:
-                revision = await publisher.publish(port, value, port.now() + 20.0)
+                revision = await publisher.publish(backend, value, backend.now() + 20.0)
             except OutcomeUnknown:
                 self.timeouts += 1
                 continue
@@ -108,10 +108,10 @@ class TopicScenario(Scenario):
                 raise Violation(
                     f"{value!r} is said to be revision {revision}, that is {self._published.get(revision)!r}"
                 )
-            await port.sleep(until=port.now() + self.shape.pause)
+            await backend.sleep(until=backend.now() + self.shape.pause)
 
     async def _read(self, client: SimClient, start: int | None, turns: int) -> None:
-        reader = Reader(client.port, KEYS, start, page_size=2)
+        reader = Reader(client.backend, KEYS, start, page_size=2)
         await reader.start(None)
         reading = Reading(client, reader, reader.position or 0, [], [])
         self._readings.append(reading)
@@ -120,7 +120,7 @@ class TopicScenario(Scenario):
                 await self._next(reading)
                 if turns and len(reading.got) % turns == 0:
                     reading.reader.close()
-                    reading.reader = Reader(client.port, KEYS, reading.reader.position, page_size=2)
+                    reading.reader = Reader(client.backend, KEYS, reading.reader.position, page_size=2)
         finally:
             reading.reader.close()
 
@@ -139,7 +139,7 @@ class TopicScenario(Scenario):
 
     # --- what must be true
 
-    def _remember(self, revision: int, events: list[Event]) -> None:
+    def _remember(self, revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             key = event.item.key
             if key == KEYS.trimmed:

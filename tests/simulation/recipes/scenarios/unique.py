@@ -1,6 +1,6 @@
 """Simulates work that runs once at a time and once per period.
 
-The checks, besides those of `tests.simulator.scenarios.contention`:
+The checks, besides those of `tests.simulation.recipes.scenarios.contention`:
 
 1. No run begins while the period of another one lasts.
 2. Only the owner records a run.
@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from coord._core.model import EventKind, WatchEvent
 from coord.errors import LockTimeout
-from coord.model import Event, EventKind
-from coord.recipes._keys import own_range
-from coord.recipes._wait_queue import AcquireOptions, lock_rules
-from coord.recipes.unique import UniqueRuns
-from tests.simulator.choices import Choices, RandomChoices
-from tests.simulator.scenarios.contention import NAME, Contention
-from tests.simulator.world import Faults, SimClient, Violation
+from coord.recipes._base.keys import own_range
+from coord.recipes._base.wait_queue import AcquireOptions, lock_rules
+from coord.recipes.jobs.unique import UniqueRuns
+from tests.simulation.recipes.scenarios.contention import NAME, Contention
+from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
+from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 LINE = own_range(b"unique", NAME) + b"/line"
 DONE = own_range(b"unique", NAME) + b"/done"
@@ -59,29 +59,29 @@ class UniqueScenario(Contention):
                 client.start(self._want(client))
 
     async def _want(self, client: SimClient) -> None:
-        port, shape, server = client.port, self.shape, self.world.server
-        runs = UniqueRuns(port, NAME, partial(self.make_guard, port))
+        backend, shape, server = client.backend, self.shape, self.world.server
+        runs = UniqueRuns(backend, NAME, partial(self.make_guard, backend))
         for _ in range(shape.cycles):
-            deadline = None if shape.limit is None else port.now() + (shape.limit or 5.0)
+            deadline = None if shape.limit is None else backend.now() + (shape.limit or 5.0)
             try:
                 guard = await runs.enter(b"", AcquireOptions(self.world.ttl, deadline, wait=shape.limit != 0))
             except LockTimeout:
                 self.timeouts += 1
                 continue
-            began = port.now()
+            began = backend.now()
             self.enter(guard)
             if server.create_revision(DONE) and server.create_revision(guard.key) == guard.fence:
                 raise Violation(f"{guard!r} began in the period of another run")
             try:
                 await self.body(client, guard, shape.hold)
-                left = began + shape.period - port.now()
+                left = began + shape.period - backend.now()
                 if left > 0:
                     await runs.record(guard, b"%b %d" % (guard.key, guard.fence), left)
             finally:
                 self.guards.pop(guard.key, None)
                 await guard._release()
 
-    def _only_the_owner_records(self, _revision: int, events: list[Event]) -> None:
+    def _only_the_owner_records(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             if event.item.key == DONE and event.kind is EventKind.PUT:
                 key, _, fence = event.item.value.rpartition(b" ")

@@ -1,6 +1,6 @@
-"""The port over the simulator: the clients' own port code, waiting on the virtual clock.
+"""The backend over the simulator: the clients' own backend code, waiting on the virtual clock.
 
-What a claim, a withdrawal or a wait does is `coord.client.port`, as in the blocking and the asyncio port;
+What a claim, a withdrawal or a wait does is `coord._client.backend`, as in the blocking and the asyncio backend;
 here is only how one waits (the program is suspended) and how one asks (a message is sent).
 """
 
@@ -12,17 +12,17 @@ from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from coord.client.port import PortBase
+from coord._client.backend import BackendBase
+from coord._core.backend import Session
+from coord._core.model import DeleteResult, LeaseGrant, LeaseInfo, RangeResult, TxnResult
+from coord._core.waiting import Listen, OneShotEvent
 from coord.errors import CallTimeout, ClosedError, CoordError, Unavailable
-from coord.model import DeleteResult, LeaseGrant, LeaseInfo, RangeResult, TxnResult
 from coord.ops import Delete, Get, Txn
-from coord.port import Session
-from coord.waiting import Listen, OneShotEvent
-from tests.simulator.watch import SimHub
+from tests.simulation.recipes.simulator.watch import SimHub
 
 if TYPE_CHECKING:
-    from tests.simulator.net import Message
-    from tests.simulator.world import SimClient, SimWorld
+    from tests.simulation.recipes.simulator.net import Message
+    from tests.simulation.recipes.simulator.world import SimClient, SimWorld
 
 T = TypeVar("T")
 PATIENCE = 5.0  # seconds for one request of a call without deadline
@@ -53,8 +53,8 @@ def _suspend(waiter: Waiter) -> Generator[Waiter, None, None]:
     waiter.posted = False
 
 
-class SimPort(PortBase):
-    """See `coord.port.Port`. Every wait suspends the running program until the world goes on with it."""
+class SimBackend(BackendBase):
+    """See `coord._core.backend.Backend`. Every wait suspends the running program until the world goes on with it."""
 
     def __init__(self, world: SimWorld, client: SimClient) -> None:
         self._world = world
@@ -115,7 +115,7 @@ class SimPort(PortBase):
             session.check()
 
     async def range(self, request: Get, *, deadline: float | None) -> RangeResult:
-        """See `coord.port.Port.range`."""
+        """See `coord._core.backend.Backend.range`."""
         result: RangeResult = await self._ask(partial(self._world.server.range, request), deadline, write=False)
         return result
 
@@ -124,13 +124,13 @@ class SimPort(PortBase):
         return await self._ask(ask, deadline, write=request.writes)
 
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
-        """See `coord.port.Port.grant`."""
+        """See `coord._core.backend.Backend.grant`."""
         grant = partial(self._world.server.grant, self._client.next_lease(), math.ceil(ttl))
         granted: LeaseGrant = await self._ask(grant, deadline, write=True)
         return granted.id
 
     async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
-        """See `coord.port.Port.time_to_live`."""
+        """See `coord._core.backend.Backend.time_to_live`."""
         info: LeaseInfo = await self._ask(partial(self._world.server.time_to_live, lease), deadline, write=False)
         return info
 

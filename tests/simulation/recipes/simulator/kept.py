@@ -5,9 +5,9 @@ from __future__ import annotations
 from abc import abstractmethod
 from typing import Any
 
-from coord.client.declarations import Stage
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import Program, SimCancelled, SimClient
+from coord._client.keepalive.declarations import Stage
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import Program, SimCancelled, SimClient
 
 
 class SimOwner:
@@ -15,13 +15,13 @@ class SimOwner:
 
     def __init__(self, client: SimClient) -> None:
         self._client = client
-        self.port = client.port
+        self._backend = client.backend
         self.timeout = None
         self._program: Program | None = None
 
-    def background(self, program: Any, *, name: str) -> Any:
+    def _background(self, program: Any, *, name: str) -> Any:
         """Run the program."""
-        self._program = self._client.start(program(self.port))
+        self._program = self._client.start(program(self._backend))
         return self
 
     async def stop(self, *, timeout: float | None = None) -> None:

@@ -1,4 +1,4 @@
-"""Runs simulations: ``python -m tests.simulator lock --schedules 100000 --jobs 2``.
+"""Runs simulations: ``python -m tests.simulation.recipes lock --schedules 100000 --jobs 2``.
 
 Each run is one seed; a failure prints the seed and the command that repeats it. Schedules are told apart by the hash of
 their decisions: the same schedule met twice counts once, and seeds are taken until there are as many as were asked for.
@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from tests.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.scenario import Scenario
 
 CHUNK = 250  # schedules for one message between processes
 SHOWN = 5  # failures told in full
@@ -84,12 +84,12 @@ SCENARIOS: Final = (
     "sequence",
     "rate_limit",
 )
-"""Each is a module of `tests.simulator.scenarios` with a function ``build(seed)``."""
+"""Each is a module of `tests.simulation.recipes.scenarios` with a function ``build(seed)``."""
 
 
 def builder(name: str) -> Build:
     """What makes the scenario of a seed."""
-    build: Build = importlib.import_module(f"tests.simulator.scenarios.{name}").build
+    build: Build = importlib.import_module(f"tests.simulation.recipes.scenarios.{name}").build
     return build
 
 
@@ -150,7 +150,7 @@ def run(name: str, *, schedules: int, seed: int = 0, jobs: int = 1) -> Totals:
 
 def main(arguments: list[str] | None = None) -> int:
     """The command; returns its exit code."""
-    parser = argparse.ArgumentParser(prog="python -m tests.simulator", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.simulation.recipes", description=__doc__)
     parser.add_argument("scenario", choices=sorted(SCENARIOS))
     parser.add_argument("--schedules", type=int, default=10_000, help="distinct schedules")
     parser.add_argument("--seed", type=int, default=0, help="first seed")
@@ -159,7 +159,10 @@ def main(arguments: list[str] | None = None) -> int:
     began = time.monotonic()
     totals = run(options.scenario, schedules=options.schedules, seed=options.seed, jobs=options.jobs)
     for failed, text in sorted(totals.failures)[:SHOWN]:
-        print(f"seed {failed}: python -m tests.simulator {options.scenario} --schedules 1 --seed {failed}\n{text}")
+        print(
+            f"seed {failed}: python -m tests.simulation.recipes {options.scenario} --schedules 1 --seed {failed}"
+            f"\n{text}"
+        )
     print(f"{options.scenario}: {totals}, {time.monotonic() - began:.1f} s")
     return 1 if totals.failures else 0
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 from coord.errors import ClosedError
-from tests.simulator.choices import Choices
-from tests.simulator.world import Faults, Program, SimCancelled, SimWorld, Violation
+from tests.simulation.recipes.simulator.choices import Choices
+from tests.simulation.recipes.simulator.world import Faults, Program, SimCancelled, SimWorld, Violation
 
 
 class Scenario:

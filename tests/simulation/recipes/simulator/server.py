@@ -9,9 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, overload
 
-from coord.client import calls
-from coord.keys import prefix_end
-from coord.model import Event, EventKind, Joined, KeyValue, LeaseGrant, LeaseInfo, RangeResult, TxnResult
+from coord._client import calls
+from coord._core.keys import prefix_end
+from coord._core.model import EventKind, Joined, KeyValue, LeaseGrant, LeaseInfo, RangeResult, TxnResult, WatchEvent
+from coord._wire import convert, rpc_pb2
+from coord._wire.status import from_refused
+from coord._wire.statuses import Refused
 from coord.ops import Get, Join, Put, Txn
 from coord.server.entry_pb2 import Envelope
 from coord.server.machine.apply import StateMachine
@@ -20,14 +23,11 @@ from coord.server.member.commands import VERSION
 from coord.server.mvcc.store import Change, decode_record
 from coord.server.mvcc.watchers import WatchStream
 from coord.server.storage.backend import MemoryBackend
-from coord.statuses import Refused
-from coord.wire import convert, rpc_pb2
-from coord.wire.status import from_refused
 
 MAX_TXN_OPS = 128  # etcd's default
 ELECTION_SECONDS = 1.0  # what a restart gives every lease on top of its full time
 
-Listener = Callable[[int, list[Event]], None]
+Listener = Callable[[int, list[WatchEvent]], None]
 
 
 class SimServer:
@@ -180,10 +180,10 @@ class SimServer:
         return [key for key in self.machine.store.index.live if key.startswith(prefix)]
 
 
-def _event(revision: int, change: Change) -> Event:
+def _event(revision: int, change: Change) -> WatchEvent:
     _, record, deleted = change
     found = decode_record(record)
     if deleted:
-        return Event(EventKind.DELETE, KeyValue(found.key, mod_revision=revision))
+        return WatchEvent(EventKind.DELETE, KeyValue(found.key, mod_revision=revision))
     item = KeyValue(found.key, found.value, found.create, found.mod, found.version, found.lease)
-    return Event(EventKind.PUT, item)
+    return WatchEvent(EventKind.PUT, item)

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from tests.simulator.choices import Choices, FirstChoices
-from tests.simulator.net import Stage
-from tests.simulator.scenario import Scenario
-from tests.simulator.world import SimClient, SimWorld
+from tests.simulation.recipes.simulator.choices import Choices, FirstChoices
+from tests.simulation.recipes.simulator.net import Stage
+from tests.simulation.recipes.simulator.scenario import Scenario
+from tests.simulation.recipes.simulator.world import SimClient, SimWorld
 
 Make = Callable[[Choices], Scenario]
 Do = Callable[[SimWorld, SimClient], None]

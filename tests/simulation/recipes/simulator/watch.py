@@ -11,15 +11,15 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from coord.client.watch_machine import Inbox, WatchSpec
+from coord._client.watch.machine import Inbox, WatchSpec
+from coord._core.model import WatchBatch
+from coord._wire import rpc_pb2
+from coord._wire.watch import create_request, read_reply
 from coord.errors import Compacted, CoordError
-from coord.model import WatchBatch
-from coord.wire import rpc_pb2
-from coord.wire.watch import create_request, read_reply
 
 if TYPE_CHECKING:
     from coord.server.mvcc.watchers import WatchStream
-    from tests.simulator.server import SimServer
+    from tests.simulation.recipes.simulator.server import SimServer
 
 
 class SimWatcher:
@@ -58,7 +58,7 @@ class SimWatcher:
 
 
 class SimHub:
-    """The watches of one client. See `coord.client.port.Hub`.
+    """The watches of one client. See `coord._client.backend.Hub`.
 
     `on_woken` is called while a commit puts a response on its way to a watcher.
     """

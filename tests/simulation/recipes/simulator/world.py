@@ -1,7 +1,7 @@
 """A world of simulated clients around one real server state machine, on a virtual clock.
 
 Whenever several things could happen next, `Choices` decides: which message arrives, which is lost, who is stopped,
-cancelled or crashes, when the clock jumps. What runs is the product: recipes' programs, the clients' port code and
+cancelled or crashes, when the clock jumps. What runs is the product: recipes' programs, the clients' backend code and
 keeper, the server's store and lessor. A run is repeated exactly by its seed.
 """
 
@@ -12,15 +12,15 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from coord.client.keeper import Keeper
-from coord.client.lease_session import Commit, Grant, Renew, Request, Revoke
+from coord._client.keepalive.keeper import Keeper
+from coord._client.keepalive.session import Commit, Grant, Renew, Request, Revoke
 from coord.errors import CoordError
-from tests.simulator.choices import Choices, Event
-from tests.simulator.clock import ManualClock
-from tests.simulator.net import Message, Network, Stage
-from tests.simulator.port import SimPort, Waiter
-from tests.simulator.server import SimServer
-from tests.simulator.watch import SimWatcher
+from tests.simulation.recipes.simulator.backend import SimBackend, Waiter
+from tests.simulation.recipes.simulator.choices import Choices, Event
+from tests.simulation.recipes.simulator.clock import ManualClock
+from tests.simulation.recipes.simulator.net import Message, Network, Stage
+from tests.simulation.recipes.simulator.server import SimServer
+from tests.simulation.recipes.simulator.watch import SimWatcher
 
 _FOREVER: Final = float("inf")
 
@@ -105,7 +105,7 @@ class Program:
 
 
 class SimClient:
-    """One client process: a keeper, a port, programs."""
+    """One client process: a keeper, a backend, programs."""
 
     def __init__(self, world: SimWorld, index: int) -> None:
         self._world = world
@@ -119,7 +119,7 @@ class SimClient:
         self.wake_at = _FOREVER
         self._leases = (index + 1) << 32
         self.keeper = Keeper(wake=self._wake, clock=world.clock.now, lease_ids=self.next_lease)
-        self.port = SimPort(world, self)
+        self.backend = SimBackend(world, self)
 
     def _wake(self) -> None:
         self.woken = True
@@ -177,7 +177,7 @@ class SimClient:
     def close(self, seconds: float = 1.0) -> None:
         """Begin to close it as a program would; it is closed when its keeper is."""
         self.closing = True
-        self.port.ring()
+        self.backend.ring()
         self.keeper.close(self._world.clock.now() + seconds)
         self.woken = True
         for program in self.programs:
@@ -192,7 +192,7 @@ class SimClient:
             if not program.over:
                 program.over = True
                 self._world.bury(program)
-        self.port.hub.watchers.clear()
+        self.backend.hub.watchers.clear()
 
 
 class SimWorld:
@@ -228,10 +228,10 @@ class SimWorld:
         """What wakes the program that runs now.
 
         Raises:
-            Violation: none does: a port was used outside of a program.
+            Violation: none does: a backend was used outside of a program.
         """
         if self.running is None:
-            raise Violation("a port was used outside of a program")
+            raise Violation("a backend was used outside of a program")
         return self.running.wake
 
     def bury(self, program: Program) -> None:
@@ -308,7 +308,7 @@ class SimWorld:
             if fragile and faults.break_off:
                 events.append(Event(faults.break_off, _BREAK << 16 | code, partial(self.net.break_off, message), True))
         for client in self.clients:
-            if client.port.hub.watchers and not client.stopped and now >= client.cut_until:
+            if client.backend.hub.watchers and not client.stopped and now >= client.cut_until:
                 self._watch_events(client, events)
         expiry = self.server.next_expiry
         if expiry is not None and expiry <= now:
@@ -327,7 +327,7 @@ class SimWorld:
         self.server.expire()
 
     def _watch_events(self, client: SimClient, events: list[Event]) -> None:
-        hub = client.port.hub
+        hub = client.backend.hub
         for watcher in hub.watchers.values():
             code = client.index << 8 | (watcher.token & 0xFF)
             if not watcher.registered:
@@ -438,7 +438,7 @@ class SimWorld:
             if not message.late:
                 self.net.break_off(message)
         for client in self.clients:
-            client.port.hub.disconnect()
+            client.backend.hub.disconnect()
 
     def close(self) -> None:
         """End what still runs, after a run that failed."""

@@ -1,0 +1,1 @@
+"""Calls to a cluster: endpoint selection, dialing, authentication and retries."""

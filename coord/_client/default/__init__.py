@@ -1,0 +1,1 @@
+"""The default client, which the functions of `coord` and `coord.aio` use."""

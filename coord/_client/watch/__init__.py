@@ -1,0 +1,1 @@
+"""Watches: the public classes, the stream that they share, and its protocol."""

@@ -1,0 +1,1 @@
+"""What recipes are written against: the backend interface, values, durations and validation."""

@@ -1,0 +1,73 @@
+"""Durations and timeouts. Every duration of the API is seconds, a `timedelta`, or a string such as ``"1h30m"``."""
+
+from __future__ import annotations
+
+import re
+from datetime import timedelta
+from typing import Final
+
+from coord._core.model import LONGEST_TIMEOUT, LONGEST_TTL, Default
+from coord.errors import UsageError
+
+Duration = float | timedelta | str
+"""Seconds, a `timedelta`, or a string with the units ms, s, m, h and d, such as ``"30s"`` or ``"1h30m"``."""
+
+Timeout = Duration | Default | None
+"""A `Duration`, None for no limit, or `DEFAULT`. With 0 a call makes one attempt and does not wait."""
+
+CALL_SECONDS: Final = 5.0
+"""Default timeout of a request, and the timeout of requests that are made regardless of the caller's timeout."""
+
+NO_WAIT: Final = 1.0
+"""Timeout of the single request of a call with ``timeout=0``."""
+
+LONGEST: Final = 1e11
+"""Longer durations, including infinity, are capped at this: three thousand years can still be added to a date."""
+
+_UNITS: Final = {"d": 86400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
+_TERM: Final = r"([0-9]+(?:\.[0-9]+)?)(ms|[dhms])"
+
+
+def seconds(value: Duration, name: str) -> float:
+    """Convert a duration to seconds, at most `LONGEST`.
+
+    Raises:
+        UsageError: If it is negative or not a duration.
+    """
+    number = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(number, str) and re.fullmatch(f"(?:{_TERM})+", number):
+        number = sum(float(amount) * _UNITS[unit] for amount, unit in re.findall(_TERM, number))
+    if isinstance(number, bool) or not isinstance(number, (int, float)) or not number >= 0:
+        raise UsageError(f"{name} must be seconds (0 or more), a timedelta or a string such as '1h30m', got {value!r}")
+    return float(min(number, LONGEST))
+
+
+def ttl_seconds(ttl: Duration) -> float:
+    """Convert the TTL of a lease to seconds.
+
+    Raises:
+        UsageError: If it is not a duration, or too short or too long for a lease.
+    """
+    number = seconds(ttl, "ttl")
+    if not 0 < number <= LONGEST_TTL:
+        raise UsageError(f"ttl must be greater than 0 and at most {LONGEST_TTL} seconds, got {ttl!r}")
+    return number
+
+
+def timeout_seconds(timeout: Timeout, default: float | None) -> float | None:
+    """Convert a timeout to seconds; None for no limit.
+
+    Raises:
+        UsageError: If it is negative or not a duration.
+    """
+    if isinstance(timeout, Default):
+        return default
+    if timeout is None:
+        return None
+    number = seconds(timeout, "timeout")
+    return None if number >= LONGEST_TIMEOUT else number
+
+
+def waits(timeout: Timeout) -> bool:
+    """Whether a call with this timeout waits. With 0 it makes one attempt."""
+    return timeout_seconds(timeout, None) != 0

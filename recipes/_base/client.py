@@ -1,0 +1,138 @@
+"""The client as recipes see it, and the deadlines of their calls."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any, ClassVar, Generic, Protocol, TypeVar
+
+from coord._core.backend import Backend
+from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
+from coord._core.keys import as_text
+from coord._core.model import Default
+from coord.recipes._base.names import encode_name
+
+T = TypeVar("T")
+
+
+class HasBackend(Protocol):
+    """A client, as recipes use it."""
+
+    @property
+    def _backend(self) -> Backend:
+        """What the recipe does everything through."""
+        ...
+
+
+class Background(Protocol):
+    """A background program of a client; see `coord._client.background`."""
+
+    outlasts_close: bool
+
+    @property
+    def running(self) -> bool:
+        """Whether the program runs."""
+        ...
+
+    @property
+    def error(self) -> BaseException | None:
+        """What it failed with; None while it runs, and if it ended by itself or was stopped."""
+        ...
+
+    def stop(self, *, timeout: float | None = ...) -> Any:
+        """Stop it; returns whether it ended within `timeout` seconds. To be awaited in asyncio."""
+        ...
+
+    def abandon(self) -> None:
+        """Stop it without waiting. May be called during a garbage collection."""
+        ...
+
+    def wait(self, *, timeout: float | None = ...) -> Any:
+        """Wait for its end. To be awaited in asyncio.
+
+        Raises:
+            CallTimeout: If it goes on.
+            BaseException: What it failed with.
+        """
+        ...
+
+
+class RecipeClient(HasBackend, Protocol):
+    """A client that can run background programs."""
+
+    @property
+    def timeout(self) -> float | None:
+        """Seconds that a call may take; None for no limit."""
+        ...
+
+    def _background(self, program: Any, *, name: str) -> Background:
+        """Run a program in the background."""
+        ...
+
+
+def call_deadline(backend: Backend, timeout: Timeout) -> float | None:
+    """Return the deadline of a call, None for no limit. DEFAULT is the timeout of the client.
+
+    A call that does not wait (0) still has time for one request.
+
+    Raises:
+        UsageError: If `timeout` is not a duration.
+    """
+    limit = timeout_seconds(timeout, backend.timeout)
+    return None if limit is None else backend.now() + (limit or NO_WAIT)
+
+
+def client_deadline(client: RecipeClient, timeout: Timeout) -> float | None:
+    """Like `call_deadline`, with the timeout of this client object as DEFAULT.
+
+    Raises:
+        UsageError: If `timeout` is not a duration.
+    """
+    return call_deadline(client._backend, client.timeout if isinstance(timeout, Default) else timeout)
+
+
+class Named:
+    """Something that clients share by its name."""
+
+    what: ClassVar[str]
+    """What it is, such as "counter"."""
+
+    def __init__(self, client: RecipeClient, name: str | bytes) -> None:
+        self._key = encode_name(name, f"a {self.what}")
+        self._client = client
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
+    @property
+    def name(self) -> str:
+        """The name as text."""
+        return as_text(self._key)
+
+    def _deadline(self, timeout: Timeout) -> float | None:
+        """The deadline of a call that does not wait for others."""
+        return client_deadline(self._client, timeout)
+
+
+class PerBackend(Generic[T]):
+    """What a recipe remembers between calls, made anew if its client has another backend, and in a forked child.
+
+    The default asyncio client has one backend for each running loop. Two processes that took over the same memory would
+    tell the server that they are the same caller, and each would take the other's tokens for its own.
+
+    Args:
+        client: The client.
+        make: Makes it for a backend. It must not refer to the recipe: keys that are deleted with the recipe would stay
+            until the next garbage collection.
+    """
+
+    def __init__(self, client: HasBackend, make: Callable[[Backend], T]) -> None:
+        self._client = client
+        self._make = make
+        self._made: tuple[Backend, int, T] | None = None
+
+    def __call__(self) -> T:
+        backend, process, made = self._client._backend, os.getpid(), self._made
+        if made is None or made[0] is not backend or made[1] != process:
+            made = self._made = (backend, process, self._make(backend))
+        return made[2]

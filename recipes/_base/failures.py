@@ -1,0 +1,32 @@
+"""Classifies the exceptions of user functions and of parsing stored values."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Final
+
+PARSE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+"""What reading a stored value can raise. Other programs may have written it: a number may be 1e999, there may be text
+instead of an object, and JSON may be nested a million times."""
+
+
+SHUTDOWN: Final = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
+"""Exceptions that stop a program from outside, and say nothing about the work that it was doing."""
+
+
+def ended_itself(error: BaseException) -> bool:
+    """Whether `error` ends only the function that raised it, and not the program that calls it again and again.
+
+    `sys.exit()` in a thread ends only that thread. The cancellation of something that the function awaited is not one
+    of the caller. Both once ended a periodic job in one process after the other.
+    """
+    if isinstance(error, asyncio.CancelledError):
+        try:
+            task = asyncio.current_task()
+        except RuntimeError:
+            return True  # raised by a loop that has ended, in blocking code
+        return task is not None and not task.cancelling()
+    if isinstance(error, SystemExit):
+        return threading.current_thread() is not threading.main_thread()
+    return isinstance(error, Exception)

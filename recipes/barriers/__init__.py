@@ -1,0 +1,1 @@
+"""Barriers, events and latches."""

@@ -1,0 +1,1 @@
+"""Jobs that run once, exclusively, periodically or in shards."""

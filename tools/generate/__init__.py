@@ -1,0 +1,1 @@
+"""Generates the blocking classes and the public functions: ``python -m tools.generate``."""

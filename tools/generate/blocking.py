@@ -1,0 +1,181 @@
+"""Derives the blocking classes of the recipes and the client from the asyncio ones.
+
+`recipes/locks/lock.py` defines `AsyncLock`, which becomes `Lock` in `recipes/_blocking/locks/lock.py`. So each
+signature and docstring is written once.
+
+There is one rule: a definition whose name begins with ``Async`` or ``async_`` is copied without ``async``, ``await``
+and these prefixes, and ``run_async`` becomes ``run_blocking``. Everything else is imported from the source module.
+
+Where the two must differ in more than that, both are written by hand in the source module, such as `AsyncGuard` and
+`Guard`, and nothing is generated for them. Type checkers find a missing or superfluous ``run_async``.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from tools.generate.source import BANNER, Source, defines, path_of, source
+
+PACKAGES: Final = ("coord.recipes", "coord._client")
+
+COUNTERPARTS: Final = {
+    "coord._client.default.aio": "coord._client.default.blocking",
+    "coord._client.http2.transport_asyncio": "coord._client.http2.transport_threads",
+    "coord._api.aio_methods": "coord._api.methods",
+}
+"""Modules whose blocking form is not derived from them, and where it is."""
+
+RENAMED: Final = {
+    "AbstractAsyncContextManager": "AbstractContextManager",
+    "AsyncGenerator": "Iterator",
+    "AsyncIterator": "Iterator",
+    "StopAsyncIteration": "StopIteration",
+    "__aenter__": "__enter__",
+    "__aexit__": "__exit__",
+    "__aiter__": "__iter__",
+    "__anext__": "__next__",
+    "asynccontextmanager": "contextmanager",
+    "run_async": "run_blocking",
+}
+
+HEADER: Final = '''"""The blocking form of `{source}`."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+'''
+
+
+class Edit(NamedTuple):
+    """What takes the place of the text between two offsets."""
+
+    start: int
+    end: int
+    text: str
+
+
+def is_async(name: str) -> bool:
+    """True for `AsyncLock` and `async_caller`."""
+    return re.match(r"_*(Async[A-Z]|async_)", name) is not None
+
+
+def names_async(node: ast.AST) -> bool:
+    """True if an asyncio class is named somewhere in it."""
+    return any(isinstance(each, ast.Name) and is_async(each.id) for each in ast.walk(node))
+
+
+def plain_name(name: str) -> str:
+    """`Lock` for `AsyncLock`."""
+    return RENAMED.get(name) or re.sub(r"^(_*)(?:Async(?=[A-Z])|async_)", r"\1", name)
+
+
+def handwritten(found: Source, name: str) -> str | None:
+    """The blocking counterpart of a definition in the same module; None if it has to be generated."""
+    plain = plain_name(name)
+    return next((each for each in (f"Blocking{plain}", plain) if each in found.defined), None)
+
+
+def to_generate(found: Source) -> list[ast.stmt]:
+    """Asyncio definitions without a handwritten counterpart, and the type variables that refer to them."""
+    return [
+        node
+        for name, node in found.defined.items()
+        if (is_async(name) and handwritten(found, name) is None)
+        or (isinstance(node, ast.Assign) and "TypeVar" in ast.unparse(node.value) and names_async(node))
+    ]
+
+
+def blocking_module(name: str) -> str:
+    """`coord.recipes._blocking.locks.lock` for `coord.recipes.locks.lock`."""
+    package = next((each for each in PACKAGES if name.startswith(each)), name)
+    return COUNTERPARTS.get(name) or f"{package}._blocking{name.removeprefix(package)}"
+
+
+def edits(found: Source, definition: ast.AST) -> Iterator[Edit]:
+    """What changes in a definition, apart from names."""
+    for node in ast.walk(definition):
+        if isinstance(node, (ast.AsyncFunctionDef, ast.AsyncWith, ast.AsyncFor, ast.Await)):
+            start, _ = found.span(node)
+            yield Edit(start, start + len("async "), "")  # as long as "await "
+        elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
+            start, end = found.span(node)
+            yield Edit(start, end, re.sub(r"\b(?:async (?=with|for|def)|await )", "", found.bytes[start:end].decode()))
+        elif isinstance(node, ast.Subscript) and ast.unparse(node.value) in (
+            "Awaitable",
+            "Coroutine",
+            "AsyncGenerator",
+        ):
+            yield from _result_type(found, node)
+
+
+def _result_type(found: Source, node: ast.Subscript) -> Iterator[Edit]:
+    """``Coroutine[Any, Any, R]`` becomes ``R``: blocking code gets what would have been awaited."""
+    yields = ast.unparse(node.value) == "AsyncGenerator"
+    parts = node.slice.elts if isinstance(node.slice, ast.Tuple) else [node.slice]
+    (start, end), (first, last) = found.span(node), found.span(parts[0 if yields else -1])
+    yield Edit(start, first, "Iterator[" if yields else "")
+    yield Edit(last, end, "]" if yields else "")
+
+
+def converted(found: Source, node: ast.stmt) -> str:
+    """The blocking form of a definition."""
+    start = min(found.span(each)[0] for each in (node, *getattr(node, "decorator_list", ())))
+    start = found.bytes.rfind(b"\n", 0, start) + 1  # with the @ of a decorator
+    parts, at = [], start
+    for edit in sorted(edits(found, node)):
+        parts += [found.bytes[at : edit.start].decode(), edit.text]
+        at = edit.end
+    text = "".join([*parts, found.bytes[at : found.span(node)[1]].decode()])
+    text = text.replace("coord.aio.", "coord.").replace("object | object", "object")
+    return re.sub(r"\b\w*(?:[Aa]sync|__a)\w*", lambda word: blocking_name(found, word[0]), text)
+
+
+def blocking_name(found: Source, name: str) -> str:
+    """What a name of the source is called in the blocking module."""
+    module, original = found.imported.get(name, (found.name, name))
+    where = source(module)
+    twin = handwritten(where, original) if original in where.defined and is_async(original) else None
+    return twin or plain_name(name)
+
+
+def imports(found: Source) -> Iterator[str]:
+    """All that the blocking definitions may need. What they do not use is removed afterwards."""
+    yield from (ast.unparse(node) for node in found.tree.body if isinstance(node, ast.Import))
+    for_types = {alias.asname or alias.name for node in found.for_types for alias in node.names}
+    for local, (origin, name) in found.imported.items():
+        where, plain = source(origin), blocking_name(found, local)
+        generated = is_async(name) and (
+            origin in COUNTERPARTS or (origin.startswith(PACKAGES) and not handwritten(where, name))
+        )
+        module = blocking_module(origin) if generated else origin
+        if module in ("__future__", blocking_module(found.name)):
+            continue
+        converts = is_async(name) or name in RENAMED
+        line = f"from {module} import {plain if converts else name}"
+        line += "" if converts or name == local else f" as {local}"
+        yield f"if TYPE_CHECKING:\n    {line}" if local in for_types else line
+    made = {name for node in to_generate(found) for name in defines(node)}
+    yield from (f"from {found.name} import {name}" for name in found.defined if name not in made)
+
+
+def module_text(found: Source) -> str:
+    """The text of the blocking module, before it is formatted."""
+    lines = sorted(imports(found), key=lambda line: line.startswith("if "))
+    definitions = [converted(found, node) for node in to_generate(found)]
+    return BANNER + HEADER.format(source=found.name) + "\n".join(lines) + "\n\n" + "\n\n\n".join(definitions) + "\n"
+
+
+def modules() -> Iterator[tuple[str, str]]:
+    """Yield the name and text of each blocking module and of the packages that contain them."""
+    for package in PACKAGES:
+        folder = path_of(package).parent
+        for path in sorted(each.relative_to(folder) for each in folder.rglob("[!_]*.py")):
+            name = ".".join((package, *path.with_suffix("").parts))
+            if "_blocking" not in path.parts and name not in COUNTERPARTS and to_generate(source(name)):
+                yield blocking_module(name), module_text(source(name))
+                for parent in path.parents:
+                    marker = ".".join((package, "_blocking", *parent.parts, "__init__"))
+                    yield marker, BANNER + '"""Blocking forms of asyncio classes."""\n'
