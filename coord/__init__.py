@@ -312,7 +312,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        from coord._core.lazy import load_attribute
+        from coord._api.lazy import load_attribute
 
         return load_attribute(__name__, name)
 

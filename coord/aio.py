@@ -302,6 +302,6 @@ if TYPE_CHECKING:
         "use_as_default",
     ]
 else:
-    from coord._core.lazy import lazy_attributes
+    from coord._api.lazy import lazy_attributes
 
     __getattr__, __dir__ = lazy_attributes(__name__)

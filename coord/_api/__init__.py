@@ -1,1 +1,1 @@
-"""Generated parts of the public API: the recipes as functions and methods, and the table of exports."""
+"""What the public modules are made of: the recipes as functions, and imports on first use."""

@@ -15,7 +15,6 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from coord import ops
-from coord._api.aio_methods import AsyncRecipes
 from coord._client import calls
 from coord._client import server_address as connection_url
 from coord._client.auth import AsyncAuth
@@ -53,6 +52,7 @@ from coord._wire import methods
 from coord._wire.methods import Method
 from coord.errors import CoordError, NoLeader, UsageError
 from coord.ops import Get, Order, Target, span
+from coord.recipes._methods import AsyncRecipes
 
 T = TypeVar("T")
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from coord._api.aio_methods import AsyncRecipes
-from coord._api.methods import Recipes
 from coord.errors import CallTimeout, OutcomeUnknown, RequestRefused, TxnConflict, Unavailable, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
+from coord.recipes._blocking._methods import Recipes
 from coord.recipes._blocking.stm import Transaction
+from coord.recipes._methods import AsyncRecipes
 from coord.recipes.stm import AsyncTransaction
 from tests.support.direct_backend import DirectBackend, Place
 

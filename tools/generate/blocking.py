@@ -24,7 +24,6 @@ PACKAGES: Final = ("coord.recipes", "coord._client")
 COUNTERPARTS: Final = {
     "coord._client.default.aio": "coord._client.default.blocking",
     "coord._client.http2.transport_asyncio": "coord._client.http2.transport_threads",
-    "coord._api.aio_methods": "coord._api.methods",
 }
 """Modules whose blocking form is not derived from them, and where it is."""
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     __all__ = {names}
 else:
-    from coord._core.lazy import lazy_attributes
+    from coord._api.lazy import lazy_attributes
 
     __getattr__, __dir__ = lazy_attributes(__name__)
 '''

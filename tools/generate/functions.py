@@ -171,6 +171,7 @@ def module_text(*, blocking: bool, method: bool) -> str:
 
 def modules() -> Iterator[tuple[str, str]]:
     """Yield the name and text of the four modules."""
-    for prefix, blocking in (("", True), ("aio_", False)):
-        yield f"coord._api.{prefix}functions", module_text(blocking=blocking, method=False)
-        yield f"coord._api.{prefix}methods", module_text(blocking=blocking, method=True)
+    yield "coord._api.functions", module_text(blocking=True, method=False)
+    yield "coord._api.aio_functions", module_text(blocking=False, method=False)
+    yield "coord.recipes._blocking._methods", module_text(blocking=True, method=True)
+    yield "coord.recipes._methods", module_text(blocking=False, method=True)

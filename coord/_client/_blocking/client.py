@@ -9,7 +9,6 @@ from types import TracebackType
 from typing import Any, Self
 
 from coord import ops
-from coord._api.methods import Recipes
 from coord._client import calls
 from coord._client import server_address as connection_url
 from coord._client._blocking.auth import Auth
@@ -43,6 +42,7 @@ from coord._core.waiting import in_thread
 from coord._wire.methods import Method
 from coord.errors import CoordError, UsageError
 from coord.ops import Get, Order, Target, span
+from coord.recipes._blocking._methods import Recipes
 
 
 class Client(ClientBase, Recipes):

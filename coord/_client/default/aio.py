@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager
 
-from coord._api.aio_methods import AsyncRecipes
 from coord._client.backend import AsyncBackend
 from coord._client.background import AsyncHandle, Program
 from coord._client.client import AsyncClient
@@ -20,6 +19,7 @@ from coord._client.default.settings import (
     newest_choice,
     same_keys,
 )
+from coord.recipes._methods import AsyncRecipes
 
 connect = AsyncClient
 """Create a client: ``async with coord.aio.connect() as client``."""

@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 from coord import _child_hooks, _exit_handlers
-from coord._api.methods import Recipes
 from coord._client._blocking.client import Client
 from coord._client.backend import BlockingBackend
 from coord._client.background import Handle, Program
@@ -30,6 +29,7 @@ from coord._client.server_address import endpoints_from_environment, is_embedded
 from coord._core.durations import Timeout, timeout_seconds
 from coord._core.model import DEFAULT
 from coord.errors import UsageError
+from coord.recipes._blocking._methods import Recipes
 
 connect = Client
 """Creates a client: ``with coord.connect() as client``."""

@@ -18,12 +18,12 @@ from typing import Any
 
 import pytest
 
-from coord._api.aio_methods import AsyncRecipes
-from coord._api.methods import Recipes
 from coord._client.background import AsyncPrograms
 from coord._core.coroutines import run_blocking
 from coord.errors import ClosedError
 from coord.ops import Get
+from coord.recipes._blocking._methods import Recipes
+from coord.recipes._methods import AsyncRecipes
 from tests.support import direct_backend as direct
 from tests.support.direct_backend import DirectBackend, Place
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 import coord
-from coord._api.aio_methods import AsyncRecipes
-from coord._api.methods import Recipes
 from coord.errors import LockTimeout, UsageError
 from coord.recipes._base.guard import AsyncGuard, Guard
+from coord.recipes._blocking._methods import Recipes
 from coord.recipes._blocking.locks.lock import Lock
+from coord.recipes._methods import AsyncRecipes
 from tests.support.direct_backend import Place
 
 

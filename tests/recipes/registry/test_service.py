@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from coord._api.aio_methods import AsyncRecipes
-from coord._api.methods import Recipes
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, UsageError
+from coord.recipes._blocking._methods import Recipes
 from coord.recipes._blocking.registry.register import Service
+from coord.recipes._methods import AsyncRecipes
 from coord.recipes.registry.discover import async_instances
 from coord.recipes.registry.register import AsyncService
 from tests.support.direct_backend import Place
