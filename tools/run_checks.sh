@@ -36,7 +36,7 @@ pytest() {
 
 # --- make test
 
-check_lint() { "$bin/ruff" format --check . && "$bin/ruff" check .; }
+check_lint() { "$bin/ruff" format --check . && "$bin/ruff" check . && "$bin/lint-imports" --no-logo --no-cache; }
 
 check_types() {
     local failed=0

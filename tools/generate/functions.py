@@ -45,9 +45,10 @@ def origin(found: Source, name: str) -> tuple[Source, str]:
 
 
 def is_type_variable(found: Source, name: str) -> bool:
-    """Whether a name that `found` uses is a `TypeVar`."""
+    """Whether a name that `found` uses is a `TypeVar` or a `ParamSpec`."""
     where, original = origin(found, name)
-    return original in where.defined and f"{original} = TypeVar(" in ast.unparse(where.defined[original])
+    code = ast.unparse(where.defined[original]) if original in where.defined else ""
+    return f"{original} = TypeVar(" in code or f"{original} = ParamSpec(" in code
 
 
 class Imports:
