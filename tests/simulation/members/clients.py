@@ -1,0 +1,238 @@
+"""Clients that use the cluster through its gRPC API and record what they are told."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from coord import statuses
+from coord.statuses import Refused
+from coord.wire import methods
+from coord.wire import rpc_pb2 as pb
+from coord.wire.methods import Method
+from tests.process.registers import FOREVER, Call
+from tests.simulation.members.channel import UNREACHABLE, Channel
+from tests.simulation.members.history import Event, History, Lease, Watch, events_of
+from tests.simulation.members.loop import World, require
+from tests.simulation.members.machine import CLIENT_PORT, Machine
+
+BULK_KEYS: Final = 160
+FLOOD_BYTES: Final = 2 << 10
+_KEYS_PER_TXN: Final = 16
+_NO_EFFECT: Final = (UNREACHABLE, statuses.NO_LEADER, statuses.NO_SPACE, statuses.TOO_MANY_REQUESTS)
+
+
+def under(prefix: bytes) -> dict[str, Any]:
+    return {"key": prefix or b"\0", "range_end": prefix + b"\xff"}
+
+
+class Clients:
+    """The workloads. Each is one round, which `repeat` runs until `stopping` is set.
+
+    Attributes:
+        calm: No faults are injected, so no lease may be lost and only a flood may be refused.
+    """
+
+    def __init__(self, world: World, history: History, machines: list[Machine], *, calm: bool) -> None:
+        self.calm, self.stopping = calm, False
+        self.counts: Counter[str] = Counter()
+        self._world, self._random, self._history, self._machines = world, world.random, history, machines
+        self._channels: dict[str, Channel] = {}
+
+    def host(self) -> str:
+        return self._random.choice([machine.host for machine in self._machines if not machine.removed])
+
+    def channel(self, host: str = "") -> Channel:
+        host = host or self.host()
+        return self._channels.get(host) or self._channels.setdefault(host, Channel(host, CLIENT_PORT))
+
+    async def repeat(self, workload: Callable[[], Coroutine[Any, Any, Any]], pause: float) -> None:
+        while not self.stopping:
+            await asyncio.sleep(self._random.uniform(0, 2 * pause))
+            try:
+                await workload()
+            except Refused as refused:
+                self.counts["failed requests"] += 1
+                require(not self.calm or refused.status == statuses.TOO_MANY_REQUESTS, f"a request failed: {refused}")
+
+    async def call(self, method: Method, request: Any, host: str = "") -> Any:
+        """Make a call that must be linearizable: it cannot return a revision older than one that was seen before."""
+        history, newest = self._history, self._history.newest
+        response = await self.channel(host).call(method, request)
+        revision = response.header.revision
+        require(revision >= newest, f"{method.name} returned revision {revision} after {newest} was seen")
+        history.newest = max(history.newest, revision)
+        self.counts["requests"] += 1
+        return response
+
+    async def put(self, *keys: bytes, lease: int = 0, size: int = 0, host: str = "") -> None:
+        await self._write([pb.PutRequest(key=key, value=self._value(size), lease=lease) for key in keys], host)
+
+    def _value(self, size: int = 0) -> bytes:
+        return (b"%d" % next(self._world.numbers)).ljust(size)
+
+    async def _write(self, puts: list[pb.PutRequest], host: str = "") -> None:
+        txn = pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts])
+        try:
+            response = await self.call(*((methods.KV_TXN, txn) if puts[1:] else (methods.KV_PUT, puts[0])), host)
+        except Refused as refused:
+            if refused.status in _NO_EFFECT:
+                self._history.refused.update(put.value for put in puts)
+            raise
+        self._history.written += [Event(put.key, put.value, response.header.revision) for put in puts]
+
+    async def read(self, prefix: bytes, host: str = "", **options: bool) -> Any:
+        request = pb.RangeRequest(**under(prefix), **options)
+        call = self.channel(host).call if request.serializable else lambda *what: self.call(*what, host)
+        response = await call(methods.KV_RANGE, request)
+        result = response.count if request.count_only else events_of(response.kvs)
+        self._history.reads.append((response.header.revision, prefix, result))
+        return response
+
+    async def register(self) -> None:
+        key, began = self._random.choice(("reg/a", "reg/b")), self._world.now
+        calls = self._history.registers[key]
+        if self._random.random() < 0.5:
+            found = (await self.read(key.encode())).kvs
+            calls.append(Call(key, None, found[0].value.decode() if found else None, began, self._world.now))
+            return
+        value, ended = self._value(), FOREVER
+        try:
+            await self._write([pb.PutRequest(key=key.encode(), value=value)])
+            ended = self._world.now
+        finally:
+            calls.append(Call(key, value.decode(), None, began, ended))
+
+    async def hold_lease(self) -> None:
+        """Renew a lease with a key for a while. Then let it expire, or revoke it while it is renewed."""
+        lease_id = await self._grant(ttl=self._random.choice((1, 2)))
+        await self.put(b"lock/%d" % lease_id, lease=lease_id)
+        async with self._renewing(lease_id, 0.25):
+            await asyncio.sleep(self._random.uniform(0, 3))
+        if self._random.random() < 0.7:
+            await self._revoke(lease_id)
+
+    async def _grant(self, ttl: int) -> int:
+        lease_id, began = next(self._world.numbers), self._world.now
+        await self.call(methods.LEASE_GRANT, pb.LeaseGrantRequest(ID=lease_id, TTL=ttl))
+        self._history.leases[lease_id] = Lease(ttl, began)
+        return lease_id
+
+    async def _revoke(self, lease_id: int) -> None:
+        self._history.leases[lease_id].revoked = self._world.now
+        async with self._renewing(lease_id, 0.01, times=8):
+            await self.call(methods.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease_id))
+
+    @contextlib.asynccontextmanager
+    async def _renewing(self, lease_id: int, interval: float, times: int = 100) -> Any:
+        async def renew() -> None:
+            lease = self._history.leases[lease_id]
+            for _ in range(times):
+                await asyncio.sleep(interval * self._random.uniform(0.5, 1))
+                began, request = self._world.now, pb.LeaseKeepAliveRequest(ID=lease_id)
+                with contextlib.suppress(Refused):
+                    if not (await self.channel().call(methods.LEASE_KEEP_ALIVE, request, 0.5)).TTL:
+                        if self.calm and began < lease.revoked == FOREVER:
+                            self._world.fail(AssertionError(f"lease {lease_id} was lost without a fault"))
+                        return
+                    lease.renewed = max(lease.renewed, began)
+                    self.counts["renewals"] += 1
+
+        task = asyncio.create_task(renew())
+        try:
+            yield
+        finally:
+            task.cancel()
+
+    async def bulk(self) -> None:
+        """Write more keys than one step may handle, then delete them with one request."""
+        lease_id = await self._grant(ttl=2)
+        async with self._renewing(lease_id, 0.4):
+            for first in range(0, BULK_KEYS, _KEYS_PER_TXN):
+                await self.put(*(b"bulk/%d" % (first + at) for at in range(_KEYS_PER_TXN)), lease=lease_id)
+            await self._read_bulk()
+        delete = pb.DeleteRangeRequest(**under(b"bulk/"), prev_kv=self._random.random() < 0.5)
+        compares = [pb.Compare(**under(b"bulk/"), target="VERSION", result="GREATER", version=0)]
+        txn = pb.TxnRequest(compare=compares, success=[pb.RequestOp(request_delete_range=delete)])
+        how = self._random.choice((None, None, (methods.KV_DELETE_RANGE, delete), (methods.KV_TXN, txn)))
+        reading = asyncio.gather(*(self._read_bulk(0.05) for _ in range(3)), return_exceptions=True)
+        try:
+            await (self._revoke(lease_id) if how is None else self.call(*how))
+            self.counts["large deletions"] += 1
+        finally:
+            for error in await reading:
+                if error is not None and not isinstance(error, Refused):
+                    raise error
+
+    async def _read_bulk(self, delay: float = 0.0) -> None:
+        await asyncio.sleep(self._random.uniform(0, delay))
+        option = self._random.choice(("count_only", "serializable", "compare"))
+        if option != "compare":
+            await self.read(b"bulk/", **{option: True})
+            return
+        compares = [pb.Compare(**under(b"bulk/"), target="VERSION", result="GREATER", version=0)] * 2
+        ranges = [pb.RequestOp(request_range=pb.RangeRequest(**under(b"bulk/")))]
+        response = await self.call(methods.KV_TXN, pb.TxnRequest(compare=compares, success=ranges, failure=ranges))
+        found = events_of(response.responses[0].response_range.kvs)
+        require(response.succeeded == bool(found), "the compare and the range of a transaction saw different states")
+        self._history.reads.append((response.header.revision, b"bulk/", found))
+
+    async def flood(self) -> None:
+        """Write more bytes at a time than the queues may hold."""
+        host = self.host()
+        puts = [self.put(b"flood/%d" % number, size=FLOOD_BYTES, host=host) for number in range(12)]
+        for error in await asyncio.gather(*puts, return_exceptions=True):
+            if error is not None:
+                raise error
+
+    async def maintain(self) -> None:
+        if self._random.random() < 0.2:
+            with contextlib.suppress(Refused):  # while a snapshot is open
+                await self.channel().call(methods.DEFRAGMENT, pb.DefragmentRequest())
+            return
+        request = pb.CompactionRequest(revision=self._history.watched, physical=self._random.random() < 0.3)
+        try:
+            await self.channel().call(methods.KV_COMPACT, request)
+        except Refused as refused:
+            if refused.status != statuses.COMPACTED:
+                raise
+
+    async def watch(self, prefix: bytes, *, slow: bool = False) -> None:
+        """Watch a prefix forever. After a compaction of the next revision, begin again with the newest."""
+        while True:
+            watch = Watch(prefix, self._history.watched + 1, self._history.watched + 1)
+            self._history.watches.append(watch)
+            while not (compacted := await self._follow(watch, slow=slow)):  # noqa: ASYNC110 - a pause between attempts
+                await asyncio.sleep(0.1)
+            require(compacted >= watch.end, f"a watcher at {watch.end} was cancelled by a compaction at {compacted}")
+            require(slow or not self.calm, f"an up-to-date watcher lost revision {watch.end} to a compaction")
+            watch.compacted = True
+
+    async def _follow(self, watch: Watch, *, slow: bool) -> int:
+        """Watch on one member until it fails or falls behind. Return the revision of a compaction that ended it."""
+        channel = Channel(self.host(), CLIENT_PORT)
+        create = pb.WatchCreateRequest(**under(watch.prefix), start_revision=watch.end, progress_notify=True)
+        try:
+            async with channel.stream(methods.WATCH.path) as call:
+                call.send(pb.WatchRequest(create_request=create))
+                while True:
+                    async with asyncio.timeout(2):
+                        response = pb.WatchResponse.FromString(await call.receive())
+                    if response.canceled:
+                        return response.compact_revision
+                    if response.events:
+                        self._history.saw_events(watch, events_of(event.kv for event in response.events))
+                        self.counts["events"] += len(response.events)
+                    elif not response.created:
+                        watch.end = max(watch.end, response.header.revision + 1)
+                    if slow and not self.stopping and self._random.random() < 0.05:
+                        call.connection.transport.pause_reading()
+                        await asyncio.sleep(self._random.uniform(0, 1.5))
+                        call.connection.transport.resume_reading()
+        except (Refused, TimeoutError):
+            return 0
+        finally:
+            await channel.close()

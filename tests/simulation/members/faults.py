@@ -1,0 +1,140 @@
+"""What goes wrong during a schedule. Each fault repairs what it broke before it returns."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from coord import statuses
+from coord.statuses import Refused, Status
+from coord.wire import methods
+from coord.wire import rpc_pb2 as pb
+from coord.wire.methods import Method
+from tests.simulation.members.machine import Machine, peer_url
+
+if TYPE_CHECKING:
+    from tests.simulation.members.simulation import Simulation
+
+
+async def partition(run: Simulation, victim: Machine, seconds: float) -> None:
+    """Cut the victim off from all or one of the other members, in one or both directions. Clients still reach it."""
+    others = [each.host for each in run.machines if each is not victim]
+    others = run.random.choice((others, others, others[:1]))
+    sending, receiving = [(victim.host, host) for host in others], [(host, victim.host) for host in others]
+    cuts = run.random.choice((sending, receiving, sending + receiving, sending + receiving))
+    run.network.cuts += cuts
+    await asyncio.sleep(seconds)
+    for cut in cuts:
+        run.network.cuts.remove(cut)
+
+
+async def delay(run: Simulation, victim: Machine, seconds: float) -> None:
+    run.network.delays[victim.host] = run.random.choice((0.05, 0.2, 0.6))
+    await asyncio.sleep(seconds)
+    run.network.delays.pop(victim.host, None)
+
+
+async def lose_messages(run: Simulation, victim: Machine, seconds: float) -> None:
+    for _ in range(8):
+        await asyncio.sleep(run.random.uniform(0, seconds / 4))
+        if transports := [each for each in run.network.transports if each.loop is victim.loop]:
+            run.random.choice(transports).abort(ConnectionResetError("the connection was reset"))
+
+
+async def slow_disk(run: Simulation, victim: Machine, seconds: float) -> None:
+    threads = run.random.choice((["coord-wal"], ["coord-flush"], ["coord-wal", "coord-flush", "other"]))
+    victim.disk.stalled_until.update(dict.fromkeys(threads, run.world.now + 2 * seconds))
+    await asyncio.sleep(2 * seconds)
+
+
+async def full_disk(run: Simulation, victim: Machine, seconds: float) -> None:
+    victim.disk.full = True
+    await asyncio.sleep(seconds)
+    victim.disk.full = False
+    victim.start()
+    with contextlib.suppress(Refused):
+        await run.clear_alarms()
+
+
+async def power_loss(run: Simulation, victim: Machine, seconds: float) -> None:
+    """The power fails in the middle of a write: on one machine, or on all of them."""
+    victim.disk.calls_until_power_loss = run.random.randint(1, 8)
+    victims = [victim] if run.random.random() < 0.6 else list(run.machines)
+    for _ in range(100):
+        if victim.disk.calls_until_power_loss:
+            await asyncio.sleep(0.003)
+    for each in victims:
+        each.lose_power()
+    await asyncio.sleep(seconds / 2)
+    for each in run.random.sample(victims, len(victims)):
+        await asyncio.sleep(run.random.uniform(0, seconds / 3))
+        each.start()
+
+
+async def kill(run: Simulation, victim: Machine, seconds: float) -> None:
+    victim.kill()
+    await asyncio.sleep(seconds)
+    victim.start()
+
+
+async def restart(run: Simulation, victim: Machine, seconds: float) -> None:
+    victim.stop()
+
+
+async def pause(run: Simulation, victim: Machine, seconds: float) -> None:
+    if victim.loop is not None:
+        victim.loop.paused_until = run.world.now + seconds
+    await asyncio.sleep(seconds)
+
+
+async def move_leader(run: Simulation, victim: Machine, seconds: float) -> None:
+    if victim.member is not None:
+        with contextlib.suppress(Refused):
+            request = pb.MoveLeaderRequest(targetID=victim.member.identity.member_id)
+            await run.clients.channel(run.leader().host).call(methods.MOVE_LEADER, request)
+
+
+async def remove_member(run: Simulation, victim: Machine, seconds: float) -> None:
+    async with run.changing_members:
+        if victim.member is not None and len(run.members()) > 2:
+            victim.removed = True
+            request = pb.MemberRemoveRequest(ID=victim.member.identity.member_id)
+            await _insist(run, methods.MEMBER_REMOVE, request, statuses.MEMBER_NOT_FOUND)
+
+
+async def add_member(run: Simulation, victim: Machine, seconds: float) -> None:
+    """Add a learner, promote it and make it the leader. The victim may be down meanwhile, and so not know it."""
+    async with run.changing_members:
+        if len(run.members()) > 2 and run.random.random() < 0.5:
+            victim.kill()
+        try:
+            host = f"127.0.0.{len(run.machines) + 1}"
+            request = pb.MemberAddRequest(peerURLs=[peer_url(host)], isLearner=True)
+            await _insist(run, methods.MEMBER_ADD, request, statuses.PEER_URLS_EXIST)
+            new = run.add_machine(host, [*(each.host for each in run.members()), host], "existing")
+            while new.member is None:  # noqa: ASYNC110 - it has no event for this
+                await asyncio.sleep(0.05)
+            promotion = pb.MemberPromoteRequest(ID=new.member.identity.member_id)
+            await _insist(run, methods.MEMBER_PROMOTE, promotion, statuses.MEMBER_NOT_LEARNER)
+            await move_leader(run, new, seconds)
+        finally:
+            victim.start()
+
+
+async def _insist(run: Simulation, method: Method, request: Any, done_before: Status) -> None:
+    while True:
+        try:
+            await run.clients.channel().call(method, request)
+            return
+        except Refused as refused:
+            if refused.status == done_before:
+                return
+        await asyncio.sleep(0.1)
+
+
+FAULTS: Final[tuple[Callable[[Simulation, Machine, float], Awaitable[None]], ...]] = (
+    *(partition, partition, delay, lose_messages, slow_disk, slow_disk, full_disk, power_loss, power_loss),
+    *(kill, restart, pause, move_leader, add_member, remove_member),
+)

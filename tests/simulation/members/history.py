@@ -1,0 +1,142 @@
+"""What the clients were told, and whether one sequence of revisions explains all of it.
+
+That sequence comes from the watchers of all keys. Reads, writes and other watchers are compared with it at the end.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from coord.server.consensus import NORMAL, Entry
+from coord.server.member import commands
+from tests.process.registers import Call, is_linearizable
+from tests.simulation.members.loop import World, require
+
+
+class Event(NamedTuple):
+    """A put, or a deletion if the value is empty. No value is written twice."""
+
+    key: bytes
+    value: bytes
+    revision: int
+
+
+def events_of(pairs: Iterable[Any]) -> list[Event]:
+    return [Event(pair.key, pair.value, pair.mod_revision) for pair in pairs]
+
+
+@dataclass(slots=True)
+class Watch:
+    """What one watcher received of the revisions from `start` up to, but without, `end`."""
+
+    prefix: bytes
+    start: int
+    end: int
+    events: list[Event] = field(default_factory=list)
+    compacted: bool = False
+
+
+@dataclass(slots=True)
+class Lease:
+    """`renewed` is when the last confirmed grant or renewal was sent; `revoked` when its holder first gave it up."""
+
+    ttl: int
+    renewed: float
+    revoked: float = math.inf
+
+
+class History:
+    """The observations of one schedule.
+
+    Attributes:
+        revisions: The events of each revision from 2 on, without a gap.
+        newest: The highest revision that any client has seen.
+        written: Puts that were acknowledged.
+        refused: Values of puts that were refused in a way that promises that they have no effect.
+        reads: Revision, prefix and result of reads. The result is a number if only the keys were counted.
+    """
+
+    def __init__(self, world: World) -> None:
+        self.revisions: dict[int, list[Event]] = {}
+        self.newest = 1
+        self.written: list[Event] = []
+        self.refused: set[bytes] = set()
+        self.reads: list[tuple[int, bytes, list[Event] | int]] = []
+        self.watches: list[Watch] = []
+        self.leases: dict[int, Lease] = {}
+        self.registers: defaultdict[str, list[Call]] = defaultdict(list)
+        self._world = world
+        self._log: dict[int, Entry] = {}
+        self._commit_times: list[float] = []  # by index: when the first member knew that it is committed
+
+    @property
+    def watched(self) -> int:
+        """The revision up to which all events are known. Only those may be compacted."""
+        return len(self.revisions) + 1
+
+    def saw_commit(self, index: int) -> None:
+        self._commit_times += [self._world.now] * (index + 1 - len(self._commit_times))
+
+    def saw_entries(self, committed: Iterable[Entry]) -> None:
+        for entry in committed:
+            self.saw_commit(entry.index)
+            require(self._log.setdefault(entry.index, entry) == entry, f"members differ at entry {entry.index}")
+
+    def saw_events(self, watch: Watch, events: list[Event]) -> None:
+        """Take one response. It must contain whole revisions, in order."""
+        revisions = [event.revision for event in events]
+        require(revisions == sorted(revisions) and revisions[0] >= watch.end, f"{revisions} follow {watch.end - 1}")
+        watch.events += events
+        watch.end = revisions[-1] + 1
+        self.newest = max(self.newest, revisions[-1])
+        for revision in () if watch.prefix else dict.fromkeys(revisions):
+            if revision > self.watched:
+                require(revision == self.watched + 1, f"a watcher missed revision {self.watched + 1}")
+                self.revisions[revision] = [event for event in events if event.revision == revision]
+
+    def check(self) -> None:
+        events = [event for revision in self.revisions.values() for event in revision]
+        self._check_writes(events)
+        self._check_reads()
+        self._check_leases()
+        for watch in self.watches:
+            expected = [e for e in events if watch.start <= e.revision < watch.end and e.key.startswith(watch.prefix)]
+            require(watch.events == expected, f"a watcher got other events: {set(watch.events) ^ set(expected)}")
+        for key, calls in self.registers.items():
+            require(is_linearizable(calls), f"the history of {key} is not linearizable: {calls}")
+
+    def _check_writes(self, events: list[Event]) -> None:
+        lost = set(self.written) - set(events)
+        require(not lost, f"acknowledged writes were lost: {lost}")
+        for value, count in Counter(event.value for event in events if event.value).items():
+            require(count == 1, f"the put of {value!r} was applied {count} times")
+            require(value not in self.refused, f"the put of {value!r} was refused, but applied")
+
+    def _check_reads(self) -> None:
+        """Each read shows exactly the state of its revision, so all of an entry or none of it."""
+        state: dict[bytes, Event] = {}
+        applied = 1
+        for revision, prefix, result in sorted(self.reads, key=lambda read: read[0]):
+            require(revision <= self.watched, f"revision {revision} was read, and is lost")
+            while applied < revision:
+                applied += 1
+                state.update((event.key, event) for event in self.revisions[applied])
+            expected = sorted(event for key, event in state.items() if event.value and key.startswith(prefix))
+            require(result in (expected, len(expected)), f"{prefix!r} at {revision} was {result}, not {expected}")
+
+    def _check_leases(self) -> None:
+        unrevoked = dict(self.leases)
+        for index, entry in sorted(self._log.items()):
+            if entry.kind != NORMAL or not entry.data:
+                continue
+            command, ended = commands.decode(entry.data), self._commit_times[index]
+            lease_id = command.lease_revoke.ID
+            if lease_id in unrevoked and command.only_in_term in (0, entry.term):
+                lease = unrevoked.pop(lease_id)
+                require(lease.renewed <= ended, f"lease {lease_id} was renewed after its revoke at {ended}: {lease}")
+                earliest = min(lease.revoked, lease.renewed + lease.ttl)
+                require(ended >= earliest, f"lease {lease_id} ended at {ended} although it was renewed: {lease}")

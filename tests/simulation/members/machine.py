@@ -1,0 +1,134 @@
+"""A host with a disk, on which one member's server is started, stopped and killed."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+from coord.errors import CoordError
+from coord.statuses import Refused
+from coord.server.member.member import Member
+from coord.server.runtime.environment import Environment
+from coord.server.server import Server
+from coord.server.settings.config import ServerConfig
+from tests.simulation.members import budgets
+from tests.simulation.members.channel import SimulatedDialer
+from tests.simulation.members.disk import Disk, Worker
+from tests.simulation.members.history import History
+from tests.simulation.members.network import Network, NetworkLoop
+
+CLIENT_PORT: Final = 2379
+PEER_PORT: Final = 2380
+_EPOCH: Final = 1_800_000_000
+
+
+def peer_url(host: str) -> str:
+    return f"http://{host}:{PEER_PORT}"
+
+
+class ServerLoop(NetworkLoop):
+    def __init__(self, network: Network, name: str, disk: Disk) -> None:
+        super().__init__(network, name)
+        self._disk = disk
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:  # type: ignore[override]  # no variadic generics
+        return self.create_task(Worker(self._disk, self, "other").call(partial(func, *args)))
+
+
+class Machine:
+    """One host.
+
+    Attributes:
+        loop: The loop of the server's process; None while there is none.
+        removed: The member was removed from the cluster, or is about to be.
+    """
+
+    def __init__(self, network: Network, history: History, host: str, root: Path, config: ServerConfig) -> None:
+        directory = root / host
+        directory.mkdir()
+        self.host, self._network, self._world, self._history = host, network, network.world, history
+        self.disk = Disk(self._world, self.lose_power)
+        self.loop: ServerLoop | None = None
+        self.removed = False
+        self._server: Server | None = None
+        self._config = dataclasses.replace(
+            config,
+            name=host,
+            data_dir=str(directory / "data"),
+            listen_client_urls=(f"unix://{directory}/{CLIENT_PORT}",),
+            listen_peer_urls=(f"unix://{directory}/{PEER_PORT}",),
+            advertise_client_urls=(f"http://{host}:{CLIENT_PORT}",),
+            initial_advertise_peer_urls=(peer_url(host),),
+        )
+
+    @property
+    def member(self) -> Member | None:
+        """The member, once it serves clients."""
+        return self._server._member if self.loop and self._server and self._server.started else None
+
+    def start(self) -> None:
+        if self.loop is not None:
+            return
+        self._world.note(f"start {self.host}")
+        self._network.off.discard(self.host)
+        self._server = None
+        self.loop = loop = ServerLoop(self._network, self.host, self.disk)
+        loop.after_turn = partial(self._after_turn, loop)
+        loop.create_task(self._serve(loop)).add_done_callback(self._exited)
+
+    def stop(self) -> None:
+        """Ask the server to stop. It is started again when it has."""
+        if self._server is not None:
+            self._server.request_stop()
+
+    def kill(self) -> None:
+        loop, self.loop = self.loop, None
+        if loop is not None:
+            loop.kill()
+
+    def lose_power(self) -> None:
+        self._world.note(f"{self.host} loses power")
+        self._network.off.add(self.host)
+        self.disk.crash()
+        self.kill()
+
+    async def _serve(self, loop: ServerLoop) -> None:
+        environment = Environment(
+            monotonic=loop.time,
+            wall_time=lambda: _EPOCH + loop.time(),
+            random=Random(self._world.random.random()),
+            worker=partial(Worker, self.disk),
+            files=self.disk.files,
+            dialer=SimulatedDialer,
+        )
+        self._server = server = Server(self._config, environment=environment)
+        starting, stopping = loop.create_task(server.start()), loop.create_task(server.wait_stopping())
+        await asyncio.wait((starting, stopping), return_when=asyncio.FIRST_COMPLETED)
+        if starting.done():
+            starting.result()
+            await stopping
+        starting.cancel()
+        await asyncio.wait((starting,))
+        await server.stop()
+        if server.failure is not None:
+            raise server.failure
+
+    def _exited(self, task: asyncio.Task[None]) -> None:
+        error = task.exception()
+        self._world.note(f"exited with {error!r}")
+        excused = "o space" in str(error) or (self.removed and isinstance(error, CoordError | Refused))
+        if error is not None and not excused:
+            raise error
+        self.kill()
+        if not self.removed and error is None:
+            self.start()
+
+    def _after_turn(self, loop: ServerLoop) -> None:
+        if (member := self.member) is not None:
+            self._history.saw_commit(member.replica.commit)
+            budgets.check_turn(member, loop.work)

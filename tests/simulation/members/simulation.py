@@ -1,0 +1,183 @@
+"""One schedule: start a cluster, inject faults while clients use it, let it recover, and check everything."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+from unittest import mock
+
+from coord.server import logs
+from coord.server.member.raft_driver import RaftDriver
+from coord.server.settings.config import ServerConfig
+from coord.statuses import Refused
+from coord.wire import methods
+from coord.wire import rpc_pb2 as pb
+from tests.simulation.members import budgets
+from tests.simulation.members.clients import Clients
+from tests.simulation.members.faults import FAULTS
+from tests.simulation.members.history import History
+from tests.simulation.members.loop import Violation, World, require
+from tests.simulation.members.machine import Machine, peer_url
+from tests.simulation.members.network import Network, NetworkLoop
+
+FAULT_SECONDS: Final = 3.0
+"""Faults begin within this time."""
+
+_DEADLINE_SECONDS: Final = 60.0
+_MEMORY_DIRECTORY: Final = "/dev/shm" if os.path.isdir("/dev/shm") else None
+
+
+class Simulation:
+    """The cluster, the clients and the faults of one seed."""
+
+    def __init__(self, seed: int, *, verbose: bool = False) -> None:
+        """With `verbose`, the notes include the logs of the servers."""
+        self.world = World(seed)
+        self.random = self.world.random
+        self.network, self.history = Network(self.world), History(self.world)
+        self.machines: list[Machine] = []
+        self.clients = Clients(self.world, self.history, self.machines, calm=self.random.random() < 0.1)
+        self.changing_members = asyncio.Lock()
+        self._verbose = verbose
+        self._root = Path()
+        self._waiting_for = "the first leader"
+        self._config = ServerConfig(
+            election_timeout_ms=500,
+            snapshot_count=self.random.choice((5, 20, 1000)),
+            snapshot_catchup_entries=self.random.choice((2, 20)),
+            lease_checkpoint=self.random.random() < 0.3,
+            lease_checkpoint_interval_s=1,
+            watch_progress_interval_s=0.5,
+            strict_reconfig_check=False,  # it waits five seconds after each restart
+        )
+
+    def run(self) -> None:
+        """Run the schedule. Any exception means that the server, or the simulator, has a defect."""
+        loop = NetworkLoop(self.network, "clients")
+        with tempfile.TemporaryDirectory(dir=_MEMORY_DIRECTORY) as root, budgets.installed(self.world), self._taps():
+            self._root = Path(root)
+            loop.call_later(_DEADLINE_SECONDS, lambda: require(False, f"waited in vain for {self._waiting_for}"))
+            try:
+                self.world.run(loop.create_task(self._main()))
+            finally:
+                for machine in self.machines:
+                    machine.kill()
+                loop.kill()
+        self.history.check()
+
+    @contextlib.contextmanager
+    def _taps(self) -> Iterator[None]:
+        """Observe the committed entries and the log messages of all members."""
+
+        def ready(raft: RaftDriver, real: Any = RaftDriver.ready) -> Any:
+            batch = real(raft)
+            self.history.saw_entries(batch.committed)
+            self.clients.counts["snapshots"] += any(message.snapshot for message in batch.messages)
+            return batch
+
+        def log(record: logging.LogRecord) -> None:
+            self.world.note(record.getMessage())
+            if "a handler failed" in record.getMessage() and self.world.running and not self.world.running.dead:
+                self.world.fail(Violation(record.getMessage()))
+
+        logger = logging.getLogger(logs.ROOT)
+        handler, level = mock.Mock(level=0, handle=log), logger.level
+        logger.setLevel(logging.INFO if self._verbose else logging.ERROR)
+        try:
+            with mock.patch.object(RaftDriver, "ready", ready), mock.patch.multiple(logger, handlers=[handler], propagate=False):
+                yield
+        finally:
+            logger.setLevel(level)
+
+    def add_machine(self, host: str, cluster: list[str], state: str) -> Machine:
+        members = ",".join(f"{each}={peer_url(each)}" for each in cluster)
+        config = dataclasses.replace(self._config, initial_cluster=members, initial_cluster_state=state)
+        machine = Machine(self.network, self.history, host, self._root, config)
+        self.machines.append(machine)
+        machine.start()
+        return machine
+
+    def members(self) -> list[Machine]:
+        return [machine for machine in self.machines if not machine.removed]
+
+    def leader(self) -> Machine:
+        """A machine that believes that it leads, or any if there is none."""
+        leaders = [each for each in self.members() if each.member is not None and each.member.replica.is_leader]
+        return self.random.choice(leaders or self.members())
+
+    async def _main(self) -> None:
+        hosts = [f"127.0.0.{number + 1}" for number in range(self.random.choice((1, 3, 3, 3, 3, 3, 3, 3, 3, 5)))]
+        for host in hosts:
+            self.add_machine(host, hosts, "new")
+        while not all(machine.member for machine in self.machines):  # noqa: ASYNC110 - they have no event for this
+            await asyncio.sleep(0.05)
+        clients, terms = self.clients, self._terms()
+        workloads = [(clients.register, 0.1), (clients.register, 0.1), (clients.hold_lease, 0.2), (clients.maintain, 1)]
+        workloads += self.random.sample([(clients.bulk, 1), (clients.flood, 0.2), (clients.hold_lease, 0.2)], 1)
+        for watcher in (clients.watch(b""), clients.watch(self.random.choice((b"", b"reg/", b"bulk/")), slow=True)):
+            asyncio.create_task(watcher).add_done_callback(asyncio.Task.result)  # noqa: RUF006 - the loop keeps it
+        self._waiting_for = "the faults to end"
+        async with asyncio.TaskGroup() as tasks:
+            for workload, pause in workloads:
+                tasks.create_task(clients.repeat(workload, pause))
+            faults = [self._inject() for _ in range(0 if clients.calm else self.random.randint(1, 4))]
+            await asyncio.gather(asyncio.sleep(FAULT_SECONDS), *faults)
+            clients.stopping = True
+        await self._converge()
+        require(not clients.calm or self._terms() == terms, "the leader lost its term without a fault")
+
+    def _terms(self) -> set[int]:
+        return {each.member.replica.term for each in self.machines if each.member is not None}
+
+    async def _inject(self) -> None:
+        await asyncio.sleep(self.random.uniform(0, FAULT_SECONDS))
+        fault, seconds = self.random.choice(FAULTS), self.random.uniform(0.1, 2)
+        victim = self.leader() if self.random.random() < 0.4 else self.random.choice(self.members())
+        self.world.note(f"{fault.__name__}: {victim.host} for {seconds:.2f} s")
+        self.clients.counts["faults"] += 1
+        await fault(self, victim, seconds)
+
+    async def _converge(self) -> None:
+        """Without faults, every member must come to serve the same data, and every watcher must receive all of it."""
+        while True:
+            try:
+                self._waiting_for = await self._difference()
+            except Refused as refused:
+                self._waiting_for = f"a successful request after: {refused}"
+            if not self._waiting_for:
+                return
+            await asyncio.sleep(0.3)
+
+    async def _difference(self) -> str:
+        clients, history = self.clients, self.history
+        for machine in self.members():
+            machine.start()
+        await self.clear_alarms()
+        if leases := (await clients.call(methods.LEASE_LEASES, pb.LeaseLeasesRequest())).leases:
+            return f"the expiry of the leases {[lease.ID for lease in leases]}"
+        await clients.put(b"reg/end", b"bulk/end")
+        hashes = set()
+        for machine in self.members():
+            found = await clients.read(b"", machine.host)
+            require(not any(pair.lease for pair in found.kvs), "a key has outlived its lease")
+            response = await clients.channel(machine.host).call(methods.HASH_KV, pb.HashKVRequest())
+            hashes.add((response.header.revision, response.compact_revision, response.hash))
+        if len(hashes) > 1:
+            require(len({each[:2] for each in hashes}) > 1, f"the members have different hashes: {hashes}")
+            return f"equal revisions: {hashes}"
+        await asyncio.sleep(0.05)
+        behind = [watch.end for watch in history.watches if not watch.compacted and watch.end <= history.newest]
+        return f"watchers at {behind} to reach revision {history.newest}" if behind else ""
+
+    async def clear_alarms(self) -> None:
+        for alarm in (await self.clients.channel().call(methods.ALARM, pb.AlarmRequest())).alarms:
+            require(alarm.alarm == pb.NOSPACE, f"a member raised an alarm: {alarm}")
+            request = pb.AlarmRequest(action="DEACTIVATE", memberID=alarm.memberID, alarm=alarm.alarm)
+            await self.clients.channel().call(methods.ALARM, request)
