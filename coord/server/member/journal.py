@@ -74,7 +74,7 @@ class WalJournal:
         self._worker = worker
         self._metrics = metrics
         self._fatal = fatal
-        self._maintaining = False
+        self._maintaining = self._closing = False
         self._commit: HardState | None = None  # a new commit index, which is written with the next batch
 
     @property
@@ -113,7 +113,7 @@ class WalJournal:
 
     def maintain(self) -> None:
         """Allocate space for the next segment. Call this regularly, because a full disk may have space again."""
-        if not self._maintaining and self._wal.needs_preallocation:
+        if not (self._maintaining or self._closing) and self._wal.needs_preallocation:
             self._maintaining = True
             self._worker.submit(self._wal.preallocate, self._maintained)
 
@@ -141,6 +141,7 @@ class WalJournal:
         Raises:
             WalFailed: If a queued write failed.
         """
+        self._closing = True
         try:
             await self._worker.call(self._wal.close)
         finally:

@@ -122,6 +122,9 @@ class PeerChannel(Channel):
     async def __aexit__(self, *error: object) -> None:
         await self.close()
 
+    def get_state(self) -> grpc.ChannelConnectivity:
+        return grpc.ChannelConnectivity.READY  # it connects for each call that needs it, without a back-off
+
     def unary_unary(self, path: str, encode: object, decode: Callable[[bytes], Any]) -> Any:
         async def call(request: Any, timeout: float, metadata: Metadata = ()) -> Any:
             try:

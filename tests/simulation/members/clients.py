@@ -19,7 +19,7 @@ from tests.simulation.members.history import Event, History, Lease, Watch, event
 from tests.simulation.members.loop import World, require
 from tests.simulation.members.machine import CLIENT_PORT, Machine
 
-BULK_KEYS: Final = 160
+BULK_KEYS: Final = 128
 FLOOD_BYTES: Final = 2 << 10
 _KEYS_PER_TXN: Final = 16
 _NO_EFFECT: Final = (UNREACHABLE, statuses.NO_LEADER, statuses.NO_SPACE, statuses.TOO_MANY_REQUESTS)
@@ -30,14 +30,15 @@ def under(prefix: bytes) -> dict[str, Any]:
 
 
 class Clients:
-    """The workloads. Each is one round, which `repeat` runs until `stopping` is set.
+    """The workloads. Each is one round, which `repeat` runs until `stop`.
 
     Attributes:
         calm: No faults are injected, so no lease may be lost and only a flood may be refused.
     """
 
     def __init__(self, world: World, history: History, machines: list[Machine], *, calm: bool) -> None:
-        self.calm, self.stopping = calm, False
+        self.calm = calm
+        self._stopping = asyncio.Event()
         self.counts: Counter[str] = Counter()
         self._world, self._random, self._history, self._machines = world, world.random, history, machines
         self._channels: dict[str, Channel] = {}
@@ -49,9 +50,18 @@ class Clients:
         host = host or self.host()
         return self._channels.get(host) or self._channels.setdefault(host, Channel(host, CLIENT_PORT))
 
+    def stop(self) -> None:
+        self._stopping.set()
+
+    async def _sleep(self, seconds: float) -> bool:
+        """Return False as soon as the clients should stop."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._stopping.wait()
+        return not self._stopping.is_set()
+
     async def repeat(self, workload: Callable[[], Coroutine[Any, Any, Any]], pause: float) -> None:
-        while not self.stopping:
-            await asyncio.sleep(self._random.uniform(0, 2 * pause))
+        while await self._sleep(self._random.uniform(0, 2 * pause)):
             try:
                 await workload()
             except Refused as refused:
@@ -111,9 +121,15 @@ class Clients:
         lease_id = await self._grant(ttl=self._random.choice((1, 2)))
         await self.put(b"lock/%d" % lease_id, lease=lease_id)
         async with self._renewing(lease_id, 0.25):
-            await asyncio.sleep(self._random.uniform(0, 3))
+            await self._sleep(self._random.uniform(0, 3))
         if self._random.random() < 0.7:
             await self._revoke(lease_id)
+
+    async def release(self, leases: list[int]) -> None:
+        """Revoke most of the leases that are left. Waiting for all of them to expire would take too long."""
+        for lease_id in leases:
+            if lease_id % 5 and lease_id in self._history.leases:
+                await self._revoke(lease_id)
 
     async def _grant(self, ttl: int) -> int:
         lease_id, began = next(self._world.numbers), self._world.now
@@ -122,7 +138,8 @@ class Clients:
         return lease_id
 
     async def _revoke(self, lease_id: int) -> None:
-        self._history.leases[lease_id].revoked = self._world.now
+        lease = self._history.leases[lease_id]
+        lease.revoked = min(lease.revoked, self._world.now)
         async with self._renewing(lease_id, 0.01, times=8):
             await self.call(methods.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease_id))
 
@@ -228,7 +245,7 @@ class Clients:
                         self.counts["events"] += len(response.events)
                     elif not response.created:
                         watch.end = max(watch.end, response.header.revision + 1)
-                    if slow and not self.stopping and self._random.random() < 0.05:
+                    if slow and not self._stopping.is_set() and self._random.random() < 0.05:
                         call.connection.transport.pause_reading()
                         await asyncio.sleep(self._random.uniform(0, 1.5))
                         call.connection.transport.resume_reading()

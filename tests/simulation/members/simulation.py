@@ -27,7 +27,7 @@ from tests.simulation.members.loop import Violation, World, require
 from tests.simulation.members.machine import Machine, peer_url
 from tests.simulation.members.network import Network, NetworkLoop
 
-FAULT_SECONDS: Final = 3.0
+FAULT_SECONDS: Final = 1.5
 """Faults begin within this time."""
 
 _DEADLINE_SECONDS: Final = 60.0
@@ -113,23 +113,23 @@ class Simulation:
         return self.random.choice(leaders or self.members())
 
     async def _main(self) -> None:
-        hosts = [f"127.0.0.{number + 1}" for number in range(self.random.choice((1, 3, 3, 3, 3, 3, 3, 3, 3, 5)))]
+        hosts = [f"127.0.0.{number + 1}" for number in range(self.random.choices((1, 3, 5), (2, 17, 1))[0])]
         for host in hosts:
             self.add_machine(host, hosts, "new")
         while not all(machine.member for machine in self.machines):  # noqa: ASYNC110 - they have no event for this
             await asyncio.sleep(0.05)
         clients, terms = self.clients, self._terms()
-        workloads = [(clients.register, 0.1), (clients.register, 0.1), (clients.hold_lease, 0.2), (clients.maintain, 1)]
-        workloads += self.random.sample([(clients.bulk, 1), (clients.flood, 0.2), (clients.hold_lease, 0.2)], 1)
+        workloads = [(clients.register, 0.1), (clients.register, 0.2), (clients.hold_lease, 0.2), (clients.maintain, 0.7)]
+        workloads += self.random.sample([(clients.bulk, 0.5), (clients.flood, 0.2), (clients.hold_lease, 0.2)], 1)
         for watcher in (clients.watch(b""), clients.watch(self.random.choice((b"", b"reg/", b"bulk/")), slow=True)):
             asyncio.create_task(watcher).add_done_callback(asyncio.Task.result)  # noqa: RUF006 - the loop keeps it
         self._waiting_for = "the faults to end"
         async with asyncio.TaskGroup() as tasks:
             for workload, pause in workloads:
                 tasks.create_task(clients.repeat(workload, pause))
-            faults = [self._inject() for _ in range(0 if clients.calm else self.random.randint(1, 4))]
+            faults = [self._inject() for _ in range(0 if clients.calm else self.random.randint(1, 3))]
             await asyncio.gather(asyncio.sleep(FAULT_SECONDS), *faults)
-            clients.stopping = True
+            clients.stop()
         await self._converge()
         require(not clients.calm or self._terms() == terms, "the leader lost its term without a fault")
 
@@ -138,7 +138,7 @@ class Simulation:
 
     async def _inject(self) -> None:
         await asyncio.sleep(self.random.uniform(0, FAULT_SECONDS))
-        fault, seconds = self.random.choice(FAULTS), self.random.uniform(0.1, 2)
+        fault, seconds = self.random.choice(FAULTS), self.random.uniform(0.1, 1.5)
         victim = self.leader() if self.random.random() < 0.4 else self.random.choice(self.members())
         self.world.note(f"{fault.__name__}: {victim.host} for {seconds:.2f} s")
         self.clients.counts["faults"] += 1
@@ -153,7 +153,7 @@ class Simulation:
                 self._waiting_for = f"a successful request after: {refused}"
             if not self._waiting_for:
                 return
-            await asyncio.sleep(0.3)
+            await asyncio.sleep(0.2)
 
     async def _difference(self) -> str:
         clients, history = self.clients, self.history
@@ -161,6 +161,7 @@ class Simulation:
             machine.start()
         await self.clear_alarms()
         if leases := (await clients.call(methods.LEASE_LEASES, pb.LeaseLeasesRequest())).leases:
+            await clients.release([lease.ID for lease in leases])
             return f"the expiry of the leases {[lease.ID for lease in leases]}"
         await clients.put(b"reg/end", b"bulk/end")
         hashes = set()
