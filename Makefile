@@ -9,9 +9,10 @@ CHECKS := tools/run_checks.sh
 export JOBS ?= 2
 export SCHEDULES ?= 2000
 export RECIPES ?=
+MINUTES ?= 20
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations installations slow cluster matrix sim schedules pythons etcd-tests bench kubernetes deployment demo shop protos clean
+.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations installations slow cluster matrix sim schedules soak pythons etcd-tests bench kubernetes deployment demo shop protos clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -82,11 +83,14 @@ cluster: prepare-all ## some recipes on three members that are killed and restar
 matrix: prepare-all ## every recipe x blocking/asyncio x server x what may happen, as a table (RECIPES="lock registry")
 	@$(CHECKS) matrix
 
-sim: prepare ## every recipe, and the consensus, on a simulated network
+sim: prepare ## every recipe, the consensus and whole members on a simulated network
 	@$(CHECKS) sim
 
 schedules: prepare ## more simulated schedules of each (SCHEDULES=2000)
 	@$(CHECKS) schedules
+
+soak: prepare ## three members under load and kills: flat memory, linearizable, no lease lost (MINUTES=20)
+	@$(BIN)/python -m tests.process.load.soak --minutes $(MINUTES)
 
 pythons: prepare ## unit tests on the other Pythons found here
 	@$(CHECKS) pythons

@@ -60,8 +60,9 @@ class Writer:
         written: what it knows to be done.
     """
 
-    def __init__(self, endpoints: str, number: int) -> None:
+    def __init__(self, endpoints: str, number: int, pause: float = 0.02) -> None:
         self.written: list[Written] = []
+        self._pause = pause
         self._endpoints, self._number = endpoints, number
         self._worker = Worker(self._run)
 
@@ -73,7 +74,7 @@ class Writer:
         keys = [PREFIX + f"txn/{self._number}/{part}".encode() for part in range(3)]
         with Client(self._endpoints, timeout=_TIMEOUT) as client:
             for count in itertools.count():
-                if stop.wait(0.02):
+                if stop.wait(self._pause):
                     return
                 value = f"{self._number}-{count}".encode()
                 changes: dict[bytes, bytes | None] = dict.fromkeys(keys[: 3 if count % 3 else 2], value)

@@ -36,8 +36,9 @@ class Call:
 class Recorder:
     """One client in a thread, which writes values that nobody writes twice, and reads."""
 
-    def __init__(self, endpoints: str, key: str, number: int) -> None:
+    def __init__(self, endpoints: str, key: str, number: int, pause: float = 0.005) -> None:
         self.last_success = 0.0
+        self._pause = pause
         self._endpoints, self._key, self._number = endpoints, key, number
         self._calls: list[Call] = []
         self._stop = threading.Event()
@@ -57,7 +58,7 @@ class Recorder:
                     return
                 self._write(client, f"{self._number}-{count}")
                 self._read(client)
-                self._stop.wait(0.005)  # a history that is not searched for ever
+                self._stop.wait(self._pause)  # a history that is not searched for ever
 
     def _write(self, client: Client, value: str) -> None:
         began = time.monotonic()

@@ -11,11 +11,11 @@ from random import Random
 from typing import Any, Final
 
 from coord.errors import CoordError
-from coord.statuses import Refused
 from coord.server.member.member import Member
 from coord.server.runtime.environment import Environment
 from coord.server.server import Server
 from coord.server.settings.config import ServerConfig
+from coord.statuses import Refused
 from tests.simulation.members import budgets
 from tests.simulation.members.channel import SimulatedDialer
 from tests.simulation.members.disk import Disk, Worker

@@ -12,25 +12,33 @@ from collections import Counter
 from functools import partial
 from typing import Final
 
+from tests.simulation.members.defects import DEFECTS
 from tests.simulation.members.simulation import Simulation
 
 _NOTES: Final = 30
 _MAX_FAILURES: Final = 10
 
 
-def run_one(seed: int, *, verbose: bool = False) -> tuple[Counter[str], str]:
+def run_one(seed: int, *, defect: str = "", verbose: bool = False) -> tuple[Counter[str], str]:
     """Return the statistics of a schedule, and the report of its failure if it failed."""
     simulation, report = Simulation(seed, verbose=verbose), ""
     gc.disable()  # finalizers would run at times that the seed does not decide
     try:
-        simulation.run()
+        with DEFECTS[defect].installed() if defect else contextlib.nullcontext():
+            simulation.run()
     except Exception:
         notes = simulation.world.notes[0 if verbose else -_NOTES :]
         repeat = f"seed {seed}: python -m tests.simulation.members --schedules 1 --seed {seed} --verbose"
+        repeat += f" --defect {defect}" if defect else ""
         report = "\n".join((repeat, *notes, traceback.format_exc()[-3000:]))
     finally:
         gc.enable()
-    return simulation.clients.counts + Counter({"schedules": 1, "seconds": round(simulation.world.now)}), report
+    counts = {
+        "schedules": 1,
+        "virtual seconds": round(simulation.world.now),
+        "callbacks": next(simulation.world.numbers),
+    }
+    return simulation.clients.counts + Counter(counts), report
 
 
 def main() -> int:
@@ -38,13 +46,18 @@ def main() -> int:
     parser.add_argument("--schedules", type=int, default=100, help="seeds to run")
     parser.add_argument("--seed", type=int, default=0, help="first seed")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
+    parser.add_argument("--defect", choices=DEFECTS, help="put a defect back into the server")
     parser.add_argument("--verbose", action="store_true", help="print all events and server logs of a failure")
     options = parser.parse_args()
     began, totals, failures = time.monotonic(), Counter[str](), 0
     with contextlib.ExitStack() as stack:
-        each = stack.enter_context(multiprocessing.get_context("spawn").Pool(options.jobs)).imap if options.jobs > 1 else map
+        each = (
+            stack.enter_context(multiprocessing.get_context("spawn").Pool(options.jobs)).imap
+            if options.jobs > 1
+            else map
+        )
         seeds = range(options.seed, options.seed + options.schedules)
-        for counts, report in each(partial(run_one, verbose=options.verbose), seeds):
+        for counts, report in each(partial(run_one, defect=options.defect, verbose=options.verbose), seeds):
             totals += counts
             if report:
                 print(report, flush=True)

@@ -91,7 +91,10 @@ class Simulation:
         handler, level = mock.Mock(level=0, handle=log), logger.level
         logger.setLevel(logging.INFO if self._verbose else logging.ERROR)
         try:
-            with mock.patch.object(RaftDriver, "ready", ready), mock.patch.multiple(logger, handlers=[handler], propagate=False):
+            with (
+                mock.patch.object(RaftDriver, "ready", ready),
+                mock.patch.multiple(logger, handlers=[handler], propagate=False),
+            ):
                 yield
         finally:
             logger.setLevel(level)
@@ -119,10 +122,15 @@ class Simulation:
         while not all(machine.member for machine in self.machines):  # noqa: ASYNC110 - they have no event for this
             await asyncio.sleep(0.05)
         clients, terms = self.clients, self._terms()
-        workloads = [(clients.register, 0.1), (clients.register, 0.2), (clients.hold_lease, 0.2), (clients.maintain, 0.7)]
+        workloads = [
+            (clients.register, 0.1),
+            (clients.register, 0.2),
+            (clients.hold_lease, 0.2),
+            (clients.maintain, 0.7),
+        ]
         workloads += self.random.sample([(clients.bulk, 0.5), (clients.flood, 0.2), (clients.hold_lease, 0.2)], 1)
         for watcher in (clients.watch(b""), clients.watch(self.random.choice((b"", b"reg/", b"bulk/")), slow=True)):
-            asyncio.create_task(watcher).add_done_callback(asyncio.Task.result)  # noqa: RUF006 - the loop keeps it
+            asyncio.create_task(watcher).add_done_callback(asyncio.Task.result)
         self._waiting_for = "the faults to end"
         async with asyncio.TaskGroup() as tasks:
             for workload, pause in workloads:

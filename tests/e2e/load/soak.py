@@ -1,0 +1,166 @@
+"""Three members under a modest load of locks, watches, leases and compactions, while one after the other is killed.
+
+Fails if a member's memory grows, a history is not linearizable, a watcher misses an event, or a lease or lock is lost.
+A majority runs at all times, so no loss has a cause. The first member is never killed: a restart would hide a leak.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+import random
+import re
+import statistics
+import sys
+import threading
+import time
+from bisect import bisect_left
+from collections.abc import Iterator
+from pathlib import Path
+
+from coord import Client
+from coord.errors import CoordError, LockLost
+from tests.process.load.clients import PREFIX, Holder, Leaver, Watcher, Worker, Writer
+from tests.process.load.deliveries import faults, lost
+from tests.process.load.lifetimes import out_of_turn
+from tests.process.registers import Recorder, is_linearizable
+from tests.servers import ServerProcess, leader_of, running_cluster
+from tests.waiting import sooner_or_later, until
+
+FLAGS = ("--snapshot-count=150", "--snapshot-catchup-entries=300")
+TTL = 10
+KILL_EVERY_SECONDS = 20
+KEPT_REVISIONS = 500
+"""Behind the slowest watcher, which may resume 200 revisions earlier."""
+
+ALLOWED_GROWTH_MB = 5.0
+"""From the second quarter of the run to the last."""
+
+
+class Soak:
+    """The clients, and what they observed."""
+
+    def __init__(self, members: list[ServerProcess], seed: int) -> None:
+        self.problems: list[str] = []
+        self.megabytes: list[list[float]] = []  # of each member, every second
+        self.kills = self.compactions = 0
+        self.fences: list[int] = []
+        self._members, self._random = members, random.Random(seed)
+        self._at = at = ",".join(member.endpoint for member in members)
+        self._inside = threading.Lock()
+        self._watchers = [Watcher(f"m{number}", member.target, seed + number) for number, member in enumerate(members)]
+        self._recorders = [Recorder(at, "register", number, pause=0.3) for number in range(3)]
+        self._writer, self._leaver = Writer(at, 0, pause=0.15), Leaver(at, 2, 6)
+        self._holders = [Holder(at, number, TTL) for number in range(2)]
+        self._workers = [Worker(work) for work in (self._kill, self._measure, self._compact, self._lock, self._lock)]
+
+    def _kill(self, stop: threading.Event) -> None:
+        while not stop.wait(self._random.uniform(0.5, 1) * KILL_EVERY_SECONDS):
+            victim = self._random.choice(self._members[1:])
+            if self.kills % 2:
+                with Client(self._at) as client, contextlib.suppress(CoordError):
+                    client.maintenance.move_leader(client.status(victim.endpoint).header.member_id)
+            victim.kill()
+            self.kills += 1
+            stop.wait(self._random.choice((1, 15)))  # after the longer time it needs a snapshot
+            victim.start()
+
+    def _measure(self, stop: threading.Event) -> None:
+        while not stop.wait(1):
+            self.megabytes.append([_megabytes(member) for member in self._members])
+
+    def _compact(self, stop: threading.Event) -> None:
+        with Client(self._at) as client:
+            while not stop.wait(5):
+                revision = min(watcher.position for watcher in self._watchers) - KEPT_REVISIONS
+                if revision > 0:
+                    with contextlib.suppress(CoordError):
+                        client.compact(revision)
+                        self.compactions += 1
+
+    def _lock(self, stop: threading.Event) -> None:
+        with Client(self._at) as client:
+            while not stop.wait(0.2):
+                try:
+                    with client.lock("soak", ttl=TTL, timeout=30) as held:
+                        if not self._inside.acquire(blocking=False):
+                            raise AssertionError("the lock has two owners")
+                        self.fences.append(held.fence)
+                        stop.wait(0.3)
+                        self._inside.release()
+                except LockLost as error:
+                    self.problems.append(f"a lock was lost: {error}")
+
+    def finish(self) -> Iterator[str]:
+        """Stop the clients, and yield what is wrong."""
+        with contextlib.ExitStack() as stack:
+            for watcher in self._watchers:
+                stack.callback(watcher.stop)
+            with contextlib.ExitStack() as users:
+                for user in (self._writer, self._leaver, *self._holders, *self._recorders, *self._workers):
+                    users.callback(user.stop)  # type: ignore[attr-defined]  # they have no common base class
+            with Client(self._at) as client:
+                until(lambda: not client.range(PREFIX + b"left/", prefix=True).items, "leases to end", 30)
+                last = sooner_or_later(lambda: client.put(PREFIX + b"end", b"x")).revision
+            until(lambda: all(watcher.position >= last for watcher in self._watchers), "watchers at the end", 30)
+        yield from self.problems
+        yield from self._check_histories()
+        yield from self._check_memory()
+
+    def _check_histories(self) -> Iterator[str]:
+        streams = [told for watcher in self._watchers for told in watcher.told]
+        changes = {(change.revision, change.key): change for told in streams for change in told.changes}
+        history = sorted(changes.values(), key=lambda change: change.revision)
+        revisions = [change.revision for change in history]
+        for told in streams:
+            end = max((answer.revision for answer in told.answers), default=0)
+            yield from faults(told, history[bisect_left(revisions, told.start) : bisect_left(revisions, end + 1)])
+        yield from lost(self._writer.written, history)
+        yield from out_of_turn(self._leaver.pairs, history)
+        yield from (f"the lease of {holder.key!r} was lost" for holder in self._holders if holder.refused)
+        if any(earlier >= later for earlier, later in itertools.pairwise(self.fences)):
+            yield "the fences of the lock do not rise"
+        calls = [call for recorder in self._recorders for call in recorder.stop()]
+        if not is_linearizable(calls):
+            yield "the history of the register is not linearizable"
+        renewals = sum(len(holder.renewals) for holder in self._holders)
+        print(f"{self.kills} kills, {self.compactions} compactions, {len(self.fences)} locks, {renewals} renewals")
+        print(f"{len(calls)} calls of the register, {len(history)} events on {len(streams)} watch streams")
+
+    def _check_memory(self) -> Iterator[str]:
+        for number, samples in enumerate(zip(*self.megabytes, strict=True)):
+            running = [sample for sample in samples if sample]
+            size = len(running) // 4
+            quarters = [statistics.median(running[size * quarter :][:size]) for quarter in range(4)]
+            print(f"m{number}: median MB in each quarter of the run:", *(f"{each:.1f}" for each in quarters))
+            if quarters[3] > quarters[1] + ALLOWED_GROWTH_MB:
+                yield f"the memory of m{number} grows"
+
+
+def _megabytes(member: ServerProcess) -> float:
+    """Resident memory without mapped files, such as the database; 0 while the member is down."""
+    with contextlib.suppress(OSError, AssertionError):
+        if found := re.search(r"RssAnon:\s*(\d+)", Path(f"/proc/{member.pid}/status").read_text()):
+            return int(found[1]) / 1024
+    return 0
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.process.load.soak", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=20)
+    parser.add_argument("--seed", type=int, default=1)
+    options = parser.parse_args()
+    with running_cluster("bundled", flags=FLAGS) as members:
+        leader_of(members)
+        soak = Soak(members, options.seed)
+        try:
+            time.sleep(60 * options.minutes)
+        finally:
+            problems = list(soak.finish())
+    print(*problems[:20], f"soak: {len(problems)} violations in {options.minutes:g} minutes", sep="\n")
+    return 1 if problems else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,35 @@
+"""Defects that the simulator must find when they are put back into the server."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+from unittest import mock
+
+from coord.server.member.journal import WalJournal
+from coord.server.member.raft_driver import RaftDriver
+
+
+class Defect(NamedTuple):
+    """`replacement` takes the place of a method of `owner`. `symptom` is a pattern for the violation."""
+
+    owner: type
+    method: str
+    replacement: Callable[..., Any]
+    symptom: str
+
+    def installed(self) -> Any:
+        return mock.patch.object(self.owner, self.method, self.replacement)
+
+
+def _persist_without_waiting(journal: WalJournal, ready: Any, done: object, real: Any = WalJournal.persist) -> bool:
+    real(journal, ready, lambda: None)
+    return True
+
+
+DEFECTS: Final = {
+    "acknowledgement-before-sync": Defect(
+        WalJournal, "persist", _persist_without_waiting, "members differ at entry|were lost|missing from the log"
+    ),
+    "unknown-leader-ignored": Defect(RaftDriver, "accepts_from_unknown", lambda *_: False, "waited in vain"),
+}

@@ -1,0 +1,43 @@
+"""A selection of schedules of whole members, and the defects that the simulator must find."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from tests.servers import ROOT
+from tests.simulation.members.defects import DEFECTS
+from tests.simulation.members.runner import run_one
+
+SEEDS = 100
+
+
+def test_sampled_schedules_keep_every_guarantee() -> None:
+    totals: Counter[str] = Counter()
+    for seed in range(SEEDS):
+        counts, report = run_one(seed)
+        assert not report, report
+        totals += counts
+    for what, least in {"requests": 30, "renewals": 3, "faults": 1, "large deletions": 0.2, "snapshots": 0.1}.items():
+        assert totals[what] > least * SEEDS, f"hardly any {what}: {totals}"
+
+
+def test_a_seed_is_the_same_schedule_in_every_process() -> None:
+    program = "from tests.simulation.members.runner import run_one; print([run_one(seed) for seed in range(8)])"
+    other = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert other.stdout.strip() == str([run_one(seed) for seed in range(8)])
+
+
+@pytest.mark.parametrize("name", DEFECTS)
+def test_the_defect_is_found_and_its_seed_is_printed(name: str) -> None:
+    for seed in range(300):
+        _, report = run_one(seed, defect=name)
+        if re.search(DEFECTS[name].symptom, report):
+            assert f"--seed {seed}" in report
+            assert not run_one(seed)[1], "the schedule also fails without the defect"
+            return
+    pytest.fail("no schedule found the defect")
