@@ -90,7 +90,7 @@ schedules: prepare ## more simulated schedules of each (SCHEDULES=2000)
 	@$(CHECKS) schedules
 
 soak: prepare ## three members under load and kills: flat memory, linearizable, no lease lost (MINUTES=20)
-	@$(BIN)/python -m tests.process.load.soak --minutes $(MINUTES)
+	@$(BIN)/python -m tests.e2e.load.soak --minutes $(MINUTES)
 
 pythons: prepare ## unit tests on the other Pythons found here
 	@$(CHECKS) pythons

@@ -21,12 +21,12 @@ from pathlib import Path
 
 from coord import Client
 from coord.errors import CoordError, LockLost
-from tests.process.load.clients import PREFIX, Holder, Leaver, Watcher, Worker, Writer
-from tests.process.load.deliveries import faults, lost
-from tests.process.load.lifetimes import out_of_turn
-from tests.process.registers import Recorder, is_linearizable
-from tests.servers import ServerProcess, leader_of, running_cluster
-from tests.waiting import sooner_or_later, until
+from tests.e2e.load.clients import PREFIX, Holder, Leaver, Watcher, Worker, Writer
+from tests.e2e.load.deliveries import faults, lost
+from tests.e2e.load.lifetimes import out_of_turn
+from tests.e2e.support.registers import Recorder, is_linearizable
+from tests.support.servers import ServerProcess, leader_of, running_cluster
+from tests.support.waiting import sooner_or_later, until
 
 FLAGS = ("--snapshot-count=150", "--snapshot-catchup-entries=300")
 TTL = 10
@@ -147,7 +147,7 @@ def _megabytes(member: ServerProcess) -> float:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.process.load.soak", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.e2e.load.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=20)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()

@@ -9,13 +9,13 @@ from typing import Any, Final
 
 import grpc
 
-from coord import statuses
-from coord.client.http2 import Exchange, StreamCall
+from coord._client.http2.exchange import Exchange, StreamCall
+from coord._wire import statuses
+from coord._wire.frames import call_headers
+from coord._wire.methods import Method
+from coord._wire.statuses import Refused, Status
 from coord.server.peers.links import Dialer
 from coord.server.settings.config import parse_url
-from coord.statuses import Refused, Status
-from coord.wire.frames import call_headers
-from coord.wire.methods import Method
 
 UNREACHABLE: Final = Status(statuses.UNAVAILABLE, "cannot connect")
 BROKEN: Final = Status(statuses.UNAVAILABLE, "the connection broke")

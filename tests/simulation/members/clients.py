@@ -8,12 +8,11 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from coord import statuses
-from coord.statuses import Refused
-from coord.wire import methods
-from coord.wire import rpc_pb2 as pb
-from coord.wire.methods import Method
-from tests.process.registers import FOREVER, Call
+from coord._wire import methods, statuses
+from coord._wire import rpc_pb2 as pb
+from coord._wire.methods import Method
+from coord._wire.statuses import Refused
+from tests.e2e.support.registers import FOREVER, Call
 from tests.simulation.members.channel import UNREACHABLE, Channel
 from tests.simulation.members.history import Event, History, Lease, Watch, events_of
 from tests.simulation.members.loop import World, require

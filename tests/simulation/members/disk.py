@@ -11,8 +11,8 @@ from typing import Any
 
 from coord.server.member.journal import Done, WorkerThread
 from coord.server.storage.files import DatabaseFiles, OpenFile
-from tests.faulty_files import DATABASE, PREALLOCATE, Fault, FaultyFile, LossyFiles
 from tests.simulation.members.loop import Loop, World
+from tests.support.faulty_files import DATABASE, PREALLOCATE, Fault, FaultyFile, LossyFiles
 
 
 class Disk(Fault):

@@ -7,11 +7,10 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from coord import statuses
-from coord.statuses import Refused, Status
-from coord.wire import methods
-from coord.wire import rpc_pb2 as pb
-from coord.wire.methods import Method
+from coord._wire import methods, statuses
+from coord._wire import rpc_pb2 as pb
+from coord._wire.methods import Method
+from coord._wire.statuses import Refused, Status
 from tests.simulation.members.machine import Machine, peer_url
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from coord.server.consensus import NORMAL, Entry
 from coord.server.member import commands
-from tests.process.registers import Call, is_linearizable
+from tests.e2e.support.registers import Call, is_linearizable
 from tests.simulation.members.loop import World, require
 
 

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, Final
 from unittest import mock
 
+from coord._wire import methods
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import Refused
 from coord.server import logs
 from coord.server.member.raft_driver import RaftDriver
 from coord.server.settings.config import ServerConfig
-from coord.statuses import Refused
-from coord.wire import methods
-from coord.wire import rpc_pb2 as pb
 from tests.simulation.members import budgets
 from tests.simulation.members.clients import Clients
 from tests.simulation.members.faults import FAULTS

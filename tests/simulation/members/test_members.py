@@ -9,9 +9,9 @@ from collections import Counter
 
 import pytest
 
-from tests.servers import ROOT
 from tests.simulation.members.defects import DEFECTS
 from tests.simulation.members.runner import run_one
+from tests.support.servers import ROOT
 
 SEEDS = 100
 
