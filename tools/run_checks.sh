@@ -97,16 +97,18 @@ check_cluster() { pytest -n "$jobs" --servers=cluster tests/conformance/test_{lo
 
 check_matrix() { pytest -n "$waiting" tests/e2e/matrix --recipes="${RECIPES:-}"; }
 
-# Recipes on simulated servers, in simulated time.
+# Recipes, Raft and whole members, in simulated time.
 check_sim() { pytest -n "$jobs" tests/simulation; }
 
-# More schedules than tests/simulation/recipes has, for whoever changes a recipe or the consensus.
+# More schedules than tests/simulation/recipes has, for whoever changes a recipe or the server.
 check_schedules() {
-    local failed=0 scenario
+    local failed=0 scenario simulator
     for scenario in $("$bin/python" -c 'from tests.simulation.recipes.simulator.runner import SCENARIOS; print(*SCENARIOS)'); do
         "$bin/python" -m tests.simulation.recipes "$scenario" --schedules "${SCHEDULES:-2000}" --jobs "$jobs" || failed=1
     done
-    "$bin/python" -m tests.simulation.raft --schedules "${SCHEDULES:-2000}" --jobs "$jobs" || failed=1
+    for simulator in raft members; do
+        "$bin/python" -m "tests.simulation.$simulator" --schedules "${SCHEDULES:-2000}" --jobs "$jobs" || failed=1
+    done
     return "$failed"
 }
 

@@ -9,7 +9,6 @@ Source: etcd server/etcdserver/api/v3rpc/watch.go.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Callable
 from typing import Any
 
@@ -41,6 +40,7 @@ class WatchApi:
         self._hub: WatchHub = replica.state.watch_hub
         self._auth = replica.state.auth
         self._identify = identify
+        self._random = replica.environment.random
         self._interval_s = max(progress_interval_s, _INTERVAL_MIN_S)
 
     def rows(self) -> list[Row]:
@@ -54,7 +54,8 @@ class WatchApi:
             Refused: If a request cannot be decoded.
         """
         quota = per_connection(ctx.call, WatchQuota)
-        session = _Session(self._hub, quota, stream, self._interval_s, lambda request: self._refusal(ctx, request))
+        interval_s = self._interval_s * (1 + self._random.random() * _JITTER)
+        session = _Session(self._hub, quota, stream, interval_s, lambda request: self._refusal(ctx, request))
         try:
             await session.run()
         finally:
@@ -140,8 +141,7 @@ class _Session:
             self._schedule_tick()
 
     def _schedule_tick(self) -> None:
-        delay = self._interval_s * (1 + random.random() * _JITTER)
-        self._ticker = asyncio.get_running_loop().call_later(delay, self._tick)
+        self._ticker = asyncio.get_running_loop().call_later(self._interval_s, self._tick)
 
     def _tick(self) -> None:
         self._watch_stream.tick_progress()

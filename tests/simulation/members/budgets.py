@@ -6,6 +6,7 @@ also forget to report it.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import importlib
@@ -69,8 +70,14 @@ def installed(world: World) -> Iterator[None]:
         for name in ("get", "get_many", "put", "delete"):
             stack.enter_context(mock.patch.object(LmdbBackend, name, counted(getattr(LmdbBackend, name))))
         stack.enter_context(mock.patch.object(LmdbBackend, "scan", scan))
+        # HTTP/2 slices its input by time. It also serves the proxies, which have no `Environment`.
+        stack.enter_context(mock.patch("coord.server.http2.perf_counter", _virtual_time))
         stack.enter_context(mock.patch.object(lmdb, "open", open_database))
         yield
+
+
+def _virtual_time() -> float:
+    return asyncio.get_running_loop().time()
 
 
 @functools.cache

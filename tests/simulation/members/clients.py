@@ -85,18 +85,21 @@ class Clients:
 
     async def _write(self, puts: list[pb.PutRequest], host: str = "") -> None:
         txn = pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts])
+        method, request = (methods.KV_TXN, txn) if len(puts) > 1 else (methods.KV_PUT, puts[0])
         try:
-            response = await self.call(*((methods.KV_TXN, txn) if puts[1:] else (methods.KV_PUT, puts[0])), host)
+            response = await self.call(method, request, host)
         except Refused as refused:
             if refused.status in _NO_EFFECT:
                 self._history.refused.update(put.value for put in puts)
             raise
         self._history.written += [Event(put.key, put.value, response.header.revision) for put in puts]
 
-    async def read(self, prefix: bytes, host: str = "", **options: bool) -> Any:
-        request = pb.RangeRequest(**under(prefix), **options)
-        call = self.channel(host).call if request.serializable else lambda *what: self.call(*what, host)
-        response = await call(methods.KV_RANGE, request)
+    async def read(self, prefix: bytes, host: str = "", *, count_only: bool = False, serializable: bool = False) -> Any:
+        request = pb.RangeRequest(**under(prefix), count_only=count_only, serializable=serializable)
+        if serializable:
+            response = await self.channel(host).call(methods.KV_RANGE, request)
+        else:
+            response = await self.call(methods.KV_RANGE, request, host)
         result = response.count if request.count_only else events_of(response.kvs)
         self._history.reads.append((response.header.revision, prefix, result))
         return response
@@ -185,9 +188,8 @@ class Clients:
 
     async def _read_bulk(self, delay: float = 0.0) -> None:
         await asyncio.sleep(self._random.uniform(0, delay))
-        option = self._random.choice(("count_only", "serializable", "compare"))
-        if option != "compare":
-            await self.read(b"bulk/", **{option: True})
+        if self._random.random() < 0.7:
+            await self.read(b"bulk/", count_only=self._random.random() < 0.3, serializable=self._random.random() < 0.5)
             return
         compares = [pb.Compare(**under(b"bulk/"), target="VERSION", result="GREATER", version=0)] * 2
         ranges = [pb.RequestOp(request_range=pb.RangeRequest(**under(b"bulk/")))]

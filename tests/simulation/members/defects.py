@@ -29,7 +29,7 @@ def _persist_without_waiting(journal: WalJournal, ready: Any, done: object, real
 
 DEFECTS: Final = {
     "acknowledgement-before-sync": Defect(
-        WalJournal, "persist", _persist_without_waiting, "members differ at entry|were lost|missing from the log"
+        WalJournal, "persist", _persist_without_waiting, "members differ|were lost|a committed entry is missing"
     ),
     "unknown-leader-ignored": Defect(RaftDriver, "accepts_from_unknown", lambda *_: False, "waited in vain"),
 }

@@ -94,7 +94,8 @@ class Worker(WorkerThread):
 
     def __init__(self, disk: Disk, loop: Any, name: str) -> None:
         self._disk, self._name = disk, name
-        self._loop: Loop = loop
+        self._process: Loop = loop
+        self._loop = loop
         self._queue: deque[tuple[Callable[[], Any], Done]] = deque()
         self._reported_at = 0.0
 
@@ -113,12 +114,12 @@ class Worker(WorkerThread):
 
     def _run_next(self) -> None:
         work, done = self._queue.popleft()
-        result, failure, work_on_loop = None, None, self._loop.work
+        result, failure, work_on_loop = None, None, self._process.work
         try:
             result = work()
         except Exception as error:
             failure = error
-        self._loop.work = work_on_loop
+        self._process.work = work_on_loop
         self._reported_at = max(self._reported_at, self._loop.time() + self._disk.latency())
         self._loop.call_at(self._reported_at, done, result, failure)
 

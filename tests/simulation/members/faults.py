@@ -58,11 +58,14 @@ async def full_disk(run: Simulation, victim: Machine, seconds: float) -> None:
 
 
 async def power_loss(run: Simulation, victim: Machine, seconds: float) -> None:
-    """The power fails in the middle of a write: on one machine, or on all of them."""
-    victim.disk.calls_until_power_loss = run.random.randint(1, 8)
+    """The power of one machine, or of all, fails in the middle of a write or while writes wait for the disk."""
     victims = [victim] if run.random.random() < 0.6 else list(run.machines)
+    if run.random.random() < 0.4:
+        for each in victims:
+            each.disk.stalled_until["coord-wal"] = run.world.now + 0.25
+    victim.disk.calls_until_power_loss = run.random.randint(1, 8)
     for _ in range(100):
-        if victim.disk.calls_until_power_loss:
+        if victim.loop is not None:
             await asyncio.sleep(0.003)
     for each in victims:
         each.lose_power()

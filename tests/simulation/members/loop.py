@@ -9,7 +9,7 @@ import itertools
 import random
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, Final
+from typing import Any, Final, cast
 
 TURN_SECONDS: Final = 0.00001
 UNIT_SECONDS: Final = 0.0001
@@ -81,8 +81,8 @@ class World:
         task.result()
 
 
-class Loop(asyncio.AbstractEventLoop):
-    """The event loop of one process.
+class Loop:
+    """The event loop of one process: the methods of asyncio's loops that the server uses.
 
     Attributes:
         work: Units of work in the current turn.
@@ -110,7 +110,7 @@ class Loop(asyncio.AbstractEventLoop):
             world.schedule(self.paused_until, self, None)
             return
         world.running = self
-        asyncio._set_running_loop(self)
+        asyncio._set_running_loop(cast(Any, self))
         try:
             for _ in range(len(ready)):
                 handle = ready.popleft()
@@ -132,13 +132,13 @@ class Loop(asyncio.AbstractEventLoop):
         with self._entered():
             for task in self._tasks:
                 with contextlib.suppress(Exception):
-                    task.get_coro().close()  # type: ignore[union-attr]  # None only for eager tasks
+                    cast(Any, task.get_coro()).close()
         self.resources.close()
 
     @contextlib.contextmanager
     def _entered(self) -> Iterator[None]:
         before = asyncio._get_running_loop()
-        asyncio._set_running_loop(self)
+        asyncio._set_running_loop(cast(Any, self))
         try:
             yield
         finally:
@@ -164,10 +164,10 @@ class Loop(asyncio.AbstractEventLoop):
         return self.call_at(self.time() + delay, callback, *args)
 
     def create_future(self) -> asyncio.Future[Any]:
-        return asyncio.Future(loop=self)
+        return asyncio.Future(loop=cast(Any, self))
 
-    def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:  # type: ignore[override]  # no generators
-        task = asyncio.Task(coro, loop=self)
+    def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
+        task = asyncio.Task(coro, loop=cast(Any, self))
         if not self.dead:
             self._tasks[task] = None
             task.add_done_callback(self._tasks.pop)

@@ -36,7 +36,7 @@ class ServerLoop(NetworkLoop):
         super().__init__(network, name)
         self._disk = disk
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:  # type: ignore[override]  # no variadic generics
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
         return self.create_task(Worker(self._disk, self, "other").call(partial(func, *args)))
 
 

@@ -73,7 +73,7 @@ class NetworkLoop(Loop):
     async def connect_accepted_socket(self, protocol_factory: Any, sock: Any, **options: Any) -> Any:
         return sock, sock.attach(protocol_factory())
 
-    async def create_connection(self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any) -> Any:  # type: ignore[override]  # one signature for all overloads
+    async def create_connection(self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any) -> Any:
         network = self.network
         await asyncio.sleep(2 * network.latency(self.name, host))
         while not (network.passes(self.name, host) and network.passes(host, self.name)):  # noqa: ASYNC110 - as TCP does

@@ -67,9 +67,9 @@ class Simulation:
             try:
                 self.world.run(loop.create_task(self._main()))
             finally:
+                loop.kill()
                 for machine in self.machines:
                     machine.kill()
-                loop.kill()
         self.history.check()
 
     @contextlib.contextmanager
