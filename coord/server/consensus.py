@@ -170,6 +170,10 @@ class Consensus(Protocol):
         """
         ...
 
+    def committed_after(self, index: int) -> list[Entry]:
+        """Return the committed entries after `index`, which must not be before those that were handed over."""
+        ...
+
     def step(self, message: Any) -> None:
         """Process a message of another member."""
         ...

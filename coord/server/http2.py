@@ -774,6 +774,18 @@ class FrameWriter:
         self._write(b"".join((headers, start, PREFIX.pack(0, size - PREFIX_BYTES), message)))
         return True
 
+    def send_all(self, stream: Stream, messages: Sequence[bytes], headers: bytes = b"") -> bool:
+        """Like `send`, for several small messages in one write."""
+        if len(messages) == 1:
+            return self.send(stream, messages[0], headers)
+        self.sent_data = True
+        if headers:
+            self._write(headers)
+        stream.unsent = deque([memoryview(b"".join([PREFIX.pack(0, len(each)) + each for each in messages]))])
+        self._ready[stream] = None
+        self.send_queued()
+        return not stream.unsent
+
     def end(self, stream: Stream, last_frame: bytes) -> None:
         """End a stream with this frame, after its queued data."""
         if stream.unsent:

@@ -15,7 +15,7 @@ def machine():
 
 
 def keep_alive(machine: Machine, lease: int) -> int:
-    return machine.sm.lease_keep_alive(pb.LeaseKeepAliveRequest(ID=lease)).TTL
+    return machine.sm.renew_lease(lease)
 
 
 def time_to_live(machine: Machine, lease: int, keys: bool = False) -> pb.LeaseTimeToLiveResponse:

@@ -32,6 +32,7 @@ from coord.server.member.commands import Identity, cluster_id, member_id
 from coord.server.member.member import Member
 from coord.server.member.replica import Replica
 from coord.server.mvcc.store import record_key
+from coord.server.runtime.steps import finish
 from coord.server.settings.config import ServerConfig
 from coord.server.storage.backend import Bucket, LmdbBackend
 from coord.server.storage.files import RealFiles
@@ -307,7 +308,7 @@ def test_a_lease_is_revoked_in_the_term_of_the_leader_that_found_it_expired(monk
         member.state.lessor.grant(7, 2, member.clock.now() - 100)
         monkeypatch.setattr(commands, "encode", noted)
         monkeypatch.setattr(Replica, "term", property(lambda _: 3))
-        member._expiry.scan()
+        finish(member._expiry.scan_steps())
         assert terms == [2]
         await member.stop()
 

@@ -8,7 +8,7 @@ of etcd are reintroduced, and the simulation must find them.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import pytest
@@ -75,7 +75,7 @@ class Group:
         self.proposed.append(Entry(lease, remaining, self.term, self.term, told))
 
     def renew(self, lease: int) -> None:
-        """Renew a lease as `coord.server.member.replica` does."""
+        """Renew a lease as `coord.server.member.renewals` does."""
         lessor = self.leader.lessor
         ttl = lessor.renew(lease, self.now)
         if not ttl:
@@ -86,8 +86,8 @@ class Group:
         leader, term = self.leader, self.term
 
         def told() -> None:
-            if self.leader is leader and self.term == term and (ttl := lessor.renew(lease, self.now)):
-                self.kept_until[lease] = self.now + ttl
+            if self.leader is leader and self.term == term:
+                self.renew(lease)
 
         self.propose(lease, 0, told)
 
@@ -189,12 +189,7 @@ def test_leases_end_on_time() -> None:
 
 def not_scheduled_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
     """#13491: there were no checkpoints after the first change of the leader."""
-
-    def reset(self: CheckpointSchedule, leases: Iterable[Lease]) -> None:
-        for lease in leases:
-            lease.unapplied_checkpoints = 0
-
-    patch.setattr(CheckpointSchedule, "reset", reset)
+    patch.setattr(CheckpointSchedule, "inherit", lambda self, lease: None)
 
 
 def not_stored(patch: pytest.MonkeyPatch) -> None:

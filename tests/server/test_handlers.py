@@ -322,14 +322,17 @@ def test_a_lease_that_ran_out_is_called_gone_only_when_it_is(monkeypatch: pytest
     run(scenario)
 
 
-def test_a_member_that_does_not_decide_about_leases_refuses_to_renew_them() -> None:
+def test_a_leader_renews_only_when_it_decides_about_leases() -> None:
     async def scenario(bench: Bench) -> None:
+        await bench.call(methods.LEASE_GRANT, pb.LeaseGrantRequest(TTL=60, ID=5))
         bench.state.lessor.demote()
-        async with streaming(bench, methods.LEASE_KEEP_ALIVE) as (line, task):
+        async with streaming(bench, methods.LEASE_KEEP_ALIVE) as (line, _):
             line.requests.put_nowait(pb.LeaseKeepAliveRequest(ID=5))
-            with pytest.raises(Refused) as caught:
-                await task
-        assert caught.value.status == statuses.NO_LEADER
+            for _turn in range(10):
+                await asyncio.sleep(0)
+            assert line.sent.empty()
+            bench.state.lessor.promote(bench.member.clock.now(), 0)
+            assert (await line.next(pb.LeaseKeepAliveResponse)).TTL == 60
 
     run(scenario)
 

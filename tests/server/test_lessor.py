@@ -5,7 +5,7 @@ import random
 import pytest
 
 from coord._wire.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, Refused
-from coord.server.machine.lessor import MAX_TTL, Lessor
+from coord.server.machine.lessor import MAX_TTL, REVOKES_PER_SECOND, SCHEDULED_PER_CALL, Lessor
 from coord.server.storage.backend import Bucket, MemoryBackend
 
 
@@ -279,25 +279,39 @@ def test_a_demoted_member_revokes_nothing(lessor):
     assert lessor.due(105.0) == [1]
 
 
-def test_promotion_spreads_the_expiries_of_many_leases(backend):
+def all_due(lessor: Lessor, now: float) -> list[int]:
+    """Like `due`, with as many calls as it takes; checks that each does little work."""
+    found: list[int] = []
+    while lessor.is_behind(now):
+        before = set(lessor._queue)
+        found += lessor.due(now, limit=100)
+        assert len(set(lessor._queue) - before) <= 2 * SCHEDULED_PER_CALL + 100
+    return found
+
+
+def test_many_leases_are_inherited_in_steps_and_their_expiries_are_spread(backend):
     lessor = Lessor(backend)
     for lease in range(1, 4001):
         lessor.grant(lease, 10, 0.0)
     lessor.promote(0.0, 0.0)
-    lessor.self_check()
-    due = []
-    for second in range(8):
-        found = lessor.due(10.0 + second, limit=10_000)
-        due.append(len(found))
+    assert len(lessor._queue) <= SCHEDULED_PER_CALL
+    assert lessor.remaining(1, 0.0) == 10
+    for second in range(4):
+        found = all_due(lessor, 10.0 + second)
+        assert len(found) == REVOKES_PER_SECOND
         for lease in found:
             lessor.forget(lease)
-    assert sum(due) == 4000
-    assert max(due) <= 750
-    few = Lessor(MemoryBackend())
-    for lease in range(1, 900):
-        few.grant(lease, 10, 0.0)
-    few.promote(0.0, 0.0)
-    assert len(few.due(10.0, limit=10_000)) == 899
+    lessor.self_check()
+
+
+def test_a_renewal_ends_the_delay_of_an_inherited_lease(backend):
+    lessor = Lessor(backend)
+    for lease in range(1, 4001):
+        lessor.grant(lease, 10, 0.0)
+    lessor.promote(0.0, 0.0)
+    assert all(lessor.renew(lease, 1.0) == 10 for lease in range(1, 4001))
+    assert all_due(lessor, 10.5) == []
+    assert len(all_due(lessor, 11.0)) == 4000
 
 
 # --- keys

@@ -58,13 +58,18 @@ class Target:
 
     @asynccontextmanager
     async def dial(
-        self, metadata: dict[str, str], path: str = links.URGENT_PATH
+        self, metadata: dict[str, str]
     ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
         """Send an Upgrade request; gives the connection and the status of the response."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         with closing(writer):
             headers = {"host": "peer", "connection": "upgrade", "upgrade": connections.UPGRADE, **metadata}
-            lines = [f"GET {path} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items()), "", ""]
+            lines = [
+                f"GET {links.URGENT_PATH} HTTP/1.1",
+                *(f"{name}: {value}" for name, value in headers.items()),
+                "",
+                "",
+            ]
             writer.write("\r\n".join(lines).encode())
             yield reader, writer, int((await reader.readuntil(b"\r\n\r\n")).split()[1])
 
@@ -218,22 +223,6 @@ def test_a_faulty_connection_is_closed(tmp_path: Path, monkeypatch: pytest.Monke
                 writer.write(bad.get(fault, b"") + heartbeat)
             await asyncio.wait_for(reader.read(), 30)
             assert it.member.replica.term < TERM
-
-    asyncio.run(check())
-
-
-def test_heartbeats_are_read_while_entries_are_not(tmp_path: Path) -> None:
-    async def check() -> None:
-        async with target(tmp_path, alone=False) as it, it.dial(it.metadata(it.other), links.BULK_PATH) as bulk:
-            replica, senders = it.member.replica, it.member.network.senders
-            senders.pause_bulk(True)
-            append = links.encode_message(Message(Kind.APP, it.id, it.other, TERM + 1))
-            bulk[1].write(append)
-            async with it.leading(it.other, it.metadata(it.other)):
-                await until(lambda: replica.term >= TERM)
-            assert replica.term == TERM
-            senders.pause_bulk(False)
-            await until(lambda: replica.term == TERM + 1)
 
     asyncio.run(check())
 

@@ -16,6 +16,7 @@ from coord.server.member.housekeeping import MAX_REVOCATIONS, TICK_SECONDS, Comp
 from coord.server.member.metrics import Metrics
 from coord.server.member.pending import Pending
 from coord.server.member.proposals import NoSpaceAlarm, Quota, cost, max_cost
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import MemoryBackend
 
 
@@ -100,14 +101,14 @@ class TestLeaseExpiry:
         self.lessor.grant(1, 10, 0.0)
         self.lessor.grant(2, 20, 0.0)
         self.time = 15.0
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         assert self.revoked() == [1]
 
     def test_revocations_in_flight_are_limited(self) -> None:
         for lease in range(1, 41):
             self.lessor.grant(lease, 10, 0.0)
         self.time = 15.0
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         assert len(self.log.bodies) == MAX_REVOCATIONS
         self.log.pendings[0].resolve(None)
         assert len(self.log.bodies) == MAX_REVOCATIONS + 1
@@ -119,19 +120,19 @@ class TestLeaseExpiry:
     def test_a_failed_revocation_is_tried_again_three_seconds_later(self) -> None:
         self.lessor.grant(1, 10, 0.0)
         self.time = 15.0
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         self.log.pendings[0].fail(Refused(TOO_MANY_REQUESTS))
         self.time = 16.0
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         assert self.revoked() == [1]
         self.time = 18.5
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         assert self.revoked() == [1, 1]
 
     def test_a_lease_that_is_already_revoked_is_no_failure(self) -> None:
         self.lessor.grant(1, 10, 0.0)
         self.time = 15.0
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         self.log.pendings[0].fail(Refused(LEASE_NOT_FOUND))
         assert self.metrics.leases_expired == 0
 
@@ -139,10 +140,10 @@ class TestLeaseExpiry:
         self.lessor.grant(1, 10, 0.0)
         self.time = 15.0
         self.log.refuse = Refused(TOO_MANY_REQUESTS)
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         self.log.refuse = None
         self.time = 18.5
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         assert self.revoked() == [1]
 
     def test_a_former_leader_proposes_no_queued_revocations(self) -> None:
@@ -150,7 +151,7 @@ class TestLeaseExpiry:
         for lease in range(1, 41):
             self.lessor.grant(lease, 10, 0.0)
         self.time = 15.0
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         self.lessor.demote()
         for pending in self.log.pendings[:]:
             pending.fail(Refused(NOT_LEADER))
@@ -160,7 +161,7 @@ class TestLeaseExpiry:
         for lease in range(MAX_REVOCATIONS + 1):
             self.lessor.grant(lease + 1, 10, 0.0)
         self.time = 15.0
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         last = MAX_REVOCATIONS + 1
         assert last not in self.revoked()
         self.lessor.forget(last)
@@ -172,7 +173,7 @@ class TestLeaseExpiry:
         self.lessor.grant(1, 10, 0.0)
         self.lessor.demote()
         self.time = 15.0
-        self.expiry.scan()
+        finish(self.expiry.scan_steps())
         assert self.revoked() == []
 
 

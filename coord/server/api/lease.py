@@ -5,17 +5,18 @@ Source: etcd server/etcdserver/api/v3rpc/lease.go.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any
 
 from coord._wire import methods, rpc_pb2
 from coord._wire.methods import Method
-from coord._wire.statuses import TIMED_OUT, USER_EMPTY, Refused
+from coord._wire.statuses import USER_EMPTY, Refused
 from coord.server.member.pending import Pending
-from coord.server.member.replica import Replica, answer_as_leader, renew_lease
-from coord.server.peers.links import LEASE_RENEW, LEASE_TIME_TO_LIVE
-from coord.server.transport.grpc_server import after, pending_for
+from coord.server.member.renewals import Renewals
+from coord.server.member.replica import Replica, answer_as_leader
+from coord.server.peers.links import LEASE_TIME_TO_LIVE
+from coord.server.transport.grpc_server import after, answer_in_batches, pending_for
 from coord.server.transport.handler_table import Context, Identity, Row, Rule, Stream
 
 _POSITIVE = 2**63 - 1
@@ -27,7 +28,7 @@ class LeaseApi:
     def __init__(
         self,
         replica: Replica,
-        ask_leader: Callable[[Method, Any], Awaitable[Any]],
+        ask_leader: Callable[[Method, Any], Coroutine[Any, Any, Any]],
         identify: Callable[[Context], Identity],
     ) -> None:
         """Prepare the service.
@@ -43,9 +44,7 @@ class LeaseApi:
         self._state = replica.state
         self._auth = replica.state.auth
         self._lessor = replica.state.lessor
-        # Keep-alives of expired leases, which are answered when the lease is revoked.
-        self._awaiting_revocation: dict[int, list[asyncio.Future[None]]] = {}
-        replica.after_apply.append(self._wake_revoked)
+        self._renewals = Renewals(replica, ask_leader)
 
     def rows(self) -> list[Row]:
         """The handlers of this service."""
@@ -96,7 +95,15 @@ class LeaseApi:
     def _time_to_live(self, request: rpc_pb2.LeaseTimeToLiveRequest) -> Any:
         if self._lessor.primary:
             return self._time_to_live_as_leader(request)
-        return pending_for(self._from_leader(LEASE_TIME_TO_LIVE, request, self._time_to_live_as_leader))
+        return pending_for(self._time_to_live_from_leader(request))
+
+    async def _time_to_live_from_leader(self, request: rpc_pb2.LeaseTimeToLiveRequest) -> Any:
+        answer = await self._ask_leader(LEASE_TIME_TO_LIVE, request)
+        if answer is not None:
+            answer.header.CopyFrom(self._state.header())  # of the member that the client asked, as always
+            return answer
+        answer = self._time_to_live_as_leader(request)
+        return await answer if isinstance(answer, Pending) else answer
 
     def _time_to_live_as_leader(self, request: rpc_pb2.LeaseTimeToLiveRequest) -> Any:
         return answer_as_leader(self._replica, lambda: self._state.lease_time_to_live(request))
@@ -120,56 +127,38 @@ class LeaseApi:
         Raises:
             Refused: If no leader answers in time, or the caller may not write the keys of a lease.
         """
-        while (request := await stream.receive()) is not None:
-            if self._auth.enabled:
-                self._check_renewal(self._identify(ctx), request.ID)
-            response = await self._from_leader(LEASE_RENEW, request, self._renew_as_leader)
-            if not response.TTL and request.ID in self._lessor:
-                # The lease has expired but is not revoked yet. Respond only when its keys are deleted, too.
-                await self._wait_revoked(request.ID)
-            await stream.send(response)
+        await answer_in_batches(stream, partial(self._renew, ctx))
+
+    def _renew(self, ctx: Context, requests: list[rpc_pb2.LeaseKeepAliveRequest]) -> Any:
+        leases = [request.ID for request in requests]
+        if self._auth.enabled:
+            leases = self._permitted(self._identify(ctx), leases)
+
+        def encode(ttls: list[int]) -> list[bytes]:
+            header, response = self._state.header_field(), rpc_pb2.LeaseKeepAliveResponse
+            return [
+                header + response(ID=lease, TTL=ttl).SerializeToString()
+                for lease, ttl in zip(leases, ttls, strict=True)
+            ]
+
+        ttls = self._renewals.renew(leases)
+        return ttls.map(encode) if isinstance(ttls, Pending) else encode(ttls)
+
+    def _permitted(self, caller: Identity, leases: list[int]) -> list[int]:
+        """The leases before the first one that the caller may not renew. That one ends the stream in the next batch."""
+        self._check_user(caller)
+        for at, lease_id in enumerate(leases):
+            try:
+                self._auth.check_leases(caller, (lease_id,), write=True)
+            except Refused:
+                if not at:
+                    raise
+                return leases[:at]
+        return leases
 
     def _check_user(self, caller: Identity) -> None:
         if self._auth.enabled and not caller.user:
             raise Refused(USER_EMPTY)
-
-    def _check_renewal(self, caller: Identity, lease_id: int) -> None:
-        self._check_user(caller)
-        self._auth.check_leases(caller, (lease_id,), write=True)
-
-    def _renew_as_leader(self, request: rpc_pb2.LeaseKeepAliveRequest) -> Any:
-        return renew_lease(self._replica, request)
-
-    async def _from_leader(self, method: Method, request: Any, answer_here: Callable[[Any], Any]) -> Any:
-        """The leader's answer; from `answer_here` if this member is the leader."""
-        if not self._lessor.primary:
-            answer = await self._ask_leader(method, request)
-            if answer is not None:
-                answer.header.CopyFrom(self._state.header())  # of the member that the client asked, as always
-                return answer
-        answer = answer_here(request)
-        return await answer if isinstance(answer, Pending) else answer
-
-    async def _wait_revoked(self, lease_id: int) -> None:
-        future = asyncio.get_running_loop().create_future()
-        self._awaiting_revocation.setdefault(lease_id, []).append(future)
-        try:
-            async with asyncio.timeout(self._replica.limits.request_timeout):
-                await future
-        except TimeoutError:
-            raise Refused(TIMED_OUT) from None
-        finally:
-            waiting = self._awaiting_revocation.get(lease_id, [])
-            if future in waiting:
-                waiting.remove(future)
-            if not waiting:
-                self._awaiting_revocation.pop(lease_id, None)
-
-    def _wake_revoked(self) -> None:
-        for lease_id in [lease_id for lease_id in self._awaiting_revocation if lease_id not in self._lessor]:
-            for future in self._awaiting_revocation.pop(lease_id):
-                if not future.done():
-                    future.set_result(None)
 
     def _free_id(self) -> int:
         while not (lease_id := self._replica.new_id() & _POSITIVE) or lease_id in self._lessor:

@@ -271,12 +271,9 @@ class StateMachine:
             response.leases.add(ID=lease_id)
         return response
 
-    def lease_keep_alive(self, request: pb.LeaseKeepAliveRequest) -> pb.LeaseKeepAliveResponse:
+    def renew_lease(self, lease_id: int) -> int:
         """Renew a lease. The TTL is 0 if it does not exist or has expired. The lessor must be primary."""
-        response = pb.LeaseKeepAliveResponse.FromString(self.header_field())
-        response.ID = request.ID
-        response.TTL = self.lessor.renew(request.ID, self._now())
-        return response
+        return self.lessor.renew(lease_id, self._now())
 
     def hash_kv_steps(self, revision: int) -> Generator[int, None, pb.HashKVResponse]:
         """Compute the hash of all keys at `revision`, 0 for the current one.

@@ -11,8 +11,9 @@ Source: etcd server/lease/lessor.go.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, MutableSet
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from typing import Any, Final
 
 from sortedcontainers import SortedList, SortedSet
@@ -26,6 +27,8 @@ MAX_TTL: Final = 9_000_000_000
 REVOKE_RETRY_SECONDS: Final = 3.0
 """Time after which `Lessor.due` returns an expired lease again if it still exists."""
 REVOKES_PER_SECOND: Final = 1000
+SCHEDULED_PER_CALL: Final = 400
+"""The leases that one call puts into the expiry queue at most: with 100,000, all of them take half a second."""
 _ID_MASK: Final = (1 << 64) - 1
 _MIN_TTL: Final = 1
 _UNSORTED_KEYS_MAX: Final = 16
@@ -52,6 +55,10 @@ class Lessor:
         self._revoking: set[int] = set()  # returned by `due` and not revoked yet
         self._paused_seconds = 0.0
         self._primary = False
+        self._epoch = 0  # counts changes of role; see `_get`
+        self._inherited: list[int] = []  # leases from before the promotion that may not be in the queue yet
+        self._inherited_from = 0.0  # the time from which their TTLs count
+        self._inherited_ttls: Counter[int] = Counter()
         self._checkpoints = CheckpointSchedule(checkpoint_interval)
 
     # --- replicated state, changed by log entries
@@ -70,6 +77,7 @@ class Lessor:
             raise Refused(LEASE_EXISTS)
         # Older versions applied the minimum here instead of before proposing, so their entries can contain any TTL.
         lease = Lease(lease_id, max(ttl, _MIN_TTL))
+        lease.epoch = self._epoch
         self._leases[lease_id] = lease
         if self._primary:
             self._expire_at(lease, now - self._paused_seconds + lease.ttl)
@@ -123,8 +131,8 @@ class Lessor:
         lease = self._leases.get(lease_id)
         if lease is not None:
             lease.remaining_ttl = remaining_ttl
-            if remaining_ttl and lease.unapplied_checkpoints:
-                lease.unapplied_checkpoints -= 1
+            # Checkpoints that were proposed before a renewal and are not applied before it were lost.
+            lease.unapplied_checkpoints = max(0, lease.unapplied_checkpoints - 1) if remaining_ttl else 0
             self._persist(lease)
 
     # --- expiry, known only to the primary
@@ -141,23 +149,17 @@ class Lessor:
         not know the renewals that the previous leader received. With less time, a lease could end although its holder
         keeps it alive.
         """
+        self.demote()
         self._primary = True
-        base = now - self._paused_seconds + extend
-        for lease in self._leases.values():
-            lease.expiry = base + lease.failover_ttl
-        if len(self._leases) >= REVOKES_PER_SECOND:
-            self._spread_expiries()
-        self._rebuild_queue()
-        self._checkpoints.reset(self._leases.values())
+        self._inherited, self._inherited_from = list(self._leases), now - self._paused_seconds + extend
+        self._schedule_inherited()
 
     def demote(self) -> None:
         """Stop being the primary. Leases do not expire here any more."""
         self._primary = False
-        self._revoking.clear()
-        for lease in self._leases.values():
-            lease.expiry = math.inf
-        self._rebuild_queue()
-        self._checkpoints.reset(())
+        self._epoch += 1
+        self._queue, self._revoking, self._inherited, self._inherited_ttls = SortedList(), set(), [], Counter()
+        self._checkpoints.clear()
 
     def renew(self, lease_id: int, now: float) -> int:
         """Give a lease its full TTL again. Returns the TTL, or 0 if the lease does not exist or has expired.
@@ -168,32 +170,43 @@ class Lessor:
         it. Its keys are about to be deleted, so no client may be told that it is alive.
         """
         invariant(self._primary, "a lease was renewed on a member that is not primary", lease=lease_id)
-        lease = self._leases.get(lease_id)
+        lease = self._get(lease_id)
         now -= self._paused_seconds
         if lease is None or lease_id in self._revoking or lease.expiry <= now:
             return 0
         self._checkpoints.plan(lease, now)
-        lease.expiry = now + lease.ttl  # its queue entry is now too early; `due` corrects it when it comes up
+        lease.expiry = now + lease.ttl
+        if lease.queued > lease.expiry:  # an entry that is too early is corrected by `due` when it comes up
+            self._enqueue(lease, lease.expiry)
         return lease.ttl
 
     def due(self, now: float, limit: int = 500) -> list[int]:
         """Return expired leases that must be revoked through the log, oldest expiry first.
 
-        A lease is returned again after `REVOKE_RETRY_SECONDS` if it still exists.
+        A lease is returned again after `REVOKE_RETRY_SECONDS` if it still exists. One call does a limited amount of
+        work; see `is_behind`.
         """
         now -= self._paused_seconds
+        self._schedule_inherited()
         queue, leases = self._queue, self._leases
         expired: list[int] = []
-        while queue and queue[0][0] <= now and len(expired) < limit:
+        requeued = 0
+        while queue and queue[0][0] <= now and len(expired) < limit and requeued < SCHEDULED_PER_CALL:
             lease_id = queue[0][1]
             lease = leases[lease_id]
             if lease.expiry > now and lease_id not in self._revoking:  # renewed meanwhile
                 self._enqueue(lease, lease.expiry)
+                requeued += 1
                 continue
             expired.append(lease_id)
             self._revoking.add(lease_id)
             self._enqueue(lease, now + REVOKE_RETRY_SECONDS)
         return expired
+
+    def is_behind(self, now: float) -> bool:
+        """Return whether `due` has leases left to look at."""
+        due = self.next_due()
+        return bool(self._inherited) or (due is not None and due <= now)
 
     def next_due(self) -> float | None:
         """Return the time before which `due` returns nothing, or None if no lease can expire."""
@@ -213,7 +226,7 @@ class Lessor:
         A client may be told of a renewal only if the next leader respects it. So the renewal of such a lease must be
         written to the log first.
         """
-        lease = self._leases.get(lease_id)
+        lease = self._get(lease_id)
         return lease is not None and bool(lease.remaining_ttl or lease.unapplied_checkpoints)
 
     # --- queries
@@ -255,8 +268,8 @@ class Lessor:
 
     def remaining(self, lease_id: int, now: float) -> float:
         """Return the seconds until a lease expires. A member that is not the primary returns the granted TTL."""
-        lease = self._leases[lease_id]
-        if lease_id in self._revoking:
+        lease = self._get(lease_id)
+        if lease is None or lease_id in self._revoking:
             return 0.0
         if not math.isfinite(lease.expiry):
             return float(lease.ttl)
@@ -264,7 +277,7 @@ class Lessor:
 
     def is_expired(self, lease_id: int, now: float) -> bool:
         """Return whether a lease exists but has expired, so that its revocation is due or pending."""
-        lease = self._leases.get(lease_id)
+        lease = self._get(lease_id)
         return lease is not None and (lease_id in self._revoking or lease.expiry <= now - self._paused_seconds)
 
     @property
@@ -274,7 +287,8 @@ class Lessor:
 
     def ids(self) -> list[int]:
         """Return all leases, nearest expiry first."""
-        return [lease.id for lease in sorted(self._leases.values(), key=lambda lease: (lease.expiry, lease.id))]
+        leases = filter(None, map(self._get, self._leases))
+        return [lease.id for lease in sorted(leases, key=lambda lease: (lease.expiry, lease.id))]
 
     # --- restoring
 
@@ -282,11 +296,10 @@ class Lessor:
         """Load the leases from the backend. They do not expire before `promote`."""
         self._leases = {}
         self._of_key = {}
-        self._revoking = set()
+        self.demote()
         for _, record in self._backend.scan(Bucket.LEASE):
             lease = decode(record)
             self._leases[lease.id] = lease
-        self._rebuild_queue()
 
     def load_keys(self, leases: Iterable[tuple[bytes, int]]) -> None:
         """Attach the keys that the store found, given as (key, lease). Leases that do not exist are ignored."""
@@ -308,35 +321,25 @@ class Lessor:
     def _unqueue(self, lease: Lease) -> None:
         """Remove the queue entry of a lease. Entries of removed leases would otherwise stay for the whole TTL."""
         if math.isfinite(lease.queued):
-            self._queue.remove((lease.queued, lease.id))
+            self._queue.discard((lease.queued, lease.id))
 
-    def _rebuild_queue(self) -> None:
-        for lease in self._leases.values():
-            lease.queued = lease.expiry
-        self._queue = SortedList(
-            (lease.queued, lease.id) for lease in self._leases.values() if math.isfinite(lease.queued)
-        )
+    def _get(self, lease_id: int) -> Lease | None:
+        """Return a lease with its times for the present role. A change of role cannot visit all leases in one step."""
+        lease = self._leases.get(lease_id)
+        if lease is not None and lease.epoch != self._epoch:
+            lease.epoch, lease.unapplied_checkpoints = self._epoch, 0
+            lease.expiry = lease.queued = lease.checkpoint_at = math.inf
+            if self._primary:
+                # Like etcd's Promote, delay expiries that coincide, so that not all must be revoked within a second.
+                ttl = lease.failover_ttl
+                self._expire_at(lease, self._inherited_from + ttl + self._inherited_ttls[ttl] // REVOKES_PER_SECOND)
+                self._inherited_ttls[ttl] += 1
+                self._checkpoints.inherit(lease)
+        return lease
 
-    def _spread_expiries(self) -> None:
-        """Delay expiries that coincide, so that a new leader need not revoke all leases within one second.
-
-        Source: etcd lessor.go Promote.
-        """
-        target = REVOKES_PER_SECOND * 3 // 4
-        ordered = sorted(self._leases.values(), key=lambda lease: (lease.expiry, lease.id))
-        base = ordered[0].expiry
-        window = base + 1.0
-        count = 0
-        for lease in ordered:
-            if lease.expiry > window:
-                base, window, count = lease.expiry, lease.expiry + 1.0, 1
-                continue
-            count += 1
-            if count > target:
-                # A lease that expires n seconds after the start of the window needs n seconds less delay.
-                delay = count / target - (lease.expiry - base)
-                window = base + delay
-                lease.expiry += max(0.0, delay)
+    def _schedule_inherited(self) -> None:
+        for _ in range(min(len(self._inherited), SCHEDULED_PER_CALL)):
+            self._get(self._inherited.pop())
 
     def _persist(self, lease: Lease) -> None:
         self._backend.put(Bucket.LEASE, _stored_id(lease.id), encode(lease))
@@ -352,7 +355,8 @@ class Lessor:
         invariant(
             all(lease_id in self._leases for lease_id in self._revoking), "a lease is being revoked that does not exist"
         )
-        queued = {(lease.queued, lease.id) for lease in self._leases.values() if math.isfinite(lease.queued)}
+        leases = list(filter(None, map(self._get, self._leases)))
+        queued = {(lease.queued, lease.id) for lease in leases if math.isfinite(lease.queued)}
         invariant(
             set(self._queue) == queued and len(self._queue) == len(queued), "the expiry queue does not match the leases"
         )
@@ -370,19 +374,31 @@ class Lease:
         ttl: Seconds that were granted.
         remaining_ttl: Seconds that were left at the last checkpoint, 0 for the full TTL.
         keys: Keys that are attached to it.
+        epoch: The lessor's epoch for which the following attributes are valid.
         expiry: When it expires; infinite unless this member is the primary.
         queued: Time of its entry in the expiry queue. At most `expiry`, unless a revocation is pending.
         checkpoint_at: When to check whether a checkpoint is due; infinite for most leases.
         unapplied_checkpoints: Checkpoints that this member has proposed and not yet seen applied.
     """
 
-    __slots__ = ("checkpoint_at", "expiry", "id", "keys", "queued", "remaining_ttl", "ttl", "unapplied_checkpoints")
+    __slots__ = (
+        "checkpoint_at",
+        "epoch",
+        "expiry",
+        "id",
+        "keys",
+        "queued",
+        "remaining_ttl",
+        "ttl",
+        "unapplied_checkpoints",
+    )
 
     def __init__(self, lease_id: int, ttl: int, remaining_ttl: int = 0) -> None:
         self.id = lease_id
         self.ttl = ttl
         self.remaining_ttl = remaining_ttl
         self.keys: MutableSet[bytes] = set()
+        self.epoch = -1
         self.expiry = math.inf
         self.queued = math.inf
         self.checkpoint_at = math.inf
@@ -431,16 +447,14 @@ class CheckpointSchedule:
         # (time, id). An entry is outdated if its time is not the lease's `checkpoint_at`; `due` then drops it.
         self._queue: list[tuple[float, int]] = []
 
-    def reset(self, leases: Iterable[Lease]) -> None:
-        """Schedule exactly these leases. Checkpoints that were proposed in an earlier term are no longer expected."""
+    def clear(self) -> None:
+        """Drop the schedule."""
         self._queue = []
-        for lease in leases:
-            lease.unapplied_checkpoints = 0
-            lease.checkpoint_at = math.inf
-            if self._interval and lease.failover_ttl > self._interval:
-                lease.checkpoint_at = self._due_time(lease)
-                self._queue.append((lease.checkpoint_at, lease.id))
-        heapify(self._queue)
+
+    def inherit(self, lease: Lease) -> None:
+        """Schedule a lease from before this member's promotion."""
+        if self._interval and lease.failover_ttl > self._interval:
+            self._schedule(lease, self._due_time(lease))
 
     def plan(self, lease: Lease, now: float) -> None:
         """Schedule a lease that was granted or renewed, unless it is scheduled already."""

@@ -23,6 +23,7 @@ from coord.server.member.metrics import Metrics
 from coord.server.member.pending import Pending
 from coord.server.mvcc.store import WAITING
 from coord.server.mvcc.watchers import WatchHub
+from coord.server.runtime.steps import STEP, Steps
 from coord.server.v2.store import V2Store
 
 _log = logger(__name__)
@@ -109,14 +110,15 @@ class LeaseExpiry:
         self._queue: deque[int] = deque()
         self._in_flight: set[int] = set()
 
-    def scan(self) -> None:
-        """Look for expired leases, unless some of the last scan are still queued. Call this regularly."""
-        now = self._now()
+    def scan_steps(self) -> Steps[None]:
+        """Look for expired leases, unless some of the last scan are still queued. Run this regularly."""
         if not self._lessor.primary:
             self._queue.clear()
-            return
-        if not self._queue:
-            self._queue.extend(self._lessor.due(now, MAX_LEASES_PER_SCAN))
+        elif not self._queue:
+            now = self._now()
+            while len(self._queue) < MAX_LEASES_PER_SCAN and self._lessor.is_behind(now):
+                self._queue.extend(self._lessor.due(now, MAX_LEASES_PER_SCAN - len(self._queue)))
+                yield STEP
         self._send()
 
     def _send(self) -> None:

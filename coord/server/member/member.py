@@ -119,7 +119,7 @@ class Member:
         replica.on_role_change.append(self._on_role_change)
         self._timers = [
             Periodic(loop, TICK_SECONDS, clock.tick, replica.fatal),
-            Periodic(loop, LEASE_SCAN_SECONDS, self._expiry.scan, replica.fatal),
+            Periodic(loop, LEASE_SCAN_SECONDS, self._scan_leases, replica.fatal),
             Periodic(loop, LEASE_SCAN_SECONDS, checkpoints.scan, replica.fatal),
             Periodic(loop, LEASE_SCAN_SECONDS, v2_expiry.scan, replica.fatal),
             Periodic(loop, _MAINTENANCE_SECONDS, self._maintain, replica.fatal),
@@ -168,6 +168,13 @@ class Member:
         # at their last checkpoint.
         self.state.lessor.promote(self.clock.now(), self.config.election_timeout_ms / 1000)
         self._leader_term = self.replica.term
+
+    def _scan_leases(self) -> None:
+        def scanned(job: Pending[None]) -> None:
+            if job.error is not None and not isinstance(job.error, Refused):  # a stopped scheduler refuses jobs
+                self.replica.fatal(job.error)
+
+        self.replica.scheduler.start(self._expiry.scan_steps(), lane=self._expiry).on_done(scanned)
 
     def _on_role_change(self) -> None:
         if not self.replica.is_leader and self.state.lessor.primary:

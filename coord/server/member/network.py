@@ -42,6 +42,7 @@ from coord.server.logs import logger
 from coord.server.machine.members import conf_state_of, decode_members
 from coord.server.member.housekeeping import Periodic
 from coord.server.member.journal import run_in_thread
+from coord.server.member.outbox import Outbox
 from coord.server.member.pending import Pending
 from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.replica import Replica
@@ -67,6 +68,9 @@ LOG_RETENTION_SECONDS: Final = 300.0
 
 _HEARTBEATS_BEFORE_STOP: Final = 10
 """Heartbeat intervals that a removed member keeps running, so that others can still learn of the removal from it."""
+
+_FAILOVER_ROUNDS: Final = 3
+"""How often each follower campaigns early. A first attempt may reach others before they know of the death."""
 
 _HANDLED_SEPARATELY: Final = frozenset((Kind.SNAP, Kind.PROP))
 """Messages that are not passed directly to Raft: a snapshot must be fetched first, and proposals are numbered."""
@@ -115,13 +119,16 @@ class Network:
         # Timers that release the log kept for a member.
         self._release_timers: dict[int, asyncio.TimerHandle] = {}
         self._timer = Periodic(loop, heartbeat_seconds, self._tick, replica.fatal)
-        listener = PeerEvents(self._message_lost, self._stream_broken, self._peer_connected, self._handle_removal)
+        listener = PeerEvents(
+            self._message_lost, self._stream_broken, self._peer_connected, self._handle_removal, self._peer_refused
+        )
         self._peers = Peers(replica.identity, dialer, listener)
         self.senders = Senders(replica.state.members, self._peers, Peers(replica.identity, dialer, IGNORED_EVENTS))
         self.snapshot_fetcher = SnapshotFetcher(open_incoming, self._request_snapshot, self._snapshot_received)
         self._last_leader = 0
         self._leadership_changed: Pending[None] = Pending()
-        replica.send = self._send
+        self._outbox = Outbox(loop, raft.fastest_quorum, self._send)
+        replica.send = self._outbox.send
         replica.applier.on_members_changed = self._update_members
         replica.on_role_change.append(self._on_role_change)
         replica.on_failure.append(self._timer.stop)
@@ -197,7 +204,10 @@ class Network:
             if message.kind is Kind.SNAP and message.snapshot is not None:
                 self._handle_snapshot_message(message, message.snapshot)
             elif message.kind is Kind.PROP:
+                self._outbox.request_forwarded(message.sender)
                 self._replica.propose_forwarded(message)
+            elif message.kind is Kind.READ_INDEX:
+                self._outbox.request_forwarded(message.sender)
             elif message.kind is Kind.APP:
                 self._replica.metrics.appends_received += 1
             elif message.kind is Kind.APP_RESP:
@@ -375,6 +385,28 @@ class Network:
             await self._wait_until(lambda: not self._replica.is_leader, seconds)
         except TimeoutError:
             _log.warning("leadership was not transferred in time", member=f"{to:x}")
+
+    def _peer_refused(self, member: int) -> None:
+        """Elect a new leader early if the process of the old one has died: it neither listens nor is connected.
+
+        A partition or a pause refuses no connections. If only the link to this member is at fault, the other members
+        still follow the leader and ignore the pre-vote.
+        """
+        if member != self._replica.leader or member in self.senders:
+            return
+        self._raft.forget_leader()
+        self._replica.step(())
+        # The voters take turns, so that they do not split the vote.
+        voters = [each for each in self._raft.status().conf.voters if each != member]
+        for turn, voter in enumerate(voters * _FAILOVER_ROUNDS):
+            if voter == self._raft.id:
+                delay = (turn + 0.5) * self._heartbeat_seconds / 2
+                self._loop.call_later(delay, self._campaign_if_leaderless, self._raft.term)
+
+    def _campaign_if_leaderless(self, term: int) -> None:
+        if self._raft.term == term and not self._raft.leader:
+            self._raft.campaign()
+            self._replica.step(())
 
     def _transfer_leadership(self, to: int) -> None:
         self._raft.transfer_leadership(to)

@@ -8,6 +8,7 @@ cluster truncates applied entries at once: a member that joins later starts with
 from __future__ import annotations
 
 import secrets
+import sys
 from collections.abc import Callable
 from typing import Final
 
@@ -95,6 +96,15 @@ class RaftDriver(RaftNode):
         voters = [member for member in status.conf.voters if member != status.id]
         active = [member for member in voters if member in status.peers and status.peers[member].recent_active]
         return max(active, key=lambda member: status.peers[member].match, default=0)
+
+    def committed_after(self, index: int) -> list[Entry]:
+        """The committed entries after `index`; see `Consensus`."""
+        return self._core.log.entries(index + 1, self.commit + 1, sys.maxsize)
+
+    def fastest_quorum(self) -> list[int]:
+        """Just enough other voters for a majority with this one: those that confirmed the most recent reads."""
+        voters = self._core.tracker.config.voters
+        return sorted(voters - {self.id}, key=self._core.reads.last_response, reverse=True)[: len(voters) // 2]
 
     def encode_change(self, kind: str, member: int, context: bytes) -> bytes:
         """Encode a change of one member; see `Consensus`."""

@@ -14,10 +14,10 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from functools import partial
+from itertools import takewhile
 from typing import Any, Final, TypeAlias, TypeVar
 
 from coord._wire import statuses
-from coord._wire.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse
 from coord._wire.statuses import NO_LEADER, NOT_LEADER, Refused
 from coord.server.consensus import CONF_CHANGE, NORMAL, Consensus, Entry, ReadState, Ready
 from coord.server.entry_pb2 import Envelope, MembershipChange
@@ -41,7 +41,6 @@ from coord.server.member.proposals import (
 )
 from coord.server.runtime.environment import Environment
 from coord.server.runtime.scheduler import Scheduler
-from coord.server.transport.grpc_server import after, pending_for
 
 T = TypeVar("T")
 
@@ -251,14 +250,31 @@ class Replica:
         Raises:
             Refused: If the replica has stopped.
         """
-        if self._failure is not None:
-            raise self._refusal(statuses.STOPPED)
-        if 0 <= self._consensus.local_read_index() <= self.applied:
+        if self._failure is None and 0 <= self._consensus.local_read_index() <= self.applied:
             return None
-        if self._stopping:
+        return self._wait_for_read_index(applied=True)
+
+    def confirm_leader(self) -> Pending[None] | None:
+        """Like `read_barrier`, but done as soon as a majority has confirmed the leader, whatever is applied by then.
+
+        Raises:
+            Refused: If the replica has stopped.
+        """
+        if self._failure is None and self._consensus.local_read_index() >= 0:
+            return None
+        return self._wait_for_read_index(applied=False)
+
+    def unapplied_entries(self, after: int) -> list[Entry]:
+        """The committed entries after an index that are not completely applied."""
+        taken = list(takewhile(lambda entry: entry.index > after, reversed(self._committed)))[::-1]
+        last = self._committed[-1].index if self._committed else self.applied
+        return taken + self._consensus.committed_after(max(after, last))
+
+    def _wait_for_read_index(self, *, applied: bool) -> Pending[None]:
+        if self._stopping or self._failure is not None:
             raise self._refusal(statuses.STOPPED)
         request_id = self._ids.next()
-        if self._reads.add(request_id, self._loop.time()):
+        if self._reads.add(request_id, self._loop.time(), applied=applied):
             self._schedule_processing()
         return self._pending.add(request_id, self._loop.time())
 
@@ -333,6 +349,10 @@ class Replica:
             self._reads.retry(self._loop.time(), now_due=True)
             for call in self.on_role_change:
                 call()
+        if ready.read_states:
+            for request_id in self._reads.pop_ready(0):  # those of `confirm_leader`
+                if (read := self._pending.pop(request_id, None)) is not None:
+                    read[1].resolve(None)
 
     def _persisted(self, ready: Ready) -> None:
         """The batch is on the disk. Start the next write before this batch is applied, so that both overlap."""
@@ -542,13 +562,13 @@ def _already_finished(_: int) -> Pending[None]:
     return pending
 
 
-# --- Reads and renewals that only the leader may answer
+# --- Reads that only the leader may answer
 
 
 def answer_as_leader(replica: Replica, answer: Callable[[], T]) -> T | Pending[T]:
     """Answer after it is confirmed that this member still leads: at once if possible, otherwise with a pending.
 
-    A leader that was paused or partitioned must not renew leases that its successor revokes.
+    A leader that was paused or partitioned does not know what its successor has renewed.
 
     Raises:
         Refused: If this member does not lead, or the replica has stopped.
@@ -561,48 +581,6 @@ def answer_as_leader(replica: Replica, answer: Callable[[], T]) -> T | Pending[T
 
     barrier = replica.read_barrier()
     return confirmed() if barrier is None else barrier.map(lambda _: confirmed())
-
-
-def renew_lease(replica: Replica, request: LeaseKeepAliveRequest) -> Any:
-    """Renew a lease on the leader, so that the renewal also counts under the next leader.
-
-    Returns:
-        The response, or a pending for it.
-
-    Raises:
-        Refused: If this member does not lead, or the replica has stopped.
-    """
-    state = replica.state
-
-    def checked(response: LeaseKeepAliveResponse) -> Any:
-        if response.TTL and state.lessor.is_checkpointed(request.ID):
-            return pending_for(_clear_checkpoint_and_renew(replica, request))
-        return response
-
-    answer = answer_as_leader(replica, lambda: state.lease_keep_alive(request))
-    if isinstance(answer, Pending):
-        return after(answer, lambda: checked(answer.result()))
-    return checked(answer)
-
-
-async def _clear_checkpoint_and_renew(replica: Replica, request: LeaseKeepAliveRequest) -> LeaseKeepAliveResponse:
-    """Clear the lease's checkpoint before the renewal is confirmed to the client.
-
-    Otherwise the next leader would give the lease only the remaining time of the checkpoint. The proposal is valid only
-    in this leader's term: in a later term, that has already happened.
-
-    Raises:
-        Refused: If this member no longer leads, or the log does not accept the proposal.
-    """
-    cleared = LeaseCheckpointRequest(checkpoints=[LeaseCheckpoint(ID=request.ID)])
-    try:
-        await replica.propose(lease_checkpoint=cleared, only_in_term=replica.term)
-    except Refused as refused:
-        # NO_LEADER makes the caller ask the next leader.
-        raise Refused(NO_LEADER) if refused.status == NOT_LEADER else refused from refused
-    if not replica.state.lessor.primary:
-        raise Refused(NO_LEADER)
-    return replica.state.lease_keep_alive(request)
 
 
 # --- Parts of the replica
@@ -627,18 +605,21 @@ class ReadIndexQueue:
         self._asked: list[int] = []  # reads that wait for the answer to the current request
         self._token = b""  # of the current request
         self._asked_at = 0.0
+        self._without_index: set[int] = set()  # reads that need only the confirmation of the leader
         self._confirmed: deque[tuple[int, list[int]]] = deque()  # read index, and the reads that wait for it
 
     def __bool__(self) -> bool:
         return bool(self._confirmed)
 
-    def add(self, request_id: int, now: float) -> bool:
-        """Add a read. True if consensus has a message to send."""
+    def add(self, request_id: int, now: float, *, applied: bool = True) -> bool:
+        """Add a read; without `applied` its index is 0. True if consensus has a message to send."""
         index = self._consensus.local_read_index()
         if index >= 0:
             self._confirmed.append((index, [request_id]))
             return False
         self._next.append(request_id)
+        if not applied:
+            self._without_index.add(request_id)
         return self._ask(now)
 
     def _ask(self, now: float) -> bool:
@@ -655,7 +636,12 @@ class ReadIndexQueue:
         """Handle answers of the leader. True if consensus has a message to send for the next reads."""
         for state in states:
             if state.token == self._token:
-                self._confirmed.append((state.index, self._asked))
+                if self._without_index:
+                    self._confirmed.appendleft((0, [each for each in self._asked if each in self._without_index]))
+                    asked, self._asked = self._asked, [each for each in self._asked if each not in self._without_index]
+                    self._without_index.difference_update(asked)
+                if self._asked:
+                    self._confirmed.append((state.index, self._asked))
                 self._asked, self._token = [], b""
         return self._ask(now)
 
@@ -671,6 +657,7 @@ class ReadIndexQueue:
 
     def remove(self, expired: Collection[int]) -> None:
         """Drop reads that timed out. Otherwise a partitioned member would accumulate them."""
+        self._without_index.difference_update(expired)
         self._next = [request_id for request_id in self._next if request_id not in expired]
         self._asked = [request_id for request_id in self._asked if request_id not in expired]
 

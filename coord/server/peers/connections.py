@@ -148,7 +148,6 @@ class IncomingConnection:
         self._receive = receive
         self._buffer = bytearray()
         self._missed_pings = 0
-        self._paused = False
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def serve(self) -> None:
@@ -161,19 +160,13 @@ class IncomingConnection:
         await self._exchange.upgrade(UPGRADE, self._data_received)
         try:
             while self._missed_pings < MISSED_PINGS and not self._failure.done():
-                self._missed_pings += not self._paused
+                self._missed_pings += 1
                 self._exchange.transport.write(b"\n")
                 await asyncio.wait((self._failure,), timeout=PING_SECONDS)
         finally:
             self._exchange.transport.abort()
             if self._failure.done():
                 self._failure.result()
-
-    def pause(self, paused: bool) -> None:
-        """Stop or resume reading. The sender buffers meanwhile."""
-        self._paused, transport = paused, self._exchange.transport
-        if not transport.is_closing():
-            (transport.pause_reading if paused else transport.resume_reading)()
 
     def _data_received(self, data: bytes) -> None:
         if self._failure.done():

@@ -52,9 +52,7 @@ URGENT_PATH, BULK_PATH = "/raft/urgent", "/raft/bulk"
 
 OLD_MESSAGES: Final = Method(f"{_SERVICE}/Messages", peer_pb2.MembersRequest, None, CallKind.BIDI)
 """How protocol version 1 sent Raft messages. It is served only to tell such members why they are refused."""
-LEASE_RENEW: Final = Method(
-    f"{_SERVICE}/LeaseRenew", rpc_pb2.LeaseKeepAliveRequest, rpc_pb2.LeaseKeepAliveResponse, CallKind.UNARY
-)
+LEASE_RENEW: Final = Method(f"{_SERVICE}/RenewLeases", peer_pb2.RenewRequest, peer_pb2.RenewResponse, CallKind.UNARY)
 LEASE_TIME_TO_LIVE: Final = Method(
     f"{_SERVICE}/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest, rpc_pb2.LeaseTimeToLiveResponse, CallKind.UNARY
 )
@@ -141,7 +139,7 @@ class PeerEvents:
     disconnected: Callable[[int], None]
     connected: Callable[[int], None]
     removed: Callable[[], None]
-    refused: Callable[[int], None] = lambda member: None
+    refused: Callable[[int], None]
 
 
 class Peers:

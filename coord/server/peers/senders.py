@@ -8,7 +8,7 @@ the sender stays connected.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -25,7 +25,7 @@ def _ignore(*_: object) -> None:
     pass
 
 
-IGNORED_EVENTS: Final = PeerEvents(_ignore, _ignore, _ignore, _ignore)
+IGNORED_EVENTS: Final = PeerEvents(_ignore, _ignore, _ignore, _ignore, _ignore)
 """For return routes. Above all, whoever answers at a supplied address cannot tell this member that it was removed."""
 
 
@@ -40,25 +40,17 @@ class Senders:
         self._streams: dict[int, list[Introduction]] = {}
         self._versions: dict[int, int] = {}
         self._routes: dict[int, list[str]] = {}
-        self._bulk_readers: list[Callable[[bool], None]] = []
-        self._bulk_paused = False
 
     @contextmanager
-    def connected(self, sender: Introduction, pause: Callable[[bool], None] | None = None) -> Iterator[None]:
-        """Register a sender while one of its connections is open. One that carries entries has `pause`."""
+    def connected(self, sender: Introduction) -> Iterator[None]:
+        """Register a sender while one of its connections is open."""
         member = sender.member
         streams = self._streams.setdefault(member, [])
         streams.append(sender)
         self._versions[member] = sender.version
-        if pause is not None:
-            self._bulk_readers.append(pause)
-            if self._bulk_paused:
-                pause(True)
         try:
             yield
         finally:
-            if pause is not None:
-                self._bulk_readers.remove(pause)
             streams.remove(sender)
             if not streams:
                 del self._streams[member]
@@ -68,13 +60,6 @@ class Senders:
 
     def __contains__(self, member: int) -> bool:
         return member in self._streams
-
-    def pause_bulk(self, paused: bool) -> None:
-        """Stop or resume reading entries and proposals of all senders. Urgent messages are always read."""
-        if paused != self._bulk_paused:
-            self._bulk_paused = paused
-            for pause in self._bulk_readers:
-                pause(paused)
 
     def version(self, member: int) -> int | None:
         """The data version of a member; None if it has not connected since this member started."""

@@ -18,8 +18,10 @@ from coord._wire.statuses import Refused, Status
 from coord.server.logs import logger
 from coord.server.member.journal import run_in_thread
 from coord.server.member.network import Network, Reconfiguration
-from coord.server.member.replica import Replica, answer_as_leader, renew_lease
-from coord.server.peer_pb2 import HashRequest, MembersResponse, StateRequest
+from coord.server.member.pending import Pending
+from coord.server.member.renewals import LeaderRenewals
+from coord.server.member.replica import Replica, answer_as_leader
+from coord.server.peer_pb2 import HashRequest, MembersResponse, RenewRequest, RenewResponse, StateRequest
 from coord.server.peers import links
 from coord.server.peers.connections import UPGRADE, IncomingConnection
 from coord.server.peers.links import CLUSTER_KEY, REMOVED, SENDER_KEY, Introduction, handshake
@@ -49,6 +51,7 @@ class PeerService:
         self._network = network
         self._reconfiguration = Reconfiguration(replica, network, strict=strict)
         self._sender = sender
+        self._renewals = LeaderRenewals(replica)
         self._identity = replica.identity
         self._logged: set[str] = set()  # reasons for which members were refused
 
@@ -78,9 +81,7 @@ class PeerService:
             return
         connection = IncomingConnection(exchange, max_message_bytes, partial(self._receive, sender.member))
         try:
-            with self._network.senders.connected(
-                sender, connection.pause if exchange.path == links.BULK_PATH else None
-            ):
+            with self._network.senders.connected(sender):
                 await connection.serve()
         except Refused as refused:
             self._log_refusal(address, refused.status.text)
@@ -98,14 +99,17 @@ class PeerService:
         else:
             self._network.receive_from_unknown(sender, messages)
 
-    def lease_renew(self, ctx: Context, request: Any) -> Any:
-        """Renew a lease for a client of another member.
+    def lease_renew(self, ctx: Context, request: RenewRequest) -> Any:
+        """Renew leases for the clients of another member.
 
         Raises:
-            Refused: This member is not the leader.
+            Refused: No majority confirms the leader in time.
         """
         self._check_sender(ctx)
-        return renew_lease(self._replica, request)
+        ttls = self._renewals.renew(request.leases)
+        return (
+            ttls.map(lambda done: RenewResponse(ttls=done)) if isinstance(ttls, Pending) else RenewResponse(ttls=ttls)
+        )
 
     def lease_time_to_live(self, ctx: Context, request: Any) -> Any:
         """Return the remaining time of a lease to a client of another member.

@@ -310,6 +310,10 @@ class PendingReads:
         if self._responses.get(member, 0) < number <= self._number:
             self._responses[member] = number
 
+    def last_response(self, member: int) -> int:
+        """The number of the latest round that `member` has responded to."""
+        return self._responses.get(member, 0)
+
     def take_confirmed(self, config: Config, leader: int) -> Iterable[ReadRound]:
         """Remove and yield the rounds that a quorum of `config` has responded to. The leader counts itself."""
         if not self.rounds:

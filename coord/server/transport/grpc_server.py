@@ -610,7 +610,7 @@ class UnaryCall(_Call):
 class StreamCall(_Call):
     """A call with several messages, handled by a task. Implements `coord.server.transport.handler_table.Stream`."""
 
-    __slots__ = ("_cancelled", "_headers_sent", "_needs_request", "_refusal", "_task", "_timer", "_wakeup")
+    __slots__ = ("_cancelled", "_headers_sent", "_needs_request", "_on_data", "_refusal", "_task", "_timer", "_wakeup")
 
     def __init__(
         self, method: _ServedMethod, connection: GrpcConnection, stream_id: int, headers: RequestHeaders
@@ -620,6 +620,7 @@ class StreamCall(_Call):
         self._cancelled = False
         self._needs_request = method.row.method.kind is Kind.SERVER_STREAM
         self._refusal: Status | None = None
+        self._on_data: Callable[[], None] | None = None
         self._wakeup: asyncio.Future[None] | None = None
         context = Context(self)
         context.on_end(self._cancel)
@@ -658,7 +659,9 @@ class StreamCall(_Call):
         self._wake()
 
     def _wake(self) -> None:
-        if self._wakeup is not None and not self._wakeup.done():
+        if self._on_data is not None:
+            self._on_data()
+        elif self._wakeup is not None and not self._wakeup.done():
             self._wakeup.set_result(None)
 
     def cancelled(self) -> None:
@@ -672,19 +675,23 @@ class StreamCall(_Call):
         Raises:
             Refused: The request cannot be parsed, or is too large.
         """
-        while len(self._buffer) < (size := self._message_size(self._buffer)):
-            if self._refusal is not None:
-                raise Refused(self._refusal)
-            if self.complete:
-                if self._buffer or self._needs_request:
-                    raise Refused(Status(statuses.INTERNAL, "the last request is incomplete"))
-                return None
-            self._update_window()
+        while (request := self._next_request()) is None and not self.complete:
             self._wakeup = asyncio.get_running_loop().create_future()
             try:
                 await self._wakeup
             finally:
                 self._wakeup = None
+        return request
+
+    def _next_request(self) -> Any:
+        """Return the next request if it has arrived, otherwise None."""
+        if len(self._buffer) < (size := self._message_size(self._buffer)):
+            if self._refusal is not None:
+                raise Refused(self._refusal)
+            if self.complete and (self._buffer or self._needs_request):
+                raise Refused(Status(statuses.INTERNAL, "the last request is incomplete"))
+            self._update_window()
+            return None
         self._needs_request = False
         raw = bytes(self._buffer[PREFIX_BYTES:size])
         del self._buffer[:size]
@@ -729,6 +736,87 @@ class StreamCall(_Call):
             status = method.handler_failed(method.row, error)
         if not self._cancelled:
             end_call(self._connection, self, status, headers_sent=self._headers_sent)
+
+
+BATCH_REQUESTS = 500
+
+Answer = Callable[[list[Any]], Any]
+"""Returns the encoded responses to some requests, or a pending for them. It gets the remaining requests again."""
+
+
+async def answer_in_batches(stream: Any, answer: Answer) -> None:
+    """Send one response for each request of a stream, in order, until the client closes its side.
+
+    Raises:
+        Refused: A request is invalid, or `answer` refuses it.
+    """
+    if isinstance(stream, StreamCall):
+        await _BatchedCall(stream, answer).run()
+        return
+    while (request := await stream.receive()) is not None:
+        responses = answer([request])
+        await stream.send((await responses if isinstance(responses, Pending) else responses)[0])
+
+
+class _BatchedCall:
+    """Answers requests in the callback that read them. Those that arrive meanwhile form the next batch."""
+
+    def __init__(self, call: StreamCall, answer: Answer) -> None:
+        self._call = call
+        self._answer = answer
+        self._requests: list[Any] = []
+        self._busy = False  # with a batch, or its responses wait for the client's flow-control window
+        self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def run(self) -> None:
+        self._call._on_data = self._start
+        try:
+            self._start()
+            await self._ended
+        finally:
+            self._call._on_data = self._call.on_sent = None
+
+    def _start(self) -> None:
+        if self._busy or self._ended.done():
+            return
+        call, requests = self._call, self._requests
+        try:
+            while len(requests) < BATCH_REQUESTS and (request := call._next_request()) is not None:
+                requests.append(request)
+            if requests:
+                self._busy = True
+                responses = self._answer(requests)
+                if isinstance(responses, Pending):
+                    responses.on_done(self._answered)
+                else:
+                    self._send(responses)
+            elif call.complete:
+                self._ended.set_result(None)
+        except Exception as error:  # noqa: BLE001 - raised by `run`
+            self._ended.set_exception(error)
+
+    def _answered(self, responses: Pending[list[bytes]]) -> None:
+        if self._ended.done():
+            return
+        if responses.error is not None:
+            self._ended.set_exception(responses.error)
+        else:
+            self._send(responses.result())
+
+    def _send(self, responses: list[bytes]) -> None:
+        call = self._call
+        del self._requests[: len(responses)]
+        headers, call._headers_sent = b"" if call._headers_sent else frames.start(call.stream_id), True
+        if call._connection.writer.send_all(call, responses, headers):
+            self._continue()
+        else:
+            call.on_sent = self._continue
+
+    def _continue(self) -> None:
+        call, self._busy = self._call, False
+        call.on_sent = None
+        if self._requests or call.buffered or call.complete or call._refusal:
+            asyncio.get_running_loop().call_soon(self._start)
 
 
 def end_call(

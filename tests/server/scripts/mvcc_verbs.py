@@ -85,7 +85,7 @@ class Interpreter:
             case "revoke", [lease]:  # revoke 7
                 return self.write(lease_revoke=pb.LeaseRevokeRequest(ID=int(lease)))
             case "renew", [lease]:  # renew 7
-                return f"ttl {sm.lease_keep_alive(pb.LeaseKeepAliveRequest(ID=int(lease))).TTL}"
+                return f"ttl {sm.renew_lease(int(lease))}"
             case "ttl", [lease]:  # ttl 7
                 response = sm.lease_time_to_live(pb.LeaseTimeToLiveRequest(ID=int(lease), keys=True))
                 return f"ttl {response.TTL} of {response.grantedTTL} keys {[key.decode() for key in response.keys]}"

@@ -95,7 +95,7 @@ class SimServer:
 
     def renew(self, lease: int) -> int:
         """Renew a lease; its TTL, 0 if there is none."""
-        return self.machine.lease_keep_alive(convert.keep_alive_request(lease)).TTL
+        return self.machine.renew_lease(lease)
 
     def time_to_live(self, lease: int) -> LeaseInfo:
         """The remaining time of a lease."""

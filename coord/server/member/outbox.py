@@ -1,0 +1,66 @@
+"""Delays messages of the leader that a later one will probably replace. Each saved message saves a response, too.
+
+- A new commit index waits for the next entries, which carry it anyway.
+- A read needs a majority only, so the heartbeats to the slower followers wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Container, Sequence
+from typing import Final
+
+from coord.server.raft.core import Kind, Message
+
+DELAY_SECONDS: Final = 0.002
+
+ACTIVE_SECONDS: Final = 1.0
+"""For so long after a follower has forwarded a request, it gets each commit index immediately: its clients wait."""
+
+
+class Outbox:
+    """Passes messages on, immediately or within `DELAY_SECONDS`. Must be used on the loop."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        fastest_quorum: Callable[[], Container[int]],
+        send: Callable[[Sequence[Message]], None],
+    ) -> None:
+        """`fastest_quorum` returns the followers that are asked first to confirm a read."""
+        self._loop = loop
+        self._fastest_quorum = fastest_quorum
+        self._send = send
+        self._delayed: dict[tuple[Kind, int], Message] = {}
+        self._active_until: dict[int, float] = {}
+        self._scheduled = False
+
+    def request_forwarded(self, member: int) -> None:
+        """A follower has forwarded a write or a read."""
+        self._active_until[member] = self._loop.time() + ACTIVE_SECONDS
+
+    def send(self, messages: Sequence[Message]) -> None:
+        """Send or delay the messages."""
+        immediate: list[Message] = []
+        quorum = None
+        for message in messages:
+            delay = False
+            if message.kind is Kind.APP:
+                self._delayed.pop((Kind.APP, message.to), None)
+                delay = not message.entries and self._active_until.get(message.to, 0) <= self._loop.time()
+            elif message.kind is Kind.HEARTBEAT and message.context:
+                quorum = quorum or self._fastest_quorum()
+                delay = message.to not in quorum
+            if delay:
+                self._delayed[message.kind, message.to] = message
+            else:
+                immediate.append(message)
+        if immediate:
+            self._send(immediate)
+        if self._delayed and not self._scheduled:
+            self._scheduled = True
+            self._loop.call_later(DELAY_SECONDS, self._flush)
+
+    def _flush(self) -> None:
+        delayed, self._delayed, self._scheduled = self._delayed, {}, False
+        self._send(list(delayed.values()))

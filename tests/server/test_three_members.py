@@ -1,0 +1,229 @@
+"""Failover, renewals and saved messages, on three servers in this process whose election timeout never passes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, closing
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import grpc
+import pytest
+
+from coord._wire import methods
+from coord._wire import rpc_pb2 as pb
+from coord.server.member import outbox
+from coord.server.peers import links
+from coord.server.raft.core import Kind, Message
+from coord.server.server import Server
+from coord.server.settings import flags
+from tests.server.test_peer_port import until
+from tests.support.servers import Port
+
+
+def run(directory: Path, scenario: Callable[[Server, Server, Server], Awaitable[None]], heartbeat_ms: int = 50) -> None:
+    """Run a scenario, which gets the leader first."""
+
+    async def main(urls: list[str]) -> None:
+        shared = [
+            *("--unsafe-no-fsync", f"--heartbeat-interval={heartbeat_ms}", "--election-timeout=50000"),
+            *(f"--{name}-client-urls=http://127.0.0.1:0" for name in ("listen", "advertise")),
+            "--initial-cluster=" + ",".join(f"m{number}={url}" for number, url in enumerate(urls)),
+        ]
+        servers = []
+        for number, url in enumerate(urls):
+            own = [f"--{name}-peer-urls={url}" for name in ("listen", "initial-advertise")]
+            words = [*shared, *own, f"--name=m{number}", f"--data-dir={directory}/{number}"]
+            servers.append(Server(flags.build(flags.split(words)[0])))
+        starting = asyncio.gather(*(server.start() for server in servers))
+        try:
+            await until(lambda: all(server._peers for server in servers))
+            ids = [server.member.identity.member_id for server in servers]
+            await until(lambda: all(server.member.network.connected(other) for server in servers for other in ids))
+            servers[0].member.network._raft.campaign()
+            servers[0].member.replica.step(())
+            await asyncio.wait_for(starting, 30)
+            await asyncio.wait_for(scenario(*servers), 40)
+        finally:
+            for server in servers:
+                server.member.replica.fail_pending()
+            with patch("coord.server.member.network.Network.resign"):
+                await asyncio.gather(*(server.stop() for server in servers))
+
+    with ExitStack() as stack:
+        asyncio.run(main([f"http://127.0.0.1:{stack.enter_context(closing(Port())).number}" for _ in range(3)]))
+
+
+async def put(server: Server) -> None:
+    await server.member.replica.propose(put=pb.PutRequest(key=b"k"))
+
+
+async def crash(server: Server) -> None:
+    """Close what the kernel closes when a process dies."""
+    assert server._peers is not None
+    await asyncio.gather(server.member.network.stop(), server._peers.stop(0))
+
+
+# --- Failover
+
+
+def test_a_dead_leader_is_replaced_before_the_election_timeout(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        await crash(leader)
+        await put(follower)
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("fault", ["one link", "port of the leader", "silent leader"])
+def test_a_living_leader_keeps_its_term(tmp_path: Path, fault: str) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        term, leader_id = leader.member.replica.term, leader.member.identity.member_id
+        for _ in range(3):
+            if fault == "port of the leader":  # as after it moved: it still reaches the others
+                leader.member.network._timer.stop()
+                follower.member.network._peer_refused(leader_id)
+                other.member.network._peer_refused(leader_id)
+            elif fault == "silent leader":  # it closes its connections, but its port accepts new ones
+                await leader.member.network.stop()
+                assert leader._peers is not None
+                for connection in tuple(leader._peers._connections):
+                    connection.transport.abort()
+            else:
+                leader.member.network._peers.set_members(
+                    {other.member.identity.member_id: other.config.listen_peer_urls}
+                )
+                await until(lambda: leader_id not in follower.member.network.senders)
+                follower.member.network._peer_refused(leader_id)
+            await asyncio.sleep(0.1)
+            if fault == "one link":
+                leader.member.network._update_members()
+                await put(leader)
+                await until(lambda: follower.member.replica.leader == leader_id)
+        assert [each.member.replica.term for each in (leader, follower, other)] == [term] * 3
+
+    run(tmp_path, scenario, heartbeat_ms=20)
+
+
+# --- Renewals
+
+
+@asynccontextmanager
+async def renewing(server: Server, leases: Sequence[int]) -> AsyncIterator[asyncio.Task[list[tuple[int, int]]]]:
+    """Renew leases on one stream; gives a task for the ids and TTLs of the responses."""
+
+    async def responses(call: Any) -> list[tuple[int, int]]:
+        return [(each.ID, each.TTL) async for each in call]
+
+    async with grpc.aio.insecure_channel(server.urls[0].removeprefix("http://")) as channel:
+        call = channel.stream_stream(methods.LEASE_KEEP_ALIVE.path, None, pb.LeaseKeepAliveResponse.FromString)
+        yield asyncio.create_task(responses(call(pb.LeaseKeepAliveRequest(ID=n).SerializeToString() for n in leases)))
+
+
+async def grant(leader: Server, *leases: int) -> None:
+    for lease in leases:
+        await leader.member.replica.propose(lease_grant=pb.LeaseGrantRequest(ID=lease, TTL=1000 + lease))
+
+
+def test_a_follower_forwards_the_renewals_of_all_streams_together(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        await grant(leader, 1, 2)
+        peers, forwarded, released = follower.member.network._peers, list[int](), asyncio.Event()
+        call = peers.call
+
+        async def held(member: int, method: Any, request: Any, seconds: float) -> Any:
+            if method is links.LEASE_RENEW:
+                forwarded.append(len(request.leases))
+                await released.wait()
+            return await call(member, method, request, seconds)
+
+        with patch.object(peers, "call", held):
+            async with renewing(follower, [1, 9, 2] * 100) as first, renewing(follower, [2, 1] * 100) as second:
+                assert follower._grpc is not None
+                connections: Any = follower._grpc._connections
+                await until(lambda: sum(each.complete for one in connections for each in one.streams.values()) == 2)
+                released.set()
+                assert await first == [(1, 1001), (9, 0), (2, 1002)] * 100
+                assert await second == [(2, 1002), (1, 1001)] * 100
+        assert len(forwarded) <= 5
+
+    run(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("through", [0, 1], ids=["leader", "follower"])
+def test_only_leases_that_an_unapplied_entry_changes_wait_for_it(tmp_path: Path, through: int) -> None:
+    async def scenario(*servers: Server) -> None:
+        leader, replica = servers[0].member.replica, servers[2].member.replica
+        await grant(servers[0], 1, 2)
+        leader._apply_scheduled = True  # as during a long entry
+        await replica.propose(lease_revoke=pb.LeaseRevokeRequest(ID=1))
+        await replica.propose(lease_grant=pb.LeaseGrantRequest(ID=3, TTL=1003))
+        async with renewing(servers[through], [1]) as revoked, renewing(servers[through], [3]) as granted:
+            for _ in range(3):
+                async with renewing(servers[through], [2]) as unchanged:
+                    assert await unchanged == [(2, 1002)]
+            assert 1 in leader.state.lessor
+            leader._apply_scheduled = False
+            assert (await revoked, await granted) == ([(1, 0)], [(3, 1003)])
+
+    run(tmp_path, scenario)
+
+
+def test_a_leader_that_is_cut_off_renews_nothing_and_holds_up_no_follower(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        await grant(leader, 1)
+        await until(lambda: other.member.replica.applied == leader.member.replica.applied)
+        leader.member.replica.send = lambda messages: None
+        with patch.object(leader.member.network, "receive"):
+            async with renewing(follower, [1]) as renewal:
+                await until(lambda: leader.member.replica.pending_count or renewal.done())
+                assert not renewal.done()
+                ids = other.member.identity.member_id, leader.member.identity.member_id
+                other.member.replica.step([Message(Kind.TIMEOUT_NOW, *ids, leader.member.replica.term)])
+                assert await renewal == [(1, 1001)]
+
+    run(tmp_path, scenario)
+
+
+# --- Messages that are saved
+
+
+@pytest.mark.parametrize(("operation", "messages"), [("put", {Kind.APP: 20}), ("read", {Kind.HEARTBEAT: 10})])
+def test_messages_of_the_leader_for_ten_operations(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, operation: str, messages: dict[Kind, int]
+) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        await put(leader)
+        network, replica = leader.member.network, leader.member.replica
+        network._timer.stop()
+        await until(lambda: follower.member.replica.applied == other.member.replica.applied == replica.applied)
+        await asyncio.sleep(0.05)
+        network._outbox._active_until.clear()
+        monkeypatch.setattr(outbox, "DELAY_SECONDS", 1000)
+        with patch.object(network._peers, "send", wraps=network._peers.send) as send:
+            for _ in range(10):
+                await (put(leader) if operation == "put" else replica.read_barrier() or put(leader))
+        assert Counter(message.kind for call in send.call_args_list for message in call.args[0]) == messages
+        await put(follower)  # its clients do not wait for the delay
+
+    run(tmp_path, scenario)
+
+
+def test_delayed_messages_are_sent_in_the_end(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        network, replica = leader.member.network, leader.member.replica
+        network._timer.stop()
+        [fastest] = network._raft.fastest_quorum()
+        dead, living = sorted((follower, other), key=lambda each: each.member.identity.member_id != fastest)
+        await crash(dead)
+        barrier = replica.read_barrier()
+        assert barrier is not None
+        await barrier
+        network._outbox._active_until.clear()
+        await put(leader)
+        await until(lambda: living.member.replica.applied == replica.applied)
+
+    run(tmp_path, scenario)
