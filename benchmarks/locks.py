@@ -18,8 +18,9 @@ from benchmarks import places
 from benchmarks.report import Line, alternate, ratios
 from coord._client import calls
 from coord._core.keys import prefix_end
+from coord._core.ops import Join
 from coord._wire import rpc_pb2
-from coord.ops import Delete, Join
+from coord.ops import Delete
 
 NAME = "lock"
 CYCLES = 50

@@ -16,10 +16,11 @@
 
 from __future__ import annotations
 
-import atexit as _atexit
-import os as _os
-from collections.abc import Callable as _Callable
 from typing import TYPE_CHECKING
+
+# Imported eagerly to register coord's fork and exit hooks before those of the application, which may use coord.
+from coord._core import fork as _fork  # noqa: F401  # pyright: ignore[reportUnusedImport]
+from coord._core import shutdown as _shutdown  # noqa: F401  # pyright: ignore[reportUnusedImport]
 
 # Names are imported on first use. After a change of these imports, run `python -m tools.generate`.
 if TYPE_CHECKING:
@@ -63,10 +64,10 @@ if TYPE_CHECKING:
         unique,
     )
     from coord._client._blocking.client import Client
-    from coord._client._blocking.watch.watch import Watch
-    from coord._client.connection.address import Tls
-    from coord._client.default.blocking import configure, connect, default_client, use_as_default
-    from coord._client.keepalive.session import Session
+    from coord._client._blocking.watch import Watch
+    from coord._client.address import Tls
+    from coord._client.default_client.blocking import configure, connect, default_client, use_as_default
+    from coord._client.leases.renewal import Session
     from coord._core.model import (
         DEFAULT,
         ConnectionState,
@@ -77,6 +78,7 @@ if TYPE_CHECKING:
         WatchBatch,
         WatchEvent,
     )
+    from coord._core.shutdown import shutdown
     from coord._core.signals import exit_on_sigterm
     from coord.errors import (
         AlreadyDone,
@@ -303,6 +305,7 @@ if TYPE_CHECKING:
         "sequence",
         "service",
         "serving",
+        "shutdown",
         "stm",
         "synchronized",
         "topic",
@@ -318,17 +321,3 @@ else:
 
     def __dir__() -> list[str]:
         return sorted({*globals(), *__getattr__("__all__")})
-
-
-# Registered now, not on first use, because order matters: the program's own exit handlers and fork hooks may use coord.
-_exit_handlers: list[_Callable[[], None]] = []
-_child_hooks: list[_Callable[[], None]] = []
-
-
-def _run_hooks(hooks: list[_Callable[[], None]]) -> None:
-    for hook in hooks:
-        hook()
-
-
-_atexit.register(_run_hooks, _exit_handlers)
-_os.register_at_fork(after_in_child=lambda: _run_hooks(_child_hooks))

@@ -42,12 +42,12 @@ if TYPE_CHECKING:
         topic,
         unique,
     )
+    from coord._client.address import Tls
     from coord._client.client import AsyncClient as Client
-    from coord._client.connection.address import Tls
-    from coord._client.default.aio import connect, default_client, use_as_default
-    from coord._client.default.blocking import configure
-    from coord._client.keepalive.session import Session
-    from coord._client.watch.watch import AsyncWatch as Watch
+    from coord._client.default_client.aio import connect, default_client, use_as_default
+    from coord._client.default_client.blocking import configure
+    from coord._client.leases.renewal import Session
+    from coord._client.watch import AsyncWatch as Watch
     from coord._core.model import (
         DEFAULT,
         ConnectionState,
@@ -58,6 +58,7 @@ if TYPE_CHECKING:
         WatchBatch,
         WatchEvent,
     )
+    from coord._core.shutdown import shutdown
     from coord._core.signals import exit_on_sigterm
     from coord.errors import (
         AlreadyDone,
@@ -295,6 +296,7 @@ if TYPE_CHECKING:
         "sequence",
         "service",
         "serving",
+        "shutdown",
         "stm",
         "synchronized",
         "topic",

@@ -37,11 +37,9 @@ gRPC statuses are translated to these errors in `coord._wire.status` and nowhere
 from __future__ import annotations
 
 import queue
-import sys
 import threading
-import warnings
 from collections.abc import Sequence
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar
 
 
 class CoordError(Exception):
@@ -132,10 +130,6 @@ class Unavailable(RequestError):
     retryable = True
 
 
-class NoLeader(Unavailable):
-    """The cluster has no leader at present. The request did not take effect and can be repeated."""
-
-
 class CallTimeout(RequestError, TimeoutError):
     """The call was not finished before its timeout. It did not take effect and can be repeated.
 
@@ -198,10 +192,6 @@ class Compacted(RequestRefused):
     compact_revision: int = 0
 
 
-class FutureRevision(RequestRefused):
-    """The requested revision does not exist yet."""
-
-
 class LeaseNotFound(RequestRefused):
     """The lease does not exist, or has expired. Grant a new one.
 
@@ -210,10 +200,6 @@ class LeaseNotFound(RequestRefused):
     """
 
     lease: int = 0
-
-
-class LeaseExists(RequestRefused):
-    """A lease with the requested id exists already. Use another id, or let the server choose one."""
 
 
 class SpaceExceeded(RequestRefused):
@@ -528,39 +514,5 @@ class CheckFailed(CoordError):
     """A health check returned False or did not finish in time. This error is reported, not raised."""
 
 
-class WatchLost(CoordError):
-    """A watch cannot continue. The reason is in ``__cause__``.
-
-    Attributes:
-        text: Reason given by the server.
-    """
-
-    text: str = ""
-
-
-class ServerBug(RequestError):
-    """The server sent a response that violates the protocol."""
-
-
 class LocalServerNotice(UserWarning):
     """Issued once per process when the local server is used because no endpoint is configured."""
-
-
-TRANSIENT: Final = (Unavailable, CallTimeout, OutcomeUnknown)
-"""For ``except``: The servers cannot be reached, have no leader, or did not answer in time."""
-
-RECOVERABLE: Final = (SpaceExceeded, HistoryLost, LeaseLost)
-"""For ``except`` in background programs, which try again: an operator can remove the cause of these errors."""
-
-
-_PACKAGE: Final = __file__.rpartition("/")[0]
-
-
-def warn_caller(text: str, category: type[Warning]) -> None:
-    """Issue a warning for the line of the user's program that called coord. Exact from Python 3.12 on."""
-    if sys.version_info >= (3, 12):
-        recipes = sys.modules.get("coord.recipes")  # outside of the package in a checkout
-        skipped = (_PACKAGE, *(recipes.__path__ if recipes is not None else ()))
-        warnings.warn(text, category, skip_file_prefixes=skipped)
-    else:
-        warnings.warn(text, category, stacklevel=3)

@@ -7,7 +7,16 @@ from collections.abc import Callable
 from typing import TypeVar
 
 import coord
-from coord.errors import RECOVERABLE, TRANSIENT, CoordError, NotOwner
+from coord.errors import (
+    CallTimeout,
+    CoordError,
+    HistoryLost,
+    LeaseLost,
+    NotOwner,
+    OutcomeUnknown,
+    SpaceExceeded,
+    Unavailable,
+)
 
 logger = logging.getLogger("coord.background")
 T = TypeVar("T")
@@ -21,7 +30,7 @@ def retry_while_leading(leader: coord.Leadership, request: Callable[[], T]) -> T
     while not leader.lost:
         try:
             return request()
-        except (*TRANSIENT, *RECOVERABLE, NotOwner) as error:
+        except (Unavailable, CallTimeout, OutcomeUnknown, SpaceExceeded, HistoryLost, LeaseLost, NotOwner) as error:
             if type(error) is not logged:
                 logged = type(error)
                 logger.warning("the leader of %r cannot start work: %s", leader.name, error)

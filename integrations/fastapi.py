@@ -15,7 +15,7 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar, cast
 
 from coord import aio
-from coord._client.default.aio import application_client
+from coord._client.default_client.aio import application_client
 from coord._core.callables import is_async
 from coord._core.waiting import async_in_thread
 from coord.errors import CoordError, LockTimeout, UsageError

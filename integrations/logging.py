@@ -16,7 +16,7 @@ from typing import Any, Final
 import coord
 from coord.events import Acquired, AnyEvent, Lost, Released
 
-_Ownership = tuple[str, str, int]  # kind, name and fencing token
+_Ownership = tuple[int, str, str, int]  # pid (a forked child holds nothing), kind, name and fencing token
 
 _held: Final[list[_Ownership]] = []
 """What this process holds. A re-entrant lock is there several times."""
@@ -27,7 +27,7 @@ _acquired: Final[ContextVar[tuple[_Ownership, ...]]] = ContextVar("coord_acquire
 
 def held() -> dict[str, int]:
     """What the calling thread or task holds: fencing tokens by name."""
-    return {name: fence for kind, name, fence in _acquired.get() if (kind, name, fence) in _held}
+    return {name: fence for _, kind, name, fence in _acquired.get() if (os.getpid(), kind, name, fence) in _held}
 
 
 class HeldFilter(logging.Filter):
@@ -48,13 +48,12 @@ def add_held(logger: object, method_name: str, event_dict: MutableMapping[str, A
 
 def _follow(event: AnyEvent) -> None:
     if isinstance(event, Acquired):
-        ownership = (event.kind, event.name, event.fence)
+        ownership = (os.getpid(), event.kind, event.name, event.fence)
         _held.append(ownership)
         _acquired.set((*(each for each in _acquired.get() if each in _held), ownership))
     elif isinstance(event, Released | Lost):
         with suppress(ValueError):  # acquired by the parent process
-            _held.remove((event.kind, event.name, event.fence))
+            _held.remove((os.getpid(), event.kind, event.name, event.fence))
 
 
 coord.add_listener(_follow)
-os.register_at_fork(after_in_child=_held.clear)  # a forked child holds nothing

@@ -36,7 +36,7 @@ def instrument(
         meter_provider: Where the metrics go; None for the global provider.
     """
     # Exit handlers run in reverse order: revoke the leases before the provider shuts down, so that this is traced.
-    atexit.register(coord._run_hooks, coord._exit_handlers)
+    atexit.register(coord.shutdown)
     global _remove
     if _remove is None:
         tracer = trace.get_tracer("coord", tracer_provider=tracer_provider)

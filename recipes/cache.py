@@ -20,9 +20,10 @@ from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
 from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT, KeyValue, WatchEvent
+from coord._core.ops import span
 from coord._core.waiting import AsyncMailbox
 from coord.errors import CacheFull, CallTimeout, UsageError
-from coord.ops import Get, Order, Target, span
+from coord.ops import Get, Order, Target
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.live_view import AsyncLiveView, RangeFollower
 from coord.recipes._base.retry import Retrier

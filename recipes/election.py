@@ -19,17 +19,16 @@ from functools import partial, wraps
 from types import MethodType
 from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
-from coord import events
+from coord._core import events
 from coord._core.backend import Backend, Session, Ticket, Watching, WatchTarget
 from coord._core.callables import async_call, async_check_callback, parameters
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, waits
+from coord._core.error_groups import RECOVERABLE, TRANSIENT
 from coord._core.keys import as_text, prefix_end, to_bytes
 from coord._core.model import DEFAULT, Default, EventKind, KeyValue, LeaseState, TxnResult, WatchEvent
 from coord._core.signals import exit_on_sigterm
 from coord.errors import (
-    RECOVERABLE,
-    TRANSIENT,
     CallTimeout,
     Compacted,
     CoordError,
@@ -836,7 +835,7 @@ class AsyncElection(Contended):
             while True:
                 for leader in await run_async(observer.next(None)):
                     if events.listeners:
-                        events.tell(events.LeaderChanged(self.name, 0 if leader is None else leader.term))
+                        events.emit(events.LeaderChanged(self.name, 0 if leader is None else leader.term))
                     yield leader
 
     # --- working as the leader

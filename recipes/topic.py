@@ -27,10 +27,10 @@ from typing import Final, Self
 from coord._core.backend import Backend, Watching, WatchTarget
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, seconds, waits
+from coord._core.error_groups import TRANSIENT
 from coord._core.keys import prefix_end, to_bytes
 from coord._core.model import DEFAULT, Default, KeyValue
 from coord.errors import (
-    TRANSIENT,
     CallTimeout,
     ClosedError,
     Compacted,

@@ -118,7 +118,9 @@ def fresh_server(server_kind: str) -> Iterator[Callable[..., ServerProcess]]:
 def _forget_default_client() -> Iterator[None]:
     """Keep the settings of one test from the next, and from the processes that it starts."""
     yield
-    if (sync := sys.modules.get("coord._client.default.blocking")) and (sync._default is not None or sync.configured):
+    if (sync := sys.modules.get("coord._client.default_client.blocking")) and (
+        sync._default is not None or sync.configured
+    ):
         if sync._default is not None:
             sync._default.close()
         vars(sync)["_default"] = None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from coord._client.default.blocking import default, default_or_later
+from coord._client.default_client.blocking import default, default_or_later
 from coord._core.model import DEFAULT
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from coord._client.calls import Call
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
+from coord._core.ops import span
 from coord._wire import methods, users
-from coord.ops import span
 
 if TYPE_CHECKING:
     from coord._client.client import AsyncClient

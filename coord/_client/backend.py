@@ -18,29 +18,22 @@ from coord._client import calls
 from coord._client._blocking.connection.connection import Connection
 from coord._client.calls import Call
 from coord._client.connection.connection import AsyncConnection
-from coord._client.keepalive.declarations import Declaration, Stage
-from coord._client.keepalive.keeper import Keeper, Ledger, Outcome, Ticket
-from coord._client.keepalive.session import Session
-from coord._client.keepalive.thread import CLOSE_SECONDS, KeeperThread, Revive
-from coord._client.watch.machine import Inbox, WatchSpec, batch_size
-from coord._client.watch.stream import AsyncHub, BlockingHub
+from coord._client.leases.declarations import Declaration, Stage
+from coord._client.leases.keeper import Keeper, Ledger, Outcome, Ticket
+from coord._client.leases.renewal import Session
+from coord._client.leases.thread import CLOSE_SECONDS, KeeperThread, Revive
+from coord._client.watch_stream.hub import AsyncHub, BlockingHub
+from coord._client.watch_stream.machine import Inbox, WatchSpec, batch_size
 from coord._core import clock
 from coord._core.backend import Session as AnySession
 from coord._core.backend import WatchTarget
+from coord._core.error_groups import TRANSIENT
 from coord._core.model import Joined, LeaseInfo, RangeResult, TxnResult, WatchBatch
+from coord._core.ops import Join
 from coord._core.waiting import AsyncMailbox, Listen, Mailbox, OneShotEvent, Post, shielded
-from coord.errors import (
-    TRANSIENT,
-    CallTimeout,
-    ClosedError,
-    CoordError,
-    HistoryLost,
-    LeaseNotFound,
-    OutcomeUnknown,
-    Unavailable,
-    warn_caller,
-)
-from coord.ops import Get, Join, Txn
+from coord._core.warn import warn_caller
+from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost, LeaseNotFound, OutcomeUnknown, Unavailable
+from coord.ops import Get, Txn
 
 T = TypeVar("T")
 

@@ -1,8 +1,7 @@
-"""Background programs of a client, such as one that follows a configuration or campaigns in an election.
+"""Background tasks of a client, such as following a configuration or campaigning in an election.
 
-A program is a coroutine function that takes a backend: ``async def follow(backend): …``. A blocking client runs each in
-a thread (`Handle`, `Programs`), an asyncio client in a task (`AsyncHandle`, `AsyncPrograms`). Closing the client stops
-them. If a program fails, its handle has the error, and the error is logged.
+A task is a coroutine function that takes a backend. A blocking client runs each one in a thread, an asyncio client in
+an `asyncio.Task`. Closing the client stops them. A failure is logged and stored on the task.
 """
 
 from __future__ import annotations
@@ -11,20 +10,20 @@ import asyncio
 import contextlib
 import inspect
 import logging
-import sys
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from coord._client import fork
 from coord._client.backend import BackendBase, BlockingBackend
 from coord._client.connection.history import HealthMonitor
-from coord._client.keepalive.thread import before_exit
+from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.model import Health
+from coord._core.shutdown import ExitStage, at_exit, is_exiting
 from coord._core.waiting import OneShotEvent, join
 from coord.errors import CallTimeout, ClosedError, ForkedError
 
@@ -34,10 +33,10 @@ logger = logging.getLogger("coord.background")
 STOP_SECONDS: Final = 2.0
 """Time that programs have for their cleanup when they are stopped or the client is closed."""
 
-Program = Callable[[Backend], Coroutine[Any, Any, None]]
+TaskFunction = Callable[[Backend], Coroutine[Any, Any, None]]
 
 
-class Handle:
+class BackgroundTask:
     """A background program of a blocking client. It starts at once, in a thread.
 
     Args:
@@ -52,7 +51,7 @@ class Handle:
 
     outlasts_close = False
 
-    def __init__(self, backend: BlockingBackend, program: Program, name: str) -> None:
+    def __init__(self, backend: BlockingBackend, program: TaskFunction, name: str) -> None:
         self.name = name
         self._stop = OneShotEvent()
         self._error: BaseException | None = None
@@ -103,7 +102,7 @@ class Handle:
         if self._error is not None:
             raise self._error
 
-    def _run(self, program: Program, backend: Backend) -> None:
+    def _run(self, program: TaskFunction, backend: Backend) -> None:
         try:
             run_blocking(program(backend))
         except ClosedError as error:
@@ -117,7 +116,7 @@ class Handle:
         _log_failure(self.name, error)
 
 
-class Programs:
+class BackgroundTasks:
     """The background programs of one blocking client.
 
     There is no lock, since a signal handler that closes the client may interrupt the thread that starts a program.
@@ -125,11 +124,11 @@ class Programs:
 
     def __init__(self, backend: BlockingBackend) -> None:
         self._backend = backend
-        self._handles: dict[Handle, None] = {}
+        self._handles: dict[BackgroundTask, None] = {}
         self._closed = False
-        before_exit[self] = Programs._finish_work
+        _groups.add(self)
 
-    def start(self, program: Program, *, name: str) -> Handle:
+    def start(self, program: TaskFunction, *, name: str) -> BackgroundTask:
         """Run `program` in a thread until it ends, is stopped, or the client is closed.
 
         Raises:
@@ -137,11 +136,11 @@ class Programs:
         """
         if self._closed:
             raise ClosedError("the client was closed")
-        handle = Handle(self._backend, program, name)
+        handle = BackgroundTask(self._backend, program, name)
         self._add(handle)
         return handle
 
-    def _add(self, handle: Handle) -> None:
+    def _add(self, handle: BackgroundTask) -> None:
         for each in tuple(self._handles):
             if not each.running:
                 self._handles.pop(each, None)
@@ -158,7 +157,7 @@ class Programs:
         deadline = time.monotonic() + STOP_SECONDS
         for handle in handles:
             ended = handle.stop(timeout=max(0.0, deadline - time.monotonic()))
-            if not ended and handle._thread is not threading.current_thread() and not _process_is_exiting():
+            if not ended and handle._thread is not threading.current_thread() and not is_exiting():
                 _log_overdue(handle)
         self._finish_work(deadline)
 
@@ -170,13 +169,24 @@ class Programs:
             handle.end()
         for handle in handles:
             if not handle.stop(timeout=max(0.0, deadline - time.monotonic())):
-                if _process_is_exiting():
+                if is_exiting():
                     _log_overdue(handle)  # otherwise `close` has logged it
                 self._backend.end_waits()
                 handle.stop(timeout=None)
 
 
-class AsyncHandle:
+_groups: Final[weakref.WeakSet[BackgroundTasks]] = weakref.WeakSet()
+
+
+def _finish_at_exit() -> None:
+    for group in list(_groups):
+        group._finish_work()
+
+
+at_exit(ExitStage.FINISH_TASKS, _finish_at_exit)
+
+
+class AsyncBackgroundTask:
     """A background program of an asyncio client. It starts at once, in a task.
 
     Args:
@@ -185,12 +195,12 @@ class AsyncHandle:
         name: For the log and the name of the task.
 
     Attributes:
-        outlasts_close: As in `Handle`.
+        outlasts_close: As in `BackgroundTask`.
     """
 
     outlasts_close = False
 
-    def __init__(self, backend: Backend, program: Program, name: str) -> None:
+    def __init__(self, backend: Backend, program: TaskFunction, name: str) -> None:
         self.name = name
         self._backend = backend
         self._error: BaseException | None = None
@@ -246,7 +256,7 @@ class AsyncHandle:
         self._stopping = True
         self._task.cancel()
 
-    async def _run(self, program: Program, backend: Backend) -> None:
+    async def _run(self, program: TaskFunction, backend: Backend) -> None:
         try:
             await program(backend)
         except asyncio.CancelledError:
@@ -264,15 +274,15 @@ class AsyncHandle:
         _log_failure(self.name, error)
 
 
-class AsyncPrograms:
+class AsyncBackgroundTasks:
     """The background programs of one asyncio client."""
 
     def __init__(self, backend: BackendBase) -> None:
         self._backend = backend
-        self._handles: list[AsyncHandle] = []
+        self._handles: list[AsyncBackgroundTask] = []
         self._closed = False
 
-    def start(self, program: Program, *, name: str) -> AsyncHandle:
+    def start(self, program: TaskFunction, *, name: str) -> AsyncBackgroundTask:
         """Run `program` in a task until it ends, is stopped, or the client is closed.
 
         Raises:
@@ -281,7 +291,7 @@ class AsyncPrograms:
         if self._closed:
             raise ClosedError("the client was closed")
         self._handles = [each for each in self._handles if each.running]
-        handle = AsyncHandle(self._backend, program, name)
+        handle = AsyncBackgroundTask(self._backend, program, name)
         self._handles.append(handle)
         return handle
 
@@ -305,12 +315,12 @@ class AsyncPrograms:
                 await asyncio.wait([handle._task])
 
 
-def _log_overdue(handle: Handle | AsyncHandle) -> None:
+def _log_overdue(handle: BackgroundTask | AsyncBackgroundTask) -> None:
     consequence = "; waiting for it" if handle.outlasts_close else ""
     logger.warning("the background program %r has not ended in time%s", handle.name, consequence)
 
 
-def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]) -> Program:
+def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]) -> TaskFunction:
     """A program that calls `callback` with each new state of the connection, in order."""
     events: deque[Health] = deque()
     remove = monitor.listen(lambda: events.append(monitor.health))
@@ -338,20 +348,10 @@ def _is_closed(backend: Backend) -> bool:
 
 
 def _log_failure(name: str, error: BaseException) -> None:
-    if isinstance(error, ClosedError) and _process_is_exiting():
+    if isinstance(error, ClosedError) and is_exiting():
         logger.info("the background program %r ended with the process: %s", name, error)
     else:
         logger.error("the background program %r failed", name, exc_info=error)
-
-
-def _process_is_exiting() -> bool:
-    """Whether the exit handlers of the interpreter, or of a child of multiprocessing, are running.
-
-    They revoke the leases before the default client is closed, which ends programs with ClosedError. If that were
-    logged as an error, every script with a periodic job would end with a traceback.
-    """
-    util = sys.modules.get("multiprocessing.util")  # not imported here, since most programs do not need it
-    return not threading.main_thread().is_alive() or (util is not None and util.is_exiting())
 
 
 def _check_process(generation: int) -> None:

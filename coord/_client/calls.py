@@ -11,23 +11,24 @@ from typing import Any, Generic, NamedTuple, TypeVar, overload
 
 from coord._core.model import (
     Alarm,
+    ClusterMember,
     DeleteResult,
     Joined,
     KeyspaceHash,
     KeyValue,
     LeaseGrant,
     LeaseInfo,
-    Member,
     PutResult,
     RangeResult,
     ServerStatus,
     TxnResult,
 )
+from coord._core.ops import Join
 from coord._wire import convert, methods
 from coord._wire.methods import Method
 from coord._wire.statuses import LEASE_NOT_FOUND
 from coord.errors import CallTimeout, Compacted, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable, UsageError
-from coord.ops import Delete, Get, Join, Op, Put, Txn
+from coord.ops import Delete, Get, Op, Put, Txn
 
 T = TypeVar("T")
 
@@ -191,22 +192,22 @@ def status(endpoint: str) -> Call[ServerStatus]:
     return Call(methods.STATUS, convert.status_request(), partial(convert.server_status, endpoint=endpoint))
 
 
-def members(*, linearizable: bool) -> Call[tuple[Member, ...]]:
+def members(*, linearizable: bool) -> Call[tuple[ClusterMember, ...]]:
     """The members of the cluster."""
     return Call(methods.MEMBER_LIST, convert.members_request(linearizable), convert.members)
 
 
-def add_member(peer_urls: Sequence[str], *, learner: bool) -> Call[Member]:
+def add_member(peer_urls: Sequence[str], *, learner: bool) -> Call[ClusterMember]:
     """Add a member."""
     return Call(methods.MEMBER_ADD, convert.member_add_request(peer_urls, learner), _added, write=True)
 
 
-def remove_member(member_id: int) -> Call[tuple[Member, ...]]:
+def remove_member(member_id: int) -> Call[tuple[ClusterMember, ...]]:
     """Remove a member."""
     return Call(methods.MEMBER_REMOVE, convert.member_remove_request(member_id), convert.members, write=True)
 
 
-def promote_member(member_id: int) -> Call[tuple[Member, ...]]:
+def promote_member(member_id: int) -> Call[tuple[ClusterMember, ...]]:
     """Make a learner a voting member."""
     return Call(methods.MEMBER_PROMOTE, convert.member_promote_request(member_id), convert.members, write=True)
 
@@ -244,7 +245,7 @@ def _deleted_together(response: Any) -> int:
     return sum(each.response_delete_range.deleted for each in response.responses)
 
 
-def _added(response: Any) -> Member:
+def _added(response: Any) -> ClusterMember:
     return convert.member(response.member)
 
 

@@ -15,22 +15,21 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from coord import ops
-from coord._client import calls
-from coord._client import server_address as connection_url
+from coord._client import address, calls, server_address
+from coord._client.address import Credentials, Endpoint, Password, Tls
 from coord._client.auth import AsyncAuth
 from coord._client.backend import AsyncBackend
-from coord._client.background import AsyncHandle, AsyncPrograms, Program, health_listener
+from coord._client.background import AsyncBackgroundTask, AsyncBackgroundTasks, TaskFunction, health_listener
 from coord._client.calls import Call
-from coord._client.connection import address, retry
-from coord._client.connection.address import Credentials, Endpoint, Password, Tls
+from coord._client.connection import retry
 from coord._client.connection.connection import AsyncConnection
 from coord._client.connection.endpoints import Core, Settings
 from coord._client.connection.history import History
 from coord._client.connection.probe import start_probe
-from coord._client.keepalive.session import Session
-from coord._client.leases import AsyncLeases, whole_seconds
+from coord._client.leases.api import AsyncLeases, whole_seconds
+from coord._client.leases.renewal import Session
 from coord._client.maintenance import AsyncMaintenance
-from coord._client.watch.watch import AsyncWatch, OnCompacted, watch_spec
+from coord._client.watch import AsyncWatch, OnCompacted, watch_spec
 from coord._core.builder import TxnBuilder
 from coord._core.clock import now
 from coord._core.coroutines import run_async
@@ -38,20 +37,21 @@ from coord._core.durations import CALL_SECONDS, Timeout, timeout_seconds
 from coord._core.keys import to_bytes
 from coord._core.model import (
     DEFAULT,
+    ClusterMember,
     DeleteResult,
     Health,
     KeyValue,
-    Member,
     PutResult,
     RangeResult,
     ServerStatus,
     TxnResult,
 )
+from coord._core.ops import span
 from coord._core.waiting import async_in_thread
 from coord._wire import methods
 from coord._wire.methods import Method
-from coord.errors import CoordError, NoLeader, UsageError
-from coord.ops import Get, Order, Target, span
+from coord.errors import CoordError, Unavailable, UsageError
+from coord.ops import Get, Order, Target
 from coord.recipes._methods import AsyncRecipes
 
 T = TypeVar("T")
@@ -69,7 +69,7 @@ class ClientBase:
     """Shared by `AsyncClient` and `Client`: arguments and state."""
 
     _core: Core
-    _place: connection_url.ServerAddress
+    _place: server_address.ServerAddress
     _probe: threading.Thread | None = None
 
     def __init__(self, *, namespace: str | bytes, timeout: Timeout) -> None:
@@ -153,13 +153,13 @@ class ClientBase:
         parsed = address.parse(url).endpoints[0]
         return next((known for known in self._core.endpoints if known.address == parsed.address), parsed)
 
-    def _leader_among(self, status: ServerStatus, members: Sequence[Member]) -> Endpoint:
+    def _leader_among(self, status: ServerStatus, members: Sequence[ClusterMember]) -> Endpoint:
         if status.leader and status.leader == status.header.member_id:
             return self.endpoint(status.endpoint)
         for member in members:
             if member.id == status.leader and member.client_urls:
                 return address.parse(member.client_urls[0]).endpoints[0]
-        raise NoLeader("the cluster has no leader, or no member publishes its address", endpoint=status.endpoint)
+        raise Unavailable("the cluster has no leader, or no member publishes its address", endpoint=status.endpoint)
 
 
 class AsyncClient(ClientBase, AsyncRecipes):
@@ -190,7 +190,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
     """
 
     _created_backend: AsyncBackend | None = None
-    _programs: AsyncPrograms | None = None
+    _tasks: AsyncBackgroundTasks | None = None
 
     def __init__(
         self,
@@ -203,9 +203,9 @@ class AsyncClient(ClientBase, AsyncRecipes):
         tls: Tls | None = None,
     ) -> None:
         if namespace is None:
-            namespace = connection_url.namespace_from_environment() if url is None else b""
+            namespace = server_address.namespace_from_environment() if url is None else b""
         super().__init__(namespace=namespace, timeout=timeout)
-        self._place = connection_url.find(url)
+        self._place = server_address.find(url)
         try:
             settings = connection_settings(self._place.url, user, password, tls, self._place.use_variables)
             revive = self._place.async_revive if self._place.local is not None else None
@@ -231,8 +231,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
         `every` or `run_while_leader` is awaited without a limit. Closing again is harmless.
         """
         try:
-            if self._programs is not None:
-                await self._programs.close()
+            if self._tasks is not None:
+                await self._tasks.close()
         finally:
             try:
                 await self._ensure_backend().close()
@@ -258,7 +258,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         With `serializable` one member answers from its own state, which may be old, without asking the leader.
 
         Raises:
-            Compacted, FutureRevision: If `revision` cannot be read.
+            Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         wanted = ops.get(key, revision=revision, serializable=serializable)
@@ -283,7 +283,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Read several keys at one revision.
 
         Raises:
-            Compacted, FutureRevision: If `revision` cannot be read.
+            Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         wanted = ops.get(
@@ -305,7 +305,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Like `range`, for a request that was made with `coord.ops`, which has all filters of etcd.
 
         Raises:
-            Compacted, FutureRevision: If `revision` cannot be read.
+            Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         return await self.run(calls.fetch(request, self._namespace), timeout)
@@ -398,7 +398,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Discard the history before `revision`. With `physical`, wait until the server has removed it.
 
         Raises:
-            Compacted, FutureRevision: If `revision` cannot be compacted.
+            Compacted: If `revision` has already been compacted.
             OutcomeUnknown: If it was sent and no answer came.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
@@ -490,14 +490,14 @@ class AsyncClient(ClientBase, AsyncRecipes):
         backend: AsyncBackend = vars(self).setdefault("_created_backend", made)
         return backend
 
-    def _background(self, program: Program, *, name: str) -> AsyncHandle:
+    def _background(self, program: TaskFunction, *, name: str) -> AsyncBackgroundTask:
         """Run a program, a coroutine function that takes the backend, in the background until the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
         """
         backend = self._backend  # each time, since it raises ForkedError in some forked children
-        programs = self._programs or vars(self).setdefault("_programs", AsyncPrograms(backend))
+        programs = self._tasks or vars(self).setdefault("_tasks", AsyncBackgroundTasks(backend))
         return programs.start(program, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:
@@ -525,7 +525,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         chosen = self.endpoint(endpoint)
         return await self.run(calls.status(chosen.address), timeout, endpoint=chosen)
 
-    async def members(self, *, linearizable: bool = True, timeout: Timeout = DEFAULT) -> tuple[Member, ...]:
+    async def members(self, *, linearizable: bool = True, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """The members of the cluster.
 
         Raises:
@@ -537,7 +537,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """The endpoint of the leader.
 
         Raises:
-            NoLeader: If there is none at present, or no member publishes its address.
+            Unavailable: If there is none at present, or no member publishes its address.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         remaining = self._shared_timeout(timeout)

@@ -36,7 +36,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from coord.errors import CallTimeout, CoordError, LocalServerError, LocalServerNotice, NotConfigured, warn_caller
+from coord._core.warn import warn_caller
+from coord.errors import CallTimeout, CoordError, LocalServerError, LocalServerNotice, NotConfigured
 
 START_TIMEOUT = 60.0
 """How long to wait until a new server accepts connections."""

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from coord._client.connection import address
+from coord._client import address
 from coord._client.local_server import START_TIMEOUT, LocalServer, check_allowed, warn_local_server
 from coord.errors import ForkedError, UsageError
 

@@ -9,14 +9,15 @@ from types import TracebackType
 from typing import Final, Literal, Self
 
 from coord._client.backend import BackendBase, Watching
-from coord._client.watch.machine import WatchSpec
+from coord._client.watch_stream.machine import WatchSpec
 from coord._core import clock
 from coord._core.coroutines import run_async
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._core.keys import EVERYTHING
 from coord._core.model import DEFAULT, EventKind, WatchBatch, WatchEvent
+from coord._core.ops import span
 from coord.errors import ClosedError, Compacted, UsageError
-from coord.ops import Get, span
+from coord.ops import Get
 
 OnCompacted = Literal["resync", "raise"]
 
@@ -203,7 +204,7 @@ class AsyncWatch(WatchBase):
             CallTimeout: If nothing happened in time. The watch stays open.
             Compacted: If the next revision was compacted, with ``on_compacted="raise"``. The watch has ended.
             HistoryLost: If the cluster was replaced, or restored from a backup. The watch has ended.
-            PermissionDenied, AuthenticationFailed, WatchLost: If the server ended the watch.
+            PermissionDenied, AuthenticationFailed, RequestError: If the server ended the watch.
             ClosedError: If the watch or the client was closed.
         """
         return await run_async(self._reader.next(self._until(timeout)))

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol, overload
 
 from coord._core.model import Joined, KeyValue, LeaseInfo, LeaseState, RangeResult, TxnResult, WatchBatch
-from coord.ops import Get, Join, Txn
+from coord._core.ops import Get, Join, Txn
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Self
 
-from coord import ops
+from coord._core import ops
+from coord._core.ops import Compare, Op, Txn
 from coord.errors import UsageError
-from coord.ops import Compare, Op, Txn
 
 
 class TxnBuilder:

@@ -143,7 +143,7 @@ def add_listener(function: Listener) -> Callable[[], None]:
     return remove
 
 
-def tell(event: AnyEvent) -> None:
+def emit(event: AnyEvent) -> None:
     """Call all listeners."""
     with suppress(IndexError):  # another thread may take the last one
         while _postponed:
@@ -162,10 +162,10 @@ def _call(event: AnyEvent, chosen: tuple[Listener, ...]) -> None:
 
 # --- Ownership
 
-TellEnd = Callable[[type[Released] | type[Lost], str], None]
+EmitEnd = Callable[[type[Released] | type[Lost], str], None]
 
 
-def tell_acquired(kind: str, name: str, fence: int, waited: float) -> TellEnd:
+def emit_acquired(kind: str, name: str, fence: int, waited: float) -> EmitEnd:
     """Tell of an acquisition. The result tells the same listeners, once, how it ended.
 
     It gets the type of the event and its last field.
@@ -173,7 +173,7 @@ def tell_acquired(kind: str, name: str, fence: int, waited: float) -> TellEnd:
     told, began, untold = tuple(listeners), now(), [True]
     _call(Acquired(kind, name, fence, waited), told)
 
-    def tell_end(event: type[Released] | type[Lost], how: str) -> None:
+    def emit_end(event: type[Released] | type[Lost], how: str) -> None:
         try:
             untold.pop()  # of two threads at once only one succeeds
         except IndexError:
@@ -186,8 +186,8 @@ def tell_acquired(kind: str, name: str, fence: int, waited: float) -> TellEnd:
         else:
             _call(ended, told)
 
-    return tell_end
+    return emit_end
 
 
-def tell_nobody(_event: type[Released] | type[Lost], _how: str) -> None:
+def emit_nothing(_event: type[Released] | type[Lost], _how: str) -> None:
     """Do nothing: there was no listener when it was acquired, and none learns how it ended."""

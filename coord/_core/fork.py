@@ -1,88 +1,89 @@
-"""The client's fork hook: resets what a child inherits, and keeps threads out of the system's resolver during a fork.
+"""The library's only fork hook. It resets the state that a child inherits.
 
-A child inherits the sockets and the locks of its parent, and the memory of threads that do not run in it. Every object
-that has such things remembers the `generation` in which it was made, and starts again if that has changed.
+A child inherits its parent's sockets and locks, but not its threads. Objects that own such resources either register
+here, or record the `generation` in which they were created and reset themselves when it has changed.
 
-Descriptors cannot wait for that. A daemon closes all of them after the fork, and their numbers are then reused for its
-own files. So the hook closes ours and opens none; the child opens new ones on first use.
+File descriptors cannot be closed lazily: a daemon closes all descriptors after forking, and their numbers are reused
+for its own files. The hook therefore closes ours and opens none.
 
-The resolver of the C library has locks of its own. If another thread holds one of them at the moment of the fork, the
-child waits forever when it looks up a name. This happened to one child in a hundred, with glibc 2.36 and four threads
-that looked up names. Therefore each thread calls `enter_resolver` before a look-up and `leave_resolver` after it. A
-fork waits for the look-ups in progress, and no new ones begin until it is done.
+The C library's resolver has internal locks. If another thread holds one during the fork, the child deadlocks on its
+first DNS lookup (one child in a hundred with glibc 2.36 and four busy threads). Lookups are therefore bracketed by
+`enter_resolver` and `leave_resolver`, and a fork waits for those in progress.
 """
 
 from __future__ import annotations
 
 import os
-import socket
 import threading
 import time
 import weakref
-from threading import get_ident
-from typing import Final, Protocol
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, Protocol
 
-from coord import _child_hooks
+if TYPE_CHECKING:
+    import socket
 
 generation = 0
-"""Number of forks between the first process and this one."""
+"""Number of forks between the original process and this one."""
 
 reset_lock = threading.RLock()
-"""Guard by a thread of a child while it resets an inherited object, since others may use that for the first time too.
-
-It is re-entrant, because a signal handler in the same thread may do so as well.
-"""
+"""Held while a child lazily resets an inherited object. Reentrant, because a signal handler may do so too."""
 
 LOOKUP_SECONDS: Final = 0.3
-"""How long a fork waits for look-ups in progress. A resolver that does not answer must not prevent it."""
-
-_threads_inside: Final[set[int]] = set()  # those that use the resolver
-_forking_thread = 0  # 0 if none is
+"""How long a fork waits for DNS lookups, so that an unresponsive resolver cannot block it."""
 
 
 class Inherited(Protocol):
     """An object with state that a forked child must not use."""
 
     def after_fork(self) -> None:
-        """Reset the object in the child. Must not open descriptors or wait for locks."""
+        """Reset the object in the child. Must not open descriptors or acquire locks."""
 
 
 _objects: Final[weakref.WeakSet[Inherited]] = weakref.WeakSet()
 _sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
+_callbacks: Final[list[Callable[[], object]]] = []
+_resolving_threads: Final[set[int]] = set()
+_forking_thread = 0  # 0 unless a fork is in progress
 
 
 def reset_in_child(inherited: Inherited) -> None:
-    """Call its `after_fork` in every forked child, for as long as the object exists."""
+    """Call the object's `after_fork` in every forked child, for as long as the object exists."""
     _objects.add(inherited)
 
 
 def close_in_child(inherited: socket.socket) -> None:
-    """Close the socket in every forked child. Neither the parent nor its peer notices."""
+    """Close the socket in every forked child, without affecting the parent's connection."""
     _sockets.add(inherited)
 
 
+def call_in_child(callback: Callable[[], object]) -> None:
+    """Call `callback` in every forked child. Use this to reset module-level state."""
+    _callbacks.append(callback)
+
+
 def enter_resolver() -> None:
-    """Must be called by each thread before it uses the system's resolver. Waits while the process forks."""
-    me = get_ident()
-    _threads_inside.add(me)
-    # The thread that forks may come here too, from its own fork hooks or from a destructor.
+    """Mark the start of a DNS lookup. Blocks while another thread forks."""
+    me = threading.get_ident()
+    _resolving_threads.add(me)
+    # The forking thread itself can get here from a fork hook or a finalizer.
     while _forking_thread and _forking_thread != me:
-        _threads_inside.discard(me)
-        time.sleep(0.0005)  # not an event: a signal handler that makes a call or forks could block on its lock
-        _threads_inside.add(me)
+        _resolving_threads.discard(me)
+        time.sleep(0.0005)  # an Event could deadlock a signal handler that makes a call or forks
+        _resolving_threads.add(me)
 
 
 def leave_resolver() -> None:
-    """Must be called after the resolver has returned."""
-    _threads_inside.discard(get_ident())
+    """Mark the end of a DNS lookup."""
+    _resolving_threads.discard(threading.get_ident())
 
 
 def _before_fork() -> None:
     global _forking_thread
-    _forking_thread = get_ident()
+    _forking_thread = threading.get_ident()
     end = time.monotonic() + LOOKUP_SECONDS
-    while _threads_inside - {_forking_thread} and time.monotonic() < end:
-        time.sleep(0.0002)  # an event would need the help of other threads, which this hook cannot count on
+    while _resolving_threads - {_forking_thread} and time.monotonic() < end:
+        time.sleep(0.0002)
 
 
 def _after_fork_in_parent() -> None:
@@ -95,13 +96,14 @@ def _after_fork_in_child() -> None:
     generation += 1
     reset_lock = threading.RLock()
     _forking_thread = 0
-    _threads_inside.clear()
+    _resolving_threads.clear()
     for each in list(_sockets):
         if each.fileno() >= 0:
-            os.close(each.detach())  # gevent may postpone `close` until its loop runs
+            os.close(each.detach())  # gevent may defer `close` until its loop runs
     for inherited in list(_objects):
         inherited.after_fork()
+    for callback in _callbacks:
+        callback()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)
-_child_hooks.append(_after_fork_in_child)
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)

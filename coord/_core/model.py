@@ -137,7 +137,7 @@ class TxnResult:
 
 
 class Joined(NamedTuple):
-    """Result of `coord.ops.Join`.
+    """Result of `coord._core.ops.Join`.
 
     Attributes:
         fence: Create revision of the key, which this request or an earlier one created; 0 if the key does not exist.
@@ -224,7 +224,7 @@ class LeaseInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class ClusterMember:
     """A member of the cluster."""
 
     id: int

@@ -11,6 +11,7 @@ from typing import Any
 from coord._core.keys import namespaced
 from coord._core.model import (
     Alarm,
+    ClusterMember,
     DeleteResult,
     Header,
     Joined,
@@ -18,15 +19,15 @@ from coord._core.model import (
     KeyValue,
     LeaseGrant,
     LeaseInfo,
-    Member,
     PutResult,
     RangeResult,
     ServerStatus,
     TxnResult,
 )
+from coord._core.ops import Join
 from coord._wire import mvcc_pb2, rpc_pb2
-from coord.errors import ServerBug
-from coord.ops import Attribute, Compare, Delete, Get, Join, Op, Put, Txn
+from coord.errors import RequestError
+from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Txn
 
 Result = PutResult | DeleteResult | RangeResult | TxnResult
 
@@ -215,13 +216,13 @@ def txn_result(message: rpc_pb2.TxnResponse, namespace: bytes = b"") -> TxnResul
     """Convert the response to a transaction.
 
     Raises:
-        ServerBug: If a result is empty.
+        RequestError: If a result is empty.
     """
     results: list[Result] = []
     for each in message.responses:
         kind = each.WhichOneof("response")
         if kind is None:
-            raise ServerBug("the response to a transaction contains an empty result")
+            raise RequestError("the response to a transaction contains an empty result")
         results.append(_READ[kind](getattr(each, kind), namespace))
     return TxnResult(header(message.header), message.succeeded, tuple(results))
 
@@ -294,12 +295,14 @@ def members_request(linearizable: bool) -> rpc_pb2.MemberListRequest:
     return rpc_pb2.MemberListRequest(linearizable=linearizable)
 
 
-def member(message: rpc_pb2.Member) -> Member:
+def member(message: rpc_pb2.Member) -> ClusterMember:
     """Convert a member."""
-    return Member(message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), message.isLearner)
+    return ClusterMember(
+        message.ID, message.name, tuple(message.peerURLs), tuple(message.clientURLs), message.isLearner
+    )
 
 
-def members(message: Any) -> tuple[Member, ...]:
+def members(message: Any) -> tuple[ClusterMember, ...]:
     """Convert the members in any response of the cluster service."""
     return tuple([member(m) for m in message.members])
 

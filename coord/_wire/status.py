@@ -45,7 +45,7 @@ _UNREACHED: Final = _ELSEWHERE._replace(reached=False)
 _BROKEN: Final = Row(errors.Unavailable, open=True, again=True, leave=True)
 _TIMED_OUT: Final = Row(errors.CallTimeout, open=True, again=True, leave=True)
 _STALE_TOKEN: Final = Row(errors.AuthenticationFailed, login=True)
-_BUG: Final = Row(errors.ServerBug, open=True, again=True)
+_BUG: Final = Row(errors.RequestError, open=True, again=True)
 
 _UNREACHED_TEXT: Final = "no connection: "
 
@@ -58,9 +58,9 @@ NOT_TAKEN: Final = Status(statuses.UNAVAILABLE, "the server did not process the 
 
 _BY_TEXT: Final[dict[str, Row]] = {
     statuses.COMPACTED.text: Row(errors.Compacted),
-    statuses.FUTURE_REVISION.text: Row(errors.FutureRevision),
+    statuses.FUTURE_REVISION.text: _REFUSED,
     statuses.LEASE_NOT_FOUND.text: Row(errors.LeaseNotFound),
-    statuses.LEASE_EXISTS.text: Row(errors.LeaseExists),
+    statuses.LEASE_EXISTS.text: _REFUSED,
     statuses.NO_SPACE.text: Row(errors.SpaceExceeded),
     statuses.REQUEST_TOO_LARGE.text: Row(errors.RequestTooLarge),
     statuses.PERMISSION_DENIED_STATUS.text: Row(errors.PermissionDenied),
@@ -73,9 +73,9 @@ _BY_TEXT: Final[dict[str, Row]] = {
     "auth: revision in header is old": _STALE_TOKEN,
     statuses.USER_EMPTY.text: _STALE_TOKEN,
     # The request was not proposed.
-    statuses.NO_LEADER.text: Row(errors.NoLeader, again=True, leave=True),
-    statuses.NOT_LEADER.text: Row(errors.NoLeader, again=True, leave=True),
-    "raft proposal dropped": Row(errors.NoLeader, again=True, leave=True),
+    statuses.NO_LEADER.text: _ELSEWHERE,
+    statuses.NOT_LEADER.text: _ELSEWHERE,
+    "raft proposal dropped": _ELSEWHERE,
     statuses.UNHEALTHY.text: Row(errors.Unavailable, again=True),
     statuses.TOO_MANY_REQUESTS.text: Row(errors.Unavailable, again=True),
     statuses.NOT_SUPPORTED_FOR_LEARNER.text: _ELSEWHERE,
@@ -105,7 +105,7 @@ _BY_BEGINNING: Final[tuple[tuple[str, Row], ...]] = (
     ("grpc: trying to send message larger than max", Row(errors.RequestTooLarge)),
     ("Received message larger than max", Row(errors.RequestTooLarge)),
     ("SERVER: Received message larger than max", Row(errors.RequestTooLarge)),
-    ("Exception deserializing response", Row(errors.ServerBug, open=True)),
+    ("Exception deserializing response", Row(errors.RequestError, open=True)),
 )
 
 # Messages that begin like this come from the server itself, so the request was refused and had no effect.

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from coord._core.model import Member
+from coord._core.model import ClusterMember
 from coord._core.waiting import Mailbox
 from coord._wire.statuses import LEARNER_NOT_READY
 from coord.cli import output
@@ -162,7 +162,7 @@ def _id(text: str) -> int:
     return number
 
 
-def _document(member: Member, leader: int) -> dict[str, object]:
+def _document(member: ClusterMember, leader: int) -> dict[str, object]:
     return {
         "ID": member.id,
         "name": member.name,

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from coord._client.connection.address import parse
+from coord._client.address import parse
 from coord.cli import output
 from coord.cli.options import Options, options_of
 from coord.errors import UsageError

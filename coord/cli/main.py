@@ -16,7 +16,7 @@ from typing import Annotated
 
 import typer
 
-from coord._client.connection.address import Credentials
+from coord._client.address import Credentials
 from coord._client.local_server import default_directory
 from coord.cli import (
     cluster,

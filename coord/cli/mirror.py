@@ -12,14 +12,15 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coord import ops
-from coord._client.connection.address import Credentials
+from coord._client.address import Credentials
+from coord._core.error_groups import TRANSIENT
 from coord._core.keys import as_text, to_bytes
 from coord._core.model import EventKind
 from coord._core.waiting import Mailbox
 from coord.cli import output, processes
 from coord.cli.kv import MAX_INT64
 from coord.cli.options import options_of
-from coord.errors import TRANSIENT, Compacted, HistoryLost, SpaceExceeded, TxnConflict, UsageError
+from coord.errors import Compacted, HistoryLost, SpaceExceeded, TxnConflict, UsageError
 
 if TYPE_CHECKING:
     from coord import Client

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from coord._core.shutdown import ExitStage, at_exit
 from coord.errors import ForkedError, LocalServerError
 from coord.server.server import Server
 from coord.server.settings.config import ServerConfig
@@ -118,8 +119,9 @@ class EmbeddedServer:
                     memory=self._path is None,
                     customize_table=self._customize_table,
                 )
-                # Also runs at interpreter exit, while threads can still be joined.
                 finalizer = weakref.finalize(self, run.stop)
+                finalizer.atexit = False  # too early: clients still have to revoke their leases
+                _servers.add(self)
                 try:
                     run.start()
                 except BaseException:
@@ -165,6 +167,17 @@ class EmbeddedServer:
             raise ForkedError("the embedded server stayed in the parent process; create a new one in the child")
 
 
+_servers: weakref.WeakSet[EmbeddedServer] = weakref.WeakSet()
+
+
+def _stop_at_exit() -> None:
+    for server in list(_servers):
+        server.stop()
+
+
+at_exit(ExitStage.STOP_SERVERS, _stop_at_exit)
+
+
 class _Run:
     """The server's thread from `start` to `stop`.
 
@@ -184,7 +197,7 @@ class _Run:
         self._failure: BaseException | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
         self._server: Server | None = None
-        # A daemon thread, because the interpreter joins other threads before it runs the finalizer that calls `stop`.
+        # A daemon thread, because the interpreter joins other threads before the exit handler calls `stop`.
         self._thread = threading.Thread(target=self._main, name="coord-embedded-server", daemon=True)
 
     @property

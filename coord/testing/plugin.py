@@ -50,7 +50,7 @@ def coord_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TrialClu
 def coord_client(coord_server: FaultyServer) -> Iterator[Client]:
     """A client of `coord_server`. It is the default client during the test."""
     from coord import connect, use_as_default
-    from coord._client.default.aio import discard_ended_loops
+    from coord._client.default_client.aio import discard_ended_loops
 
     with connect(coord_server.url) as client, use_as_default(client):
         yield client

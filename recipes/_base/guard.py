@@ -21,7 +21,7 @@ from functools import partial
 from types import FrameType, TracebackType
 from typing import Any, ClassVar, Final, Self
 
-from coord import events
+from coord._core import events
 from coord._core.backend import Backend, Session
 from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_blocking
@@ -79,9 +79,9 @@ class GuardBase:
         # The session refers to the guard weakly. Otherwise a guard that its owner dropped would stay held for ever.
         # When the guard goes, its callback must go too, or a session that lives for months would collect them.
         forget: list[Callable[[], None]] = []
-        self._tell_end: events.TellEnd = events.tell_nobody
+        self._tell_end: events.EmitEnd = events.emit_nothing
         if events.listeners:
-            self._tell_end = events.tell_acquired(self.kind.lower(), name, ownership.fence, ownership.waited)
+            self._tell_end = events.emit_acquired(self.kind.lower(), name, ownership.fence, ownership.waited)
             forget.append(partial(self._tell_end, events.Released, "dropped"))
         session = ownership.ticket.session
         dropped = partial(_dropped, forget, type(self), name, session)

@@ -24,21 +24,14 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar
 
+from coord._core import fork
 from coord._core.backend import Backend, Watching, WatchTarget
 from coord._core.coroutines import run_async, run_blocking
 from coord._core.durations import Timeout
+from coord._core.error_groups import TRANSIENT
 from coord._core.model import KeyValue, WatchEvent
 from coord._core.waiting import AsyncMailbox
-from coord.errors import (
-    TRANSIENT,
-    CallTimeout,
-    ClosedError,
-    Compacted,
-    CoordError,
-    ForkedError,
-    HistoryLost,
-    UsageError,
-)
+from coord.errors import CallTimeout, ClosedError, Compacted, CoordError, ForkedError, HistoryLost, UsageError
 from coord.ops import Get
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.failures import PARSE_ERRORS
@@ -367,7 +360,7 @@ def _after_fork() -> None:
     _reopen_lock = threading.RLock()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+fork.call_in_child(_after_fork)
 
 
 class LiveViewBase(Generic[C, S]):

@@ -14,17 +14,11 @@ from functools import partial
 from typing import Any, Final, TypeVar, overload
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
+from coord._core.error_groups import RECOVERABLE, TRANSIENT
 from coord._core.model import Joined, RangeResult, TxnResult, WatchEvent
-from coord.errors import (
-    RECOVERABLE,
-    TRANSIENT,
-    CallTimeout,
-    Compacted,
-    CoordError,
-    LeaseLost,
-    OutcomeUnknown,
-)
-from coord.ops import Get, Join, Txn
+from coord._core.ops import Join
+from coord.errors import CallTimeout, Compacted, CoordError, LeaseLost, OutcomeUnknown
+from coord.ops import Get, Txn
 
 logger = logging.getLogger("coord.background")
 T = TypeVar("T")

@@ -28,11 +28,13 @@ from functools import lru_cache, partial
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 from weakref import WeakKeyDictionary
 
+from coord._core import fork
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
 from coord._core.callables import check_callback
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, Default, Joined, KeyValue, RangeResult, TxnResult
+from coord._core.ops import Join
 from coord.errors import (
     CallTimeout,
     ClosedError,
@@ -44,7 +46,7 @@ from coord.errors import (
     LockTimeout,
     UsageError,
 )
-from coord.ops import Get, Join, Order, Target, Txn
+from coord.ops import Get, Order, Target, Txn
 from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.keys import RESERVED, ROOT, both_of, is_contender, permits_of, readers_of, writers_of
@@ -422,7 +424,7 @@ class Owner:
 _quoted = lru_cache(maxsize=256)(json.dumps)
 
 _clients: weakref.WeakKeyDictionary[object, str] = weakref.WeakKeyDictionary()
-os.register_at_fork(after_in_child=_clients.clear)  # a child has another pid
+fork.call_in_child(_clients.clear)  # a child has another pid
 
 
 def describe_caller(client: object, task: str | None = None) -> bytes:

@@ -9,9 +9,9 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
 from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT, KeyValue
+from coord._core.ops import span
 from coord._core.waiting import Mailbox
 from coord.errors import CallTimeout, UsageError
-from coord.ops import span
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._blocking._base.live_view import LiveView
 from coord.recipes.cache import CacheFollower, CacheMirror, Change, Snapshot, confirm_current, sorted_changes

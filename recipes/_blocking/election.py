@@ -8,14 +8,15 @@ from contextlib import closing, contextmanager
 from functools import partial, wraps
 from typing import Any, ClassVar, Concatenate, overload
 
-from coord import events
+from coord._core import events
 from coord._core.backend import Backend
 from coord._core.callables import call, check_callback, parameters
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds
+from coord._core.error_groups import TRANSIENT
 from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT, Default, LeaseState
-from coord.errors import TRANSIENT, HistoryLost, LeadershipLost, NotOwner, UsageError
+from coord.errors import HistoryLost, LeadershipLost, NotOwner, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.guard import Guard, lost_on_close
 from coord.recipes._base.names import CallName
@@ -235,7 +236,7 @@ class Election(Contended):
             while True:
                 for leader in run_blocking(observer.next(None)):
                     if events.listeners:
-                        events.tell(events.LeaderChanged(self.name, 0 if leader is None else leader.term))
+                        events.emit(events.LeaderChanged(self.name, 0 if leader is None else leader.term))
                     yield leader
 
     # --- working as the leader

@@ -17,8 +17,9 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from coord._core.backend import Backend
+from coord._core.error_groups import TRANSIENT
 from coord._core.model import Default, KeyValue, RangeResult, TxnResult
-from coord.errors import TRANSIENT, ConfigInvalid, CoordError, OutcomeUnknown, RevisionNotFound, UsageError
+from coord.errors import ConfigInvalid, CoordError, OutcomeUnknown, RevisionNotFound, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
 from coord.recipes._base.retry import Retrier
 from coord.recipes.config.schema import (

@@ -29,14 +29,15 @@ from math import inf
 from types import MappingProxyType
 from typing import Any, ClassVar, Final, NamedTuple, cast
 
-from coord import events
+from coord._core import events
 from coord._core.backend import Backend, Declared, Ticket
 from coord._core.callables import async_call, async_check_callback
 from coord._core.coroutines import async_as_coroutine
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
+from coord._core.error_groups import RECOVERABLE, TRANSIENT
 from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
-from coord.errors import RECOVERABLE, TRANSIENT, CallTimeout, ClosedError, ForkedError, LeaseLost, ShardLost, UsageError
+from coord.errors import CallTimeout, ClosedError, ForkedError, LeaseLost, ShardLost, UsageError
 from coord.ops import Attribute, Compare, Put, Relation, Txn
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.guard import AsyncGuard, GuardBase

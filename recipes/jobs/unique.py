@@ -17,18 +17,10 @@ from coord._core.backend import Backend, Session, WatchTarget
 from coord._core.callables import async_call, async_check_callback, async_check_function
 from coord._core.coroutines import run_async
 from coord._core.durations import NO_WAIT, Duration, Timeout, seconds
+from coord._core.error_groups import TRANSIENT
 from coord._core.model import DEFAULT, LONGEST_TTL
 from coord._core.waiting import async_caller
-from coord.errors import (
-    TRANSIENT,
-    CallTimeout,
-    LeaseLost,
-    LeaseNotFound,
-    LockTimeout,
-    NotOwner,
-    SpaceExceeded,
-    UsageError,
-)
+from coord.errors import CallTimeout, LeaseLost, LeaseNotFound, LockTimeout, NotOwner, SpaceExceeded, UsageError
 from coord.ops import Get, Put, Txn
 from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.guard import AsyncGuard, GuardBase

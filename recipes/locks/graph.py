@@ -17,8 +17,9 @@ from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
 from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT, KeyValue
+from coord._core.ops import span
 from coord.errors import Compacted
-from coord.ops import Get, Txn, span
+from coord.ops import Get, Txn
 from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.keys import RWLOCKS, SEMAPHORES, looks_like_place, own_range, permit_count_of, place_in
 from coord.recipes.locks.lock import Contender, lock_contenders, rwlock_contenders, semaphore_contenders

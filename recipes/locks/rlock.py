@@ -8,7 +8,6 @@ even with the same text. To everybody else it is the plain lock of that name.
 
 from __future__ import annotations
 
-import os
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Hashable
@@ -16,6 +15,7 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, TypeVar
 
+from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
@@ -170,7 +170,7 @@ class AsyncReentrantGuard(ReentrantBase, AsyncGuard):
 _holds: weakref.WeakKeyDictionary[object, Holds] = weakref.WeakKeyDictionary()
 """By backend."""
 
-os.register_at_fork(after_in_child=_holds.clear)  # a child holds nothing, and its copies may be locked
+fork.call_in_child(_holds.clear)  # a child holds nothing, and its copies may be locked
 
 
 class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):

@@ -20,7 +20,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from coord import events
+from coord._core import events
 from coord._core.backend import Backend
 from coord._core.callables import async_check_callback
 from coord._core.coroutines import async_as_coroutine, run_async

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+from coord._core import fork
 from coord.errors import UsageError
 
 ANY_HOST: Final = ("", "0.0.0.0", "::")
@@ -161,7 +162,7 @@ class Claim:
     def __init__(self, service: str, address: str) -> None:
         self._name = b"\0coord-" + hashlib.sha256(f"{service} {address}".encode()).hexdigest().encode()
         self._socket = socket.socket(socket.AF_UNIX)
-        os.register_at_fork(after_in_child=self._socket.close)  # a child may live longer than this process
+        fork.close_in_child(self._socket)  # a child may live longer than this process
 
     def take(self) -> bool:
         """Take it, unless another process has it."""

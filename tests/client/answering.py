@@ -16,7 +16,7 @@ import h2.events
 import h2.exceptions
 import h2.settings
 
-from coord._client.connection.address import Endpoint
+from coord._client.address import Endpoint
 from coord._core.waiting import Mailbox
 from coord._wire import frames
 from coord._wire.frames import frame

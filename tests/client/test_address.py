@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coord._client.connection.address import Endpoint, Target, parse
+from coord._client.address import Endpoint, Target, parse
 from coord.errors import UsageError
 
 

@@ -12,10 +12,10 @@ import pytest
 from coord import Client
 from coord._client import background
 from coord._client._blocking.connection.connection import Connection
+from coord._client.address import Endpoint
 from coord._client.backend import AsyncBackend, BlockingBackend
-from coord._client.background import AsyncPrograms, Handle, Programs
+from coord._client.background import AsyncBackgroundTasks, BackgroundTask, BackgroundTasks
 from coord._client.client import AsyncClient
-from coord._client.connection.address import Endpoint
 from coord._client.connection.connection import AsyncConnection
 from coord._client.connection.endpoints import Settings
 from coord._core.backend import Backend
@@ -25,7 +25,7 @@ SETTINGS = Settings((Endpoint("127.0.0.1:1"),))
 PATIENCE = 20.0
 
 
-class Program:
+class TaskFunction:
     """A program that waits forever, fails, or returns."""
 
     def __init__(self, error: BaseException | None = None, *, forever: bool = True) -> None:
@@ -53,8 +53,8 @@ def backend() -> Iterator[BlockingBackend]:
 
 
 def test_it_runs_in_a_thread_with_its_name(backend: BlockingBackend) -> None:
-    programs = Programs(backend)
-    program = Program()
+    programs = BackgroundTasks(backend)
+    program = TaskFunction()
     handle = programs.start(program, name="follow")
     assert program.began.wait(PATIENCE)
     assert "coord-follow" in [thread.name for thread in threading.enumerate()]
@@ -70,8 +70,8 @@ def test_it_runs_in_a_thread_with_its_name(backend: BlockingBackend) -> None:
 
 
 def test_stopping_one_does_not_stop_the_others(backend: BlockingBackend) -> None:
-    programs = Programs(backend)
-    first, second = (programs.start(Program(), name=name) for name in ("a", "b"))
+    programs = BackgroundTasks(backend)
+    first, second = (programs.start(TaskFunction(), name=name) for name in ("a", "b"))
     assert first.stop(timeout=PATIENCE)
     assert second.running
     programs.close()
@@ -80,7 +80,7 @@ def test_stopping_one_does_not_stop_the_others(backend: BlockingBackend) -> None
 
 def test_an_error_is_on_the_handle_and_in_the_log(backend: BlockingBackend, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.ERROR, "coord.background"):
-        handle = Programs(backend).start(Program(KeyError("broken")), name="follow")
+        handle = BackgroundTasks(backend).start(TaskFunction(KeyError("broken")), name="follow")
         with pytest.raises(KeyError):
             handle.wait(timeout=PATIENCE)
     assert isinstance(handle.error, KeyError)
@@ -89,8 +89,8 @@ def test_an_error_is_on_the_handle_and_in_the_log(backend: BlockingBackend, capl
 
 
 def test_closing_the_backend_under_a_program_is_no_failure(backend: BlockingBackend) -> None:
-    program = Program()
-    handle = Programs(backend).start(program, name="follow")
+    program = TaskFunction()
+    handle = BackgroundTasks(backend).start(program, name="follow")
     assert program.began.wait(PATIENCE)
     backend.close()
     handle.wait(timeout=PATIENCE)
@@ -98,7 +98,7 @@ def test_closing_the_backend_under_a_program_is_no_failure(backend: BlockingBack
 
 
 def test_a_closed_error_of_something_else_is_a_failure(backend: BlockingBackend) -> None:
-    handle = Programs(backend).start(Program(ClosedError("something else")), name="follow")
+    handle = BackgroundTasks(backend).start(TaskFunction(ClosedError("something else")), name="follow")
     with pytest.raises(ClosedError):
         handle.wait(timeout=PATIENCE)
 
@@ -109,11 +109,11 @@ def test_a_program_that_ends_with_the_process_is_no_error(
     """The keeper is closed at exit, before the client is; see tests/e2e/client/test_exit.py."""
     monkeypatch.setattr(background, "_process_is_exiting", lambda: True)
     with caplog.at_level(logging.WARNING, "coord.background"):
-        handle = Programs(backend).start(Program(ClosedError("the client was closed")), name="follow")
+        handle = BackgroundTasks(backend).start(TaskFunction(ClosedError("the client was closed")), name="follow")
         with pytest.raises(ClosedError):
             handle.wait(timeout=PATIENCE)
         assert not caplog.records
-        handle = Programs(backend).start(Program(KeyError("broken")), name="follow")
+        handle = BackgroundTasks(backend).start(TaskFunction(KeyError("broken")), name="follow")
         with pytest.raises(KeyError):
             handle.wait(timeout=PATIENCE)
     assert "broken" in caplog.text
@@ -130,7 +130,7 @@ def test_a_program_that_does_not_stop_is_logged_unless_the_process_is_exiting(
     async def busy(_backend: Backend) -> None:
         enough.wait(PATIENCE)
 
-    programs = Programs(backend)
+    programs = BackgroundTasks(backend)
     handle = programs.start(busy, name="busy")
     programs.close()
     assert ("has not ended in time" in caplog.text) is not ends
@@ -139,15 +139,15 @@ def test_a_program_that_does_not_stop_is_logged_unless_the_process_is_exiting(
 
 
 def test_nothing_starts_after_closing(backend: BlockingBackend) -> None:
-    programs = Programs(backend)
+    programs = BackgroundTasks(backend)
     programs.close()
     with pytest.raises(ClosedError):
-        programs.start(Program(), name="late")
+        programs.start(TaskFunction(), name="late")
 
 
 def test_a_program_may_stop_itself(backend: BlockingBackend) -> None:
-    programs = Programs(backend)
-    handles: list[Handle] = []
+    programs = BackgroundTasks(backend)
+    handles: list[BackgroundTask] = []
     ready = threading.Event()
 
     async def program(inner: Backend) -> None:
@@ -172,12 +172,12 @@ def test_a_program_may_close_its_client(caplog: pytest.LogCaptureFixture) -> Non
 
 
 def test_an_interrupted_close_still_closes_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupted(_programs: Programs) -> None:
+    def interrupted(_tasks: BackgroundTasks) -> None:
         raise KeyboardInterrupt  # while it waits for the program
 
     client = Client("127.0.0.1:1")
-    handle = client._background(Program(), name="follow")
-    monkeypatch.setattr(Programs, "close", interrupted)
+    handle = client._background(TaskFunction(), name="follow")
+    monkeypatch.setattr(BackgroundTasks, "close", interrupted)
     with pytest.raises(KeyboardInterrupt):
         client.close()
     assert client.closed
@@ -187,8 +187,8 @@ def test_an_interrupted_close_still_closes_the_client(monkeypatch: pytest.Monkey
 def test_programs_in_tasks(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         backend = AsyncBackend(AsyncConnection(SETTINGS))
-        programs = AsyncPrograms(backend)
-        patient, failing, ending = Program(), Program(KeyError("broken")), Program(forever=False)
+        programs = AsyncBackgroundTasks(backend)
+        patient, failing, ending = TaskFunction(), TaskFunction(KeyError("broken")), TaskFunction(forever=False)
         handles = [programs.start(each, name="follow") for each in (patient, failing, ending)]
         await handles[2].wait(timeout=PATIENCE)
         with pytest.raises(KeyError):
@@ -200,14 +200,14 @@ def test_programs_in_tasks(caplog: pytest.LogCaptureFixture) -> None:
         assert await handles[0].stop()
         assert patient.cleaned.is_set()
         assert handles[0].error is None
-        last = Program()
+        last = TaskFunction()
         handle = programs.start(last, name="last")
         await asyncio.sleep(0)
         await programs.close()
         assert not handle.running
         assert last.cleaned.is_set()
         with pytest.raises(ClosedError):
-            programs.start(Program(), name="late")
+            programs.start(TaskFunction(), name="late")
         await backend.close()
         assert len(asyncio.all_tasks()) == 1
 
@@ -233,7 +233,7 @@ def test_a_task_may_close_its_client() -> None:
 def test_closing_an_asyncio_backend_under_a_program_is_no_failure() -> None:
     async def main() -> None:
         backend = AsyncBackend(AsyncConnection(SETTINGS))
-        handle = AsyncPrograms(backend).start(Program(), name="follow")
+        handle = AsyncBackgroundTasks(backend).start(TaskFunction(), name="follow")
         await asyncio.sleep(0)
         await backend.close()
         await handle.wait(timeout=PATIENCE)
@@ -249,8 +249,8 @@ def test_a_forked_child_cannot_start_programs_if_the_server_is_in_the_parent(mon
         raise ForkedError("the server stayed in the parent process")
 
     with Client("127.0.0.1:1") as client:
-        client._background(Program(forever=False), name="follow").wait(timeout=PATIENCE)
+        client._background(TaskFunction(forever=False), name="follow").wait(timeout=PATIENCE)
         with monkeypatch.context() as patch:
             patch.setattr(Client, "_backend", property(refuse))
             with pytest.raises(ForkedError):
-                client._background(Program(), name="follow")
+                client._background(TaskFunction(), name="follow")

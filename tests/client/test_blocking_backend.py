@@ -13,8 +13,8 @@ import pytest
 
 from coord import connect
 from coord._client._blocking.connection.connection import Connection
+from coord._client.address import Endpoint
 from coord._client.backend import BlockingBackend
-from coord._client.connection.address import Endpoint
 from coord._client.connection.endpoints import Settings
 from coord._core.backend import WatchTarget
 from coord._core.coroutines import run_blocking

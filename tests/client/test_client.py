@@ -10,8 +10,8 @@ import pytest
 
 from coord import Client
 from coord._client import client as clients
+from coord._client.address import Endpoint, Tls
 from coord._client.client import MIN_TIMEOUT, connection_settings
-from coord._client.connection.address import Endpoint, Tls
 from coord._core.model import DEFAULT, Header, ServerStatus
 from coord.errors import UsageError
 

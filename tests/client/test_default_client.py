@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import pytest
 
 import coord
-from coord._client.default import settings as defaults
-from coord._client.default.aio import discard_ended_loops
+from coord._client.default_client import settings as defaults
+from coord._client.default_client.aio import discard_ended_loops
 from coord.errors import ClosedError, UsageError
 from coord.recipes._blocking.election import Leadership
 from coord.recipes.election import AsyncLeadership

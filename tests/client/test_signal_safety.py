@@ -11,21 +11,21 @@ from typing import Any
 import pytest
 
 from coord import Client
-from coord._client import background, fork
+from coord._client import background
 from coord._client._blocking import client as clients
 from coord._client._blocking.connection import connection as connections
 from coord._client._blocking.connection.connection import Connection
+from coord._client.address import Endpoint
 from coord._client.calls import Call
 from coord._client.connection import endpoints, history
-from coord._client.connection.address import Endpoint
 from coord._client.connection.endpoints import Core, Settings
 from coord._client.connection.history import History, Mark
 from coord._client.http2 import transport_threads
 from coord._client.http2.exchange import Broken, ClientClosed
 from coord._client.http2.transport_threads import Pool
-from coord._client.keepalive import thread as keeper_thread
-from coord._client.keepalive.thread import KeeperThread
-from coord._core import waiting
+from coord._client.leases import thread as keeper_thread
+from coord._client.leases.thread import KeeperThread
+from coord._core import fork, waiting
 from coord._core.backend import Backend
 from coord._core.clock import now
 from coord._wire import methods

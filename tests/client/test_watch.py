@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from coord._client._blocking.watch.watch import Watch
+from coord._client._blocking.watch import Watch
 from coord._client.backend import BackendBase
-from coord._client.watch.machine import Inbox, WatchSpec
-from coord._client.watch.watch import AsyncWatch, watch_spec
+from coord._client.watch import AsyncWatch, watch_spec
+from coord._client.watch_stream.machine import Inbox, WatchSpec
 from coord._core import clock
 from coord._core.keys import EVERYTHING
 from coord._core.model import EventKind, Header, KeyValue, RangeResult, WatchBatch, WatchEvent

@@ -17,13 +17,11 @@ from coord._core.model import RangeResult
 from coord._wire import methods
 from coord.errors import (
     Compacted,
-    FutureRevision,
-    LeaseExists,
     LeaseNotFound,
-    NoLeader,
     RequestRefused,
     RequestTooLarge,
     SpaceExceeded,
+    Unavailable,
     Unsupported,
     UsageError,
 )
@@ -165,7 +163,7 @@ def test_lease(f: AnyClient) -> None:
     assert info.keys == (b"k",)
     assert f.do(f.client.lease.keep_alive_once(lease.id)).ttl == 600
     assert lease.id in f.do(f.client.lease.list())
-    with pytest.raises(LeaseExists):
+    with pytest.raises(RequestRefused):
         f.do(f.client.lease.grant(600, id=lease.id))
     f.do(f.client.put("k", "y", keep_lease=True))
     assert f.do(f.client.get("k")).lease == lease.id
@@ -199,11 +197,11 @@ def test_large_values(f: AnyClient) -> None:
 
 
 def test_future_revision(f: AnyClient) -> None:
-    with pytest.raises(FutureRevision) as caught:
+    with pytest.raises(RequestRefused) as caught:
         f.do(f.client.get("k", revision=2**40))
     assert caught.value.code == 11
     assert caught.value.attempts == 1
-    with pytest.raises(FutureRevision):
+    with pytest.raises(RequestRefused):
         f.do(f.client.compact(2**40))
 
 
@@ -246,7 +244,7 @@ def test_status_and_members(f: AnyClient, server: ServerProcess) -> None:
 
 def test_leader_of_a_cluster_without_one(f: AnyClient) -> None:
     status = f.do(f.client.status())
-    with pytest.raises(NoLeader):
+    with pytest.raises(Unavailable):
         f.client._leader_among(type(status)(status.header, leader=12345), ())
 
 

@@ -13,8 +13,9 @@ from typing import Any
 
 import pytest
 
+from coord._client import address
 from coord._client.client import AsyncClient
-from coord._client.connection import address, retry
+from coord._client.connection import retry
 from coord._core.clock import now
 from coord._core.model import KeyValue, LeaseState
 from coord.errors import CallTimeout, ClosedError, CoordError, HistoryLost, OutcomeUnknown, Unavailable, UsageError

@@ -237,7 +237,7 @@ def test_a_cancelled_update_is_made_whole_or_not(server: ServerProcess, prefix: 
 
 
 def test_the_default_clients(server: ServerProcess, prefix: bytes) -> None:
-    from coord._client.default.blocking import use_as_default
+    from coord._client.default_client.blocking import use_as_default
 
     with coord.connect(server.endpoint, namespace=prefix) as client, use_as_default(client):
         coord.config("/app/").update(a=1)

@@ -108,7 +108,7 @@ def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
 
 
 def test_the_default_clients(server: ServerProcess, prefix: bytes) -> None:
-    from coord._client.default.blocking import use_as_default
+    from coord._client.default_client.blocking import use_as_default
 
     with (
         coord.connect(server.endpoint, namespace=prefix) as client,

@@ -9,12 +9,13 @@ from typing import Any
 
 import pytest
 
-from coord._client.watch.machine import CAPACITY, WatchSpec
-from coord._client.watch.watch import WatchReader
+from coord._client.watch import WatchReader
+from coord._client.watch_stream.machine import CAPACITY, WatchSpec
 from coord._core.backend import Backend
 from coord._core.model import WatchBatch
+from coord._core.ops import span
 from coord.errors import CallTimeout, Compacted
-from coord.ops import Txn, put, span
+from coord.ops import Txn, put
 from tests.conftest import make_server
 from tests.support.backend_benches import KINDS, AsyncBench, Bench, make_bench, no_threads_left
 from tests.support.servers import ServerProcess

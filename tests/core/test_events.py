@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 import coord
-from coord import events
+from coord._core import events
 from coord.events import Acquired, AnyEvent, CallEnded, CallRetried, LeaderChanged, Lost, Released
 from tests.support.waiting import until
 

@@ -7,17 +7,17 @@ from collections.abc import Iterator
 
 import pytest
 
-from coord._client import fork
 from coord._client._blocking.connection.connection import Connection
-from coord._client.connection.address import Endpoint
+from coord._client.address import Endpoint
 from coord._client.connection.endpoints import Core, Settings
+from coord._core import fork
 
 
 @pytest.fixture(autouse=True)
 def _nobody_uses_the_resolver() -> Iterator[None]:
-    assert fork._threads_inside == set()
+    assert fork._resolving_threads == set()
     yield
-    assert fork._threads_inside == set()
+    assert fork._resolving_threads == set()
     assert fork._forking_thread == 0
 
 
@@ -42,7 +42,7 @@ def test_a_fork_waits_for_look_ups_in_progress() -> None:
     assert caller.inside.wait(10)
     threading.Timer(0.05, caller.leave.set).start()
     fork._before_fork()
-    assert fork._threads_inside == set()
+    assert fork._resolving_threads == set()
     fork._after_fork_in_parent()
     caller.thread.join()
 
@@ -52,7 +52,7 @@ def test_a_fork_does_not_wait_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     caller = Caller()
     assert caller.inside.wait(10)
     fork._before_fork()
-    assert fork._threads_inside == {caller.thread.ident}
+    assert fork._resolving_threads == {caller.thread.ident}
     fork._after_fork_in_parent()
     caller.leave.set()
     caller.thread.join()
@@ -62,7 +62,7 @@ def test_look_ups_wait_for_a_fork_in_progress() -> None:
     fork._before_fork()
     caller = Caller()
     assert not caller.inside.wait(0.05)
-    assert fork._threads_inside == set()
+    assert fork._resolving_threads == set()
     fork._after_fork_in_parent()
     assert caller.inside.wait(10)
     caller.leave.set()

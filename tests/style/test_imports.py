@@ -50,7 +50,14 @@ def test_import_is_light(statement):
 def test_the_pytest_plugin_loads_nothing_else():
     """pytest loads it in every run of every project that has coord installed."""
     loaded = {name for name in loaded_by("import coord.testing.plugin") if name.startswith("coord")}
-    assert loaded == {"coord", "coord.testing", "coord.testing.plugin"}
+    assert loaded == {
+        "coord",
+        "coord._core",
+        "coord._core.fork",
+        "coord._core.shutdown",
+        "coord.testing",
+        "coord.testing.plugin",
+    }
 
 
 def test_a_lock_loads_no_other_recipe():

@@ -10,11 +10,11 @@ from typing import Any
 
 from coord._client import calls
 from coord._client._blocking.connection.connection import Connection
+from coord._client.address import Endpoint
 from coord._client.backend import AsyncBackend, BlockingBackend
-from coord._client.connection.address import Endpoint
 from coord._client.connection.connection import AsyncConnection
 from coord._client.connection.endpoints import Settings
-from coord._client.keepalive.session import Session
+from coord._client.leases.renewal import Session
 from coord._core.clock import now
 from coord._core.coroutines import run_blocking
 

@@ -8,8 +8,9 @@ from typing import Any
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
 from coord._core.model import LeaseState, TxnResult
+from coord._core.ops import Join
 from coord.errors import ClosedError, LeaseLost
-from coord.ops import Get, Join, Txn, delete, missing, put
+from coord.ops import Get, Txn, delete, missing, put
 from tests.support.backend_scenarios import SCENARIOS, Bench, eventually, raised, read, scenario, soon, write
 
 

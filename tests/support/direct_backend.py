@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from coord._client.backend import BackendBase
-from coord._client.keepalive.keeper import Keeper
-from coord._client.keepalive.session import Commit, Grant, Renew, Request, Revoke
-from coord._client.keepalive.session import Session as KeptSession
+from coord._client.leases.keeper import Keeper
+from coord._client.leases.renewal import Commit, Grant, Renew, Request, Revoke
+from coord._client.leases.renewal import Session as KeptSession
 from coord._core.backend import Session
 from coord._core.model import DeleteResult, LeaseInfo, RangeResult
 from coord._core.waiting import Listen, OneShotEvent

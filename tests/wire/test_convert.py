@@ -12,7 +12,7 @@ from coord import ops
 from coord._core.keys import EVERYTHING, prefix_end
 from coord._core.model import Alarm, DeleteResult, Header, Joined, KeyValue, PutResult, RangeResult, TxnResult
 from coord._wire import convert, mvcc_pb2, rpc_pb2
-from coord.errors import ServerBug
+from coord.errors import RequestError
 from coord.ops import Attribute, Compare, Get, Order, Relation, Target, Txn
 
 HEADER = rpc_pb2.ResponseHeader(cluster_id=2**64 - 1, member_id=2, revision=3, raft_term=4)
@@ -120,7 +120,7 @@ def test_results_of_a_transaction_are_in_order() -> None:
     )
     found = convert.txn_result(response)
     assert [type(result) for result in found.results] == [PutResult, TxnResult, RangeResult, DeleteResult]
-    with pytest.raises(ServerBug):
+    with pytest.raises(RequestError):
         convert.txn_result(rpc_pb2.TxnResponse(responses=[rpc_pb2.ResponseOp()]))
 
 

@@ -45,10 +45,10 @@ UNKNOWN_OUTCOME = [
 
 REFUSED = [
     (statuses.COMPACTED, errors.Compacted),
-    (statuses.FUTURE_REVISION, errors.FutureRevision),
+    (statuses.FUTURE_REVISION, errors.RequestRefused),
     (statuses.LEASE_NOT_FOUND, errors.LeaseNotFound),
     (Status(statuses.UNKNOWN, statuses.LEASE_NOT_FOUND.text), errors.LeaseNotFound),
-    (statuses.LEASE_EXISTS, errors.LeaseExists),
+    (statuses.LEASE_EXISTS, errors.RequestRefused),
     (statuses.NO_SPACE, errors.SpaceExceeded),
     (statuses.REQUEST_TOO_LARGE, errors.RequestTooLarge),
     (Status(statuses.RESOURCE_EXHAUSTED, "grpc: received message larger than max (9 vs. 8)"), errors.RequestTooLarge),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coord._client.watch.machine import SendCancel, SendCreate, to_message
+from coord._client.watch_stream.machine import SendCancel, SendCreate, to_message
 from coord._core.keys import EVERYTHING
 from coord._core.model import EventKind, Header, KeyValue, WatchEvent
 from coord._wire import mvcc_pb2, rpc_pb2

@@ -22,7 +22,7 @@ from tools.generate.source import BANNER, Source, defines, path_of, source
 PACKAGES: Final = ("coord.recipes", "coord._client")
 
 COUNTERPARTS: Final = {
-    "coord._client.default.aio": "coord._client.default.blocking",
+    "coord._client.default_client.aio": "coord._client.default_client.blocking",
     "coord._client.http2.transport_asyncio": "coord._client.http2.transport_threads",
 }
 """Modules whose blocking form is not derived from them, and where it is."""

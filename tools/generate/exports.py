@@ -39,8 +39,8 @@ def asyncio_counterpart(module: str, name: str) -> tuple[str, str]:
     """Return what `coord.aio` exports in place of a definition that `coord` exports."""
     if module == "coord._api.functions":
         return "coord._api.aio_functions", name
-    if module == "coord._client.default.blocking" and name in source("coord._client.default.aio").defined:
-        return "coord._client.default.aio", name
+    if module == "coord._client.default_client.blocking" and name in source("coord._client.default_client.aio").defined:
+        return "coord._client.default_client.aio", name
     plain = module.replace("._blocking", "")
     return (plain, f"Async{name}") if f"Async{name}" in source(plain).defined else (module, name)
 

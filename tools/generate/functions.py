@@ -166,7 +166,7 @@ def module_text(*, blocking: bool, method: bool) -> str:
         owner = f'class {"" if blocking else "Async"}Recipes:\n    """The recipes of a client."""\n\n'
         return f"{BANNER}{head}\n{imports.block()}\n\n{owner}{textwrap.indent(body, '    ')}"
     head = HEADER.format(summary=f"The recipes as functions of the default {kind} client.")
-    head += f"from coord._client.default.{'blocking' if blocking else 'aio'} import default, default_or_later\n"
+    head += f"from coord._client.default_client.{'blocking' if blocking else 'aio'} import default, default_or_later\n"
     return f"{BANNER}{head}\n{imports.block()}\n\n{body}"
 
 

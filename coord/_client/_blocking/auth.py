@@ -9,8 +9,8 @@ from coord._client.auth import _change, _grant, _nothing
 from coord._client.calls import Call
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
+from coord._core.ops import span
 from coord._wire import methods, users
-from coord.ops import span
 
 if TYPE_CHECKING:
     from coord._client._blocking.client import Client

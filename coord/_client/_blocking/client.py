@@ -9,39 +9,39 @@ from types import TracebackType
 from typing import Any, Self
 
 from coord import ops
-from coord._client import calls
-from coord._client import server_address as connection_url
+from coord._client import calls, server_address
 from coord._client._blocking.auth import Auth
 from coord._client._blocking.connection.connection import Connection
-from coord._client._blocking.leases import Leases
+from coord._client._blocking.leases.api import Leases
 from coord._client._blocking.maintenance import Maintenance
-from coord._client._blocking.watch.watch import Watch
+from coord._client._blocking.watch import Watch
+from coord._client.address import Endpoint, Password, Tls
 from coord._client.backend import BlockingBackend
-from coord._client.background import Handle, Program, Programs, health_listener
+from coord._client.background import BackgroundTask, BackgroundTasks, TaskFunction, health_listener
 from coord._client.calls import Call
 from coord._client.client import PAGE_SIZE, SESSION_TTL, ClientBase, T, connection_settings, raw_call
-from coord._client.connection.address import Endpoint, Password, Tls
-from coord._client.keepalive.session import Session
-from coord._client.leases import whole_seconds
-from coord._client.watch.watch import OnCompacted, watch_spec
+from coord._client.leases.api import whole_seconds
+from coord._client.leases.renewal import Session
+from coord._client.watch import OnCompacted, watch_spec
 from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_blocking
 from coord._core.durations import CALL_SECONDS, Timeout, timeout_seconds
 from coord._core.model import (
     DEFAULT,
+    ClusterMember,
     DeleteResult,
     Health,
     KeyValue,
-    Member,
     PutResult,
     RangeResult,
     ServerStatus,
     TxnResult,
 )
+from coord._core.ops import span
 from coord._core.waiting import in_thread
 from coord._wire.methods import Method
 from coord.errors import CoordError, UsageError
-from coord.ops import Get, Order, Target, span
+from coord.ops import Get, Order, Target
 from coord.recipes._blocking._methods import Recipes
 
 
@@ -73,7 +73,7 @@ class Client(ClientBase, Recipes):
     """
 
     _created_backend: BlockingBackend | None = None
-    _programs: Programs | None = None
+    _tasks: BackgroundTasks | None = None
 
     def __init__(
         self,
@@ -86,9 +86,9 @@ class Client(ClientBase, Recipes):
         tls: Tls | None = None,
     ) -> None:
         if namespace is None:
-            namespace = connection_url.namespace_from_environment() if url is None else b""
+            namespace = server_address.namespace_from_environment() if url is None else b""
         super().__init__(namespace=namespace, timeout=timeout)
-        self._place = connection_url.find(url)
+        self._place = server_address.find(url)
         try:
             settings = connection_settings(self._place.url, user, password, tls, self._place.use_variables)
             revive = self._place.revive if self._place.local is not None else None
@@ -114,8 +114,8 @@ class Client(ClientBase, Recipes):
         `every` or `run_while_leader` is awaited without a limit. Closing again is harmless.
         """
         try:
-            if self._programs is not None:
-                self._programs.close()
+            if self._tasks is not None:
+                self._tasks.close()
         finally:
             try:
                 self._ensure_backend().close()
@@ -141,7 +141,7 @@ class Client(ClientBase, Recipes):
         With `serializable` one member answers from its own state, which may be old, without asking the leader.
 
         Raises:
-            Compacted, FutureRevision: If `revision` cannot be read.
+            Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         wanted = ops.get(key, revision=revision, serializable=serializable)
@@ -166,7 +166,7 @@ class Client(ClientBase, Recipes):
         """Read several keys at one revision.
 
         Raises:
-            Compacted, FutureRevision: If `revision` cannot be read.
+            Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         wanted = ops.get(
@@ -188,7 +188,7 @@ class Client(ClientBase, Recipes):
         """Like `range`, for a request that was made with `coord.ops`, which has all filters of etcd.
 
         Raises:
-            Compacted, FutureRevision: If `revision` cannot be read.
+            Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         return self.run(calls.fetch(request, self._namespace), timeout)
@@ -281,7 +281,7 @@ class Client(ClientBase, Recipes):
         """Discard the history before `revision`. With `physical`, wait until the server has removed it.
 
         Raises:
-            Compacted, FutureRevision: If `revision` cannot be compacted.
+            Compacted: If `revision` has already been compacted.
             OutcomeUnknown: If it was sent and no answer came.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
@@ -373,14 +373,14 @@ class Client(ClientBase, Recipes):
         backend: BlockingBackend = vars(self).setdefault("_created_backend", made)
         return backend
 
-    def _background(self, program: Program, *, name: str) -> Handle:
+    def _background(self, program: TaskFunction, *, name: str) -> BackgroundTask:
         """Run a program, a coroutine function that takes the backend, in the background until the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
         """
         backend = self._backend  # each time, since it raises ForkedError in some forked children
-        programs = self._programs or vars(self).setdefault("_programs", Programs(backend))
+        programs = self._tasks or vars(self).setdefault("_tasks", BackgroundTasks(backend))
         return programs.start(program, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:
@@ -408,7 +408,7 @@ class Client(ClientBase, Recipes):
         chosen = self.endpoint(endpoint)
         return self.run(calls.status(chosen.address), timeout, endpoint=chosen)
 
-    def members(self, *, linearizable: bool = True, timeout: Timeout = DEFAULT) -> tuple[Member, ...]:
+    def members(self, *, linearizable: bool = True, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """The members of the cluster.
 
         Raises:
@@ -420,7 +420,7 @@ class Client(ClientBase, Recipes):
         """The endpoint of the leader.
 
         Raises:
-            NoLeader: If there is none at present, or no member publishes its address.
+            Unavailable: If there is none at present, or no member publishes its address.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         remaining = self._shared_timeout(timeout)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from coord._client import calls
 from coord._client.maintenance import _PartialFile
 from coord._core.durations import Timeout
-from coord._core.model import DEFAULT, Alarm, KeyspaceHash, Member
+from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
 from coord._core.waiting import in_thread
 from coord._wire import convert, methods
 
@@ -58,7 +58,7 @@ class Maintenance:
         """Return one member's hash of all keys up to `revision`; 0 means the current one.
 
         Raises:
-            Compacted, FutureRevision: If `revision` cannot be read.
+            Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return self._client.run(calls.hash_kv(revision), timeout, endpoint=self._client.endpoint(endpoint))
@@ -74,7 +74,9 @@ class Maintenance:
         leader = self._client.leader(left())
         self._client.run(calls.move_leader(member_id), left(), endpoint=leader)
 
-    def add_member(self, peer_urls: Sequence[str], *, learner: bool = True, timeout: Timeout = DEFAULT) -> Member:
+    def add_member(
+        self, peer_urls: Sequence[str], *, learner: bool = True, timeout: Timeout = DEFAULT
+    ) -> ClusterMember:
         """Add a member. Start it afterwards with ``--initial-cluster-state existing``.
 
         A learner does not vote until `promote_member`. A voting member counts for the quorum at once, even if it does
@@ -85,7 +87,7 @@ class Maintenance:
         """
         return self._client.run(calls.add_member(peer_urls, learner=learner), timeout)
 
-    def remove_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[Member, ...]:
+    def remove_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Remove a member and return the remaining ones.
 
         Raises:
@@ -93,7 +95,7 @@ class Maintenance:
         """
         return self._client.run(calls.remove_member(member_id), timeout)
 
-    def promote_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[Member, ...]:
+    def promote_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Make a learner a voting member, and return all members.
 
         Raises:

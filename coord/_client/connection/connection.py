@@ -11,10 +11,8 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar
 
-from coord import events
-from coord._client import fork
+from coord._client.address import Endpoint
 from coord._client.calls import Call
-from coord._client.connection.address import Endpoint
 from coord._client.connection.endpoints import (
     Core,
     Failed,
@@ -31,6 +29,7 @@ from coord._client.connection.retry import Failure
 from coord._client.http2.exchange import IDLE_SECONDS, TIMED_OUT, Broken, ClientClosed
 from coord._client.http2.transport_asyncio import AsyncPool, AsyncRawStream, AsyncWaker
 from coord._client.http2.transport_threads import Pool
+from coord._core import events, fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox, async_acquire_lock, async_in_thread, async_mutex
 from coord._wire import convert, methods, status
@@ -154,10 +153,10 @@ class AsyncConnection(_AsyncOwner):
                 result = await self._try_again(pending, failed.delay)
         except BaseException as error:
             if events.listeners:
-                pending.tell_end(error)
+                pending.emit_end(error)
             raise
         if events.listeners:
-            pending.tell_end(None)
+            pending.emit_end(None)
         return result
 
     async def open_stream(
@@ -265,7 +264,7 @@ class AsyncConnection(_AsyncOwner):
             return response
         retry = self.core.failed(pending, failure)
         if events.listeners:
-            events.tell(events.CallRetried(call.method.name, endpoint.address, failure.status.text))
+            events.emit(events.CallRetried(call.method.name, endpoint.address, failure.status.text))
         if not failure.reached:
             await self.revive(pending.deadline)
         raise TryAgain(retry.delay) from failure.cause

@@ -24,14 +24,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import DecodeError
 
-from coord import events
-from coord._client import fork
+from coord._client.address import Endpoint, Password, Tls
 from coord._client.calls import Call
 from coord._client.connection import retry
-from coord._client.connection.address import Endpoint, Password, Tls
 from coord._client.connection.history import History, Mark
 from coord._client.connection.retry import Attempts, Failure, Retry
 from coord._client.http2.exchange import Broken
+from coord._core import events, fork
 from coord._core.clock import now
 from coord._wire import status as wire_status
 from coord._wire import statuses
@@ -119,10 +118,10 @@ class Pending:
             self.tried = Attempts(deadline=self.deadline, write=self.call.write, once=self.once, started=self.started)
         return self.tried
 
-    def tell_end(self, error: BaseException | None) -> None:
+    def emit_end(self, error: BaseException | None) -> None:
         """Tell the listeners of `coord.events` that the call has ended."""
         endpoint = "" if self.endpoint is None else self.endpoint.address
-        events.tell(events.CallEnded(self.call.method.name, endpoint, now() - self.started, error))
+        events.emit(events.CallEnded(self.call.method.name, endpoint, now() - self.started, error))
 
 
 class TryAgain(Exception):
@@ -180,7 +179,7 @@ class Core:
         login: User and token.
         anonymous: Whether no user was given, so that requests need no token.
         closed: Set by `close` of the connection.
-        generation: The process that uses it, see `coord._client.fork`.
+        generation: The process that uses it, see `coord._core.fork`.
     """
 
     def __init__(self, settings: Settings, history: History | None, rng: random.Random | None = None) -> None:

@@ -18,10 +18,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
-from coord._client import fork
-from coord._core import clock
+from coord._core import clock, fork
+from coord._core.error_groups import TRANSIENT
 from coord._core.model import ConnectionState, Health
-from coord.errors import TRANSIENT, CoordError, HistoryLost
+from coord.errors import CoordError, HistoryLost
 
 logger = logging.getLogger("coord.connection")
 

@@ -10,7 +10,7 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
-from coord._client.connection.address import Endpoint
+from coord._client.address import Endpoint
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._wire import status as wire_status
 from coord._wire import statuses

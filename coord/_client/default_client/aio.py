@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager
 
 from coord._client.backend import AsyncBackend
-from coord._client.background import AsyncHandle, Program
+from coord._client.background import AsyncBackgroundTask, TaskFunction
 from coord._client.client import AsyncClient
-from coord._client.default import blocking as sync
-from coord._client.default.settings import (
+from coord._client.default_client import blocking
+from coord._client.default_client.settings import (
     DefaultClientChoice,
     chosen_client,
     client_choices,
@@ -56,7 +56,7 @@ def default_client() -> AsyncClient:
     client = loop_clients.get(loop, {}).get(choice)
     if client is None or client.closed:
         discard_ended_loops()
-        client = loop_clients.setdefault(loop, {})[choice] = AsyncClient(**sync.shared_settings())
+        client = loop_clients.setdefault(loop, {})[choice] = AsyncClient(**blocking.shared_settings())
     return client
 
 
@@ -81,7 +81,7 @@ def use_as_default(client: AsyncClient) -> AbstractContextManager[AsyncClient]:
     Raises:
         RuntimeError: If no event loop runs.
     """
-    choice = DefaultClientChoice(client, _running_loop(), sync.publish)
+    choice = DefaultClientChoice(client, _running_loop(), blocking.publish)
     for older in client_choices.copy():
         if older.loop is not None and older.loop.is_closed() and older.companion is None:
             older.__exit__()  # otherwise a program that creates many loops would keep all their clients
@@ -96,10 +96,10 @@ async def application_client(url: str | None, namespace: str | None) -> AsyncIte
         UsageError: If a default client of another server or namespace is in use.
         NotConfigured: If no endpoint is given and a local server is not allowed here.
     """
-    async with AsyncClient(**merged(sync.shared_settings(), url=url, namespace=namespace)) as client:
-        for other in () if client_choices else sync.clients_in_use():
+    async with AsyncClient(**merged(blocking.shared_settings(), url=url, namespace=namespace)) as client:
+        for other in () if client_choices else blocking.clients_in_use():
             if not same_keys(client, other):
-                raise sync.already_in_use(other)
+                raise blocking.already_in_use(other)
         with use_as_default(client):
             yield client
 
@@ -123,7 +123,7 @@ class AsyncDefaultClient(AsyncRecipes):
         """See `AsyncClient.timeout`."""
         return self._client().timeout
 
-    def _background(self, program: Program, *, name: str) -> AsyncHandle:
+    def _background(self, program: TaskFunction, *, name: str) -> AsyncBackgroundTask:
         """See `AsyncClient.background`."""
         return self._client()._background(program, name=name)
 
@@ -132,7 +132,7 @@ default = AsyncDefaultClient()
 
 
 class _BoundOnFirstUse(AsyncDefaultClient):
-    """Like `coord._client.default.blocking._BoundOnFirstUse`, but bound again in each event loop."""
+    """Like `coord._client.default_client.blocking._BoundOnFirstUse`, but bound again in each event loop."""
 
     _bound: tuple[asyncio.AbstractEventLoop, AsyncClient] | None = None
 

@@ -7,13 +7,12 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from coord import _child_hooks, _exit_handlers
 from coord._client._blocking.client import Client
+from coord._client.address import Password, Tls
 from coord._client.backend import BlockingBackend
-from coord._client.background import Handle, Program
-from coord._client.connection.address import Password, Tls
-from coord._client.default import inheritance
-from coord._client.default.settings import (
+from coord._client.background import BackgroundTask, TaskFunction
+from coord._client.default_client import inheritance
+from coord._client.default_client.settings import (
     DefaultClientChoice,
     chosen_client,
     client_choices,
@@ -26,8 +25,10 @@ from coord._client.default.settings import (
     url_of,
 )
 from coord._client.server_address import endpoints_from_environment, is_embedded, same_server
+from coord._core import fork
 from coord._core.durations import Timeout, timeout_seconds
 from coord._core.model import DEFAULT
+from coord._core.shutdown import ExitStage, at_exit
 from coord.errors import UsageError
 from coord.recipes._blocking._methods import Recipes
 
@@ -231,7 +232,7 @@ class DefaultClient(Recipes):
         """See `Client.timeout`."""
         return self._client().timeout
 
-    def _background(self, program: Program, *, name: str) -> Handle:
+    def _background(self, program: TaskFunction, *, name: str) -> BackgroundTask:
         """See `Client.background`."""
         return self._client()._background(program, name=name)
 
@@ -268,5 +269,5 @@ def _after_fork() -> None:
     _lock = threading.RLock()
 
 
-_exit_handlers.append(_close_default)
-_child_hooks.append(_after_fork)
+at_exit(ExitStage.CLOSE_CLIENTS, _close_default)
+fork.call_in_child(_after_fork)

@@ -18,9 +18,9 @@ import threading
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
-from coord._client import fork
-from coord._client.connection.address import Endpoint, Tls
+from coord._client.address import Endpoint, Tls
 from coord._client.http2.exchange import KEEPALIVE_TIMEOUT_SECONDS, C, Exchange, Headers, ProtocolError
+from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox
 from coord._wire.status import NOT_ACCEPTED, NOT_TRUSTED

@@ -1,6 +1,6 @@
 """The client's side of an HTTP/2 connection that carries gRPC calls, without sockets.
 
-`Exchange` turns calls into bytes to send, and received bytes into responses. `coord._client.connection.dialing` has the
+`Exchange` turns calls into bytes to send, and received bytes into responses. `coord._client.http2.dialing` has the
 same inside TLS, and the two transports, for threads and for asyncio, move the bytes.
 
 Sources: RFC 9113; gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md.
@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 from urllib.parse import unquote
 
-from coord._client.connection.address import Endpoint
+from coord._client.address import Endpoint
 from coord._core.clock import now
 from coord._wire import frames, status, statuses
 from coord._wire.frames import (

@@ -14,9 +14,8 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
-from coord._client import fork
-from coord._client.connection.address import Endpoint, Tls
-from coord._client.connection.dialing import Dialer, Untrusted, connect, not_made
+from coord._client.address import Endpoint, Tls
+from coord._client.http2.dialing import Dialer, Untrusted, connect, not_made
 from coord._client.http2.exchange import (
     CONNECT_SECONDS,
     DEAD_SERVER,
@@ -40,6 +39,7 @@ from coord._client.http2.exchange import (
     health_check_failed,
     reason,
 )
+from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox
 from coord._wire import status, statuses

@@ -17,9 +17,8 @@ import weakref
 from collections import deque
 from typing import Final
 
-from coord._client import fork
-from coord._client.connection.address import Endpoint, Tls
-from coord._client.connection.dialing import (
+from coord._client.address import Endpoint, Tls
+from coord._client.http2.dialing import (
     NO_ADDRESS,
     Address,
     Dialer,
@@ -55,6 +54,7 @@ from coord._client.http2.exchange import (
     not_connected,
     reason,
 )
+from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import Mailbox, next_sleep
 from coord._wire import status, statuses
@@ -577,7 +577,7 @@ class Connector:
 
     Attributes:
         closed: Whether the socket was closed.
-        generation: The process that made it, see `coord._client.fork`.
+        generation: The process that made it, see `coord._core.fork`.
     """
 
     __slots__ = ("__weakref__", "_aborted", "_closing", "_mailbox", "_socket", "closed", "generation")

@@ -41,7 +41,7 @@ class AsyncLeases:
         """Grant a lease that expires `ttl` seconds after its last renewal. The server may choose a longer TTL.
 
         Raises:
-            LeaseExists: If there is a lease with this `id`.
+            RequestRefused: If there is a lease with this `id`.
             OutcomeUnknown: If there was no answer, and an `id` was given.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """

@@ -17,11 +17,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from coord._client.keepalive.session import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request, Session
+from coord._client.leases.renewal import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request, Session
+from coord._core.error_groups import TRANSIENT
 from coord._core.model import KeyValue, LeaseState, TxnResult
 from coord._wire.statuses import INVALID_ARGUMENT
 from coord.errors import (
-    TRANSIENT,
     CallTimeout,
     ClosedError,
     CoordError,

@@ -1,8 +1,8 @@
 """The keeper of a client: renews its leases, keeps declared keys in place and deletes keys that nobody uses any more.
 
-`Keeper` is a state machine without I/O. It owns the sessions (`coord._client.keepalive.session`), the declared keys
-(`coord._client.keepalive.declarations`) and the `Ledger`, which knows every other key that the client may have in the
-store. A driver sends its requests: `coord._client.keepalive.thread`, or the simulator in the tests.
+`Keeper` is a state machine without I/O. It owns the sessions (`coord._client.leases.renewal`), the declared keys
+(`coord._client.leases.declarations`) and the `Ledger`, which knows every other key that the client may have in the
+store. A driver sends its requests: `coord._client.leases.thread`, or the simulator in the tests.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from coord._client.keepalive.declarations import Declaration, Stage
-from coord._client.keepalive.session import (
+from coord._client.leases.declarations import Declaration, Stage
+from coord._client.leases.renewal import (
     SERVER_REQUEST_TIMEOUT,
     Backoff,
     Commit,
@@ -29,9 +29,10 @@ from coord._client.keepalive.session import (
     Request,
     Session,
 )
-from coord._core import clock as ownership_clock
+from coord._core.clock import now as system_clock
+from coord._core.error_groups import TRANSIENT
 from coord._core.model import LeaseState
-from coord.errors import TRANSIENT, ClosedError, CoordError, ForkedError, LeaseLost, UsageError
+from coord.errors import ClosedError, CoordError, ForkedError, LeaseLost, UsageError
 from coord.ops import Delete, Txn
 
 logger = logging.getLogger("coord.keeper")
@@ -62,7 +63,7 @@ class Keeper:
 
     **For the driver.** Call `poll`, and send all requests that it returns at once and in parallel: one after the other,
     a slow request would delay a renewal. Give each up at its `deadline`. Report each exactly once with `on_done`, with
-    its result (see `Request` in `coord._client.keepalive.session`) or with a `CoordError` whose type says whether the
+    its result (see `Request` in `coord._client.leases.renewal`) or with a `CoordError` whose type says whether the
     request may have been carried out. Poll again at `next_wake`, or as soon as `wake` is called.
 
     **Threads.** `poll`, `on_done` and `close` belong to the one thread of the driver. All callbacks run there too,
@@ -85,7 +86,7 @@ class Keeper:
         *,
         wake: Callable[[], None],
         lock: AbstractContextManager[object] | None = None,
-        clock: Callable[[], float] = ownership_clock.now,
+        clock: Callable[[], float] = system_clock,
         lease_ids: Callable[[], int] = random_lease_id,
         on_lease_lost: Callable[[LeaseLost], None] = lambda _: None,
     ) -> None:

@@ -2,7 +2,7 @@
 
 A `Session` requests a lease, renews it when half of its time to live has passed, and revokes it in the end. It does no
 I/O: `Session.poll` returns the requests that are due, and `Session.done` takes their results.
-`coord._client.keepalive.keeper` drives it.
+`coord._client.leases.keeper` drives it.
 
 The local clock decides whether the lease still exists. Its time to live counts from the moment at which the last
 acknowledged renewal was *sent*. The server started to count later, so a lease that is HELD here exists there. This
@@ -22,8 +22,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
+from coord._core.error_groups import TRANSIENT
 from coord._core.model import LeaseGrant, LeaseState
-from coord.errors import TRANSIENT, ClosedError, CoordError, LeaseExists, LeaseLost, LeaseNotFound, OutcomeUnknown
+from coord._wire import statuses
+from coord.errors import ClosedError, CoordError, LeaseLost, LeaseNotFound, OutcomeUnknown, RequestRefused
 from coord.ops import Txn
 
 MARGIN_FRACTION = 0.05  # of the TTL; a clock that runs 5 % fast or slow breaks locks in other ways too
@@ -228,7 +230,7 @@ class Session:
         self._grant_in_flight = False
         if error is None and isinstance(result, LeaseGrant):
             self._renewed(request.sent, result.ttl, now)
-        elif isinstance(error, LeaseExists):
+        elif isinstance(error, RequestRefused) and error.text == statuses.LEASE_EXISTS.text:
             self.expired(now)  # Another client has this id. The keeper requests a lease with a new one.
         elif error is not None:
             self.request_failed(error, now)
@@ -410,7 +412,7 @@ class Requester(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A request that the keeper wants to be sent; see `coord._client.keepalive.keeper.Keeper` for how.
+    """A request that the keeper wants to be sent; see `coord._client.leases.keeper.Keeper` for how.
 
     Attributes:
         requester: Gets the result.

@@ -11,11 +11,8 @@ revoked.
 
 from __future__ import annotations
 
-import atexit
 import logging
-import os
 import queue
-import sys
 import threading
 import time
 import weakref
@@ -24,16 +21,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from coord import _exit_handlers
-from coord._client import calls, fork
+from coord._client import calls
 from coord._client._blocking.connection.connection import Connection
 from coord._client.calls import Call
 from coord._client.connection.endpoints import Settings
 from coord._client.connection.history import History
 from coord._client.http2.transport_threads import Waker, check_poll
-from coord._client.keepalive.keeper import Keeper
-from coord._client.keepalive.session import Commit, Grant, Renew, Request, Revoke
-from coord._core import clock
+from coord._client.leases.keeper import Keeper
+from coord._client.leases.renewal import Commit, Grant, Renew, Request, Revoke
+from coord._core import clock, fork
+from coord._core.shutdown import ExitStage, at_exit, hook_worker_exit
 from coord._wire import methods, status
 from coord._wire.statuses import Status
 from coord.errors import ClosedError, CoordError, HistoryLost, Unavailable
@@ -160,12 +157,7 @@ class _Driver:
             raise ClosedError("the client was closed")
         check_poll()
         self._waker.fileno()  # if no descriptor is left, the caller gets the error, not the thread
-        if "coord.server.embedded" in sys.modules:
-            # Exit handlers run in reverse order. Ours is registered again to run before that of an embedded server,
-            # which the keeper still needs.
-            atexit.unregister(_revoke_at_exit)
-            atexit.register(_revoke_at_exit)
-        _revoke_at_exit_of_multiprocessing_child()
+        hook_worker_exit()
         thread = threading.Thread(target=self._run, name="coord-keeper", daemon=True)
         thread.start()
         self.thread = thread
@@ -367,16 +359,10 @@ class _Workers:
 # --- at the end of the process
 
 _drivers: Final[weakref.WeakSet[_Driver]] = weakref.WeakSet()
-_finalized_child = 0  # id of the process in which multiprocessing was told to call `_revoke_at_end_of_child`
-
-before_exit: Final[weakref.WeakKeyDictionary[Any, Callable[[Any], None]]] = weakref.WeakKeyDictionary()
-"""Objects whose work needs the leases, each with the function that finishes that work."""
 
 
 def _revoke_at_exit() -> None:
     """Revoke all leases of this process, so that nobody has to wait until they expire."""
-    for owner, finish in list(before_exit.items()):
-        finish(owner)
     drivers = [driver for driver in _drivers if driver.thread is not None]
     for driver in drivers:
         driver.stop(_EXIT_SECONDS / 1.5)
@@ -385,26 +371,4 @@ def _revoke_at_exit() -> None:
         driver.join(max(0.0, deadline - time.monotonic()))
 
 
-def _revoke_at_exit_of_multiprocessing_child() -> None:
-    """Do the same in a child of multiprocessing, which ends without calling the exit handlers of the interpreter."""
-    global _finalized_child
-    util = sys.modules.get("multiprocessing.util")  # not imported here, since most programs do not need it
-    if util is None or _finalized_child == os.getpid():
-        return
-    # billiard is Celery's fork of multiprocessing. It runs the same finalizers.
-    modules = [sys.modules[name] for name in ("multiprocessing.process", "billiard.process") if name in sys.modules]
-    if all(module.current_process()._parent_pid is None for module in modules):
-        return
-    _finalized_child = os.getpid()
-    util.Finalize(None, _revoke_at_end_of_child, exitpriority=-1000)  # after all other finalizers
-
-
-def _revoke_at_end_of_child() -> None:
-    # The other threads may use their locks until they end. Multiprocessing would only wait for them afterwards.
-    for thread in threading.enumerate():
-        if not thread.daemon and thread not in (threading.current_thread(), threading.main_thread()):
-            thread.join()
-    _revoke_at_exit()
-
-
-_exit_handlers.append(_revoke_at_exit)
+at_exit(ExitStage.REVOKE_LEASES, _revoke_at_exit)

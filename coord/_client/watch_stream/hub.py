@@ -1,7 +1,7 @@
 """Runs the watch stream of a client, which all of its watches share.
 
 `BlockingHub` runs the program in a thread, `AsyncHub` in a task. It carries out the actions of the state machine in
-`coord._client.watch.machine`, and gives it the responses and the time.
+`coord._client.watch_stream.machine`, and gives it the responses and the time.
 
 Only this program calls the state machine. Readers append their calls to a queue (`_queued_steps`) and wake the program.
 So they need no lock, and a watch can be opened in a signal handler and ended by the garbage collector.
@@ -18,12 +18,11 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from coord._client import fork
 from coord._client._blocking.connection.connection import Connection, Stream
 from coord._client.connection.connection import AsyncConnection, AsyncStream
 from coord._client.connection.endpoints import StreamEnded
 from coord._client.http2.transport_threads import Waker
-from coord._client.watch.machine import (
+from coord._client.watch_stream.machine import (
     REQUIRE_LEADER,
     Action,
     CloseStream,
@@ -41,13 +40,13 @@ from coord._client.watch.machine import (
     is_history_kept,
     to_message,
 )
-from coord._core import clock
+from coord._core import clock, fork
 from coord._core.coroutines import run_blocking
 from coord._core.model import ConnectionState, TxnResult
 from coord._core.waiting import AsyncMailbox
 from coord._wire import methods
 from coord._wire.watch import read_reply
-from coord.errors import ClosedError, CoordError, ForkedError, HistoryLost, Unavailable, WatchLost
+from coord.errors import ClosedError, CoordError, ForkedError, HistoryLost, RequestError, Unavailable
 
 logger = logging.getLogger("coord.watch")
 
@@ -334,7 +333,7 @@ class BlockingHub(_Hub):
                 run_blocking(self._follow())
             except BaseException as error:
                 # A bug in coord. Readers must not wait forever for a thread that has ended.
-                lost = WatchLost(f"the watch stream failed: {error!r}")
+                lost = RequestError(f"the watch stream failed: {error!r}")
                 lost.__cause__ = error
                 self._finish(lost)
                 raise
@@ -376,7 +375,7 @@ class AsyncHub(_Hub):
             await self._follow()
         except Exception as error:
             # A bug in coord; see `BlockingHub._run`.
-            end = WatchLost(f"the watch stream failed: {error!r}")
+            end = RequestError(f"the watch stream failed: {error!r}")
             end.__cause__ = error
             raise
         finally:

@@ -2,7 +2,7 @@
 
 `WatchMachine` decides what to send, when to reopen the stream and from which revision, what to deliver, and what has
 failed. It knows nothing of threads, event loops, sockets or protobuf. Each input takes the current time and returns the
-actions that the caller has to carry out in order; see `coord._client.watch.stream`.
+actions that the caller has to carry out in order; see `coord._client.watch_stream.hub`.
 
 What a watcher is guaranteed, across restarts, failovers and lost connections:
 
@@ -31,24 +31,22 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from coord._client import calls
+from coord._core.error_groups import TRANSIENT
 from coord._core.keys import namespaced
 from coord._core.model import EventKind, KeyValue, TxnResult, WatchBatch, WatchEvent
 from coord._core.waiting import Post
 from coord._wire import rpc_pb2, statuses
 from coord._wire.watch import cancel_request, create_request
 from coord.errors import (
-    TRANSIENT,
     AuthenticationFailed,
     CertificateError,
     Compacted,
     CoordError,
-    FutureRevision,
     HistoryLost,
-    NoLeader,
     PermissionDenied,
+    RequestError,
     RequestRefused,
     Unavailable,
-    WatchLost,
 )
 from coord.ops import Get, Txn
 
@@ -252,11 +250,8 @@ def classify_reason(reason: str) -> tuple[Reaction, CoordError]:
     if text == statuses.PERMISSION_DENIED_STATUS.text:
         return Reaction.DENIED, PermissionDenied(text, code=statuses.PERMISSION_DENIED, text=text)
     if text.startswith(_TEMPORARY):
-        kind = NoLeader if text == statuses.NO_LEADER.text else Unavailable
-        return Reaction.RETRY, kind(text)
-    lost = WatchLost(f"the server ended the watch: {text}", text=text)
-    lost.__cause__ = RequestRefused(text, code=statuses.UNKNOWN, text=text)
-    return Reaction.FAIL, lost
+        return Reaction.RETRY, Unavailable(text, text=text)
+    return Reaction.FAIL, RequestError(f"the server cancelled the watch: {text}", code=statuses.UNKNOWN, text=text)
 
 
 def classify_stream_error(error: CoordError) -> Reaction:
@@ -300,10 +295,9 @@ def history_request(question: Verify, namespace: bytes) -> calls.Call[TxnResult]
 
 def is_history_kept(question: Verify, answer: TxnResult | CoordError) -> bool | None:
     """Whether the store still has the history; None if that must be asked again."""
-    if isinstance(answer, FutureRevision):
-        return False
     if isinstance(answer, RequestRefused):
-        return True  # compacted, or not readable by this user: there is no way to find out
+        # If the revision is compacted or this user may not read the key, there is no way to find out.
+        return answer.text != statuses.FUTURE_REVISION.text
     if isinstance(answer, CoordError):
         return None
     if answer.header.revision < question.revision:

@@ -16,7 +16,7 @@ from coord._client.client import AsyncClient
 from coord._client.connection.history import SUSPENDED_SECONDS, HealthMonitor
 from coord._core.model import ConnectionState, Health
 from coord.errors import CoordError, LeaseLost, LocalServerError, Unavailable
-from tests.client.keepalive.keeper_driver import ManualDriver
+from tests.client.leases.keeper_driver import ManualDriver
 
 NEW, CONNECTED, SUSPENDED, LOST, RECONNECTED = ConnectionState
 
@@ -139,7 +139,7 @@ def test_a_listener_runs_in_a_thread_of_its_own(caplog: pytest.LogCaptureFixture
 
 
 def until_ended(client: Any) -> None:
-    for handle in client._programs._handles:
+    for handle in client._tasks._handles:
         handle.wait(timeout=PATIENCE)
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 
 import pytest
 
+from coord._client.address import Endpoint
 from coord._client.calls import Call
 from coord._client.connection import endpoints as module
-from coord._client.connection.address import Endpoint
 from coord._client.connection.endpoints import Core, Pending, Settings
 from coord._client.connection.retry import Failure
 from coord._core.model import ConnectionState

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from coord._client.connection.address import Endpoint
+from coord._client.address import Endpoint
 from coord._client.connection.endpoints import REST_FIRST, REST_LIMIT, Endpoints
 from coord.errors import UsageError
 

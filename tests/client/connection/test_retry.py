@@ -7,8 +7,8 @@ from datetime import timedelta
 
 import pytest
 
+from coord._client.address import Endpoint
 from coord._client.connection import retry
-from coord._client.connection.address import Endpoint
 from coord._client.connection.retry import (
     DELAY_FIRST,
     DELAY_LIMIT,
@@ -27,7 +27,6 @@ from coord.errors import (
     CallTimeout,
     CertificateError,
     Compacted,
-    NoLeader,
     OutcomeUnknown,
     RequestError,
     Unavailable,
@@ -117,7 +116,12 @@ def test_a_busy_server_is_tried_again() -> None:
 
 @pytest.mark.parametrize(
     ("status", "kind"),
-    [(REFUSED, Unavailable), (statuses.NO_LEADER, NoLeader), (DEADLINE, CallTimeout), (CONNECT_TIMED_OUT, CallTimeout)],
+    [
+        (REFUSED, Unavailable),
+        (statuses.NO_LEADER, Unavailable),
+        (DEADLINE, CallTimeout),
+        (CONNECT_TIMED_OUT, CallTimeout),
+    ],
 )
 def test_after_the_deadline_the_last_failure_is_raised(status: Status, kind: type[RequestError]) -> None:
     call = Call(deadline=5.0)

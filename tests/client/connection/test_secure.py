@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from coord._client.connection.address import Endpoint, Tls
+from coord._client.address import Endpoint, Tls
 from coord._client.http2.exchange import Broken
 from coord._client.http2.transport_asyncio import AsyncPool
 from coord._client.http2.transport_threads import Pool

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from coord._client.connection import dialing
-from coord._client.connection.dialing import Address
+from coord._client.http2 import dialing
+from coord._client.http2.dialing import Address
 from coord._client.http2.exchange import TimedOut, reason
 from coord._client.http2.transport_threads import Connector
 from coord._core.clock import now

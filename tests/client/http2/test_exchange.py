@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord._client.http2 import exchange as http2
+from coord._client.http2 import exchange
 from coord._client.http2.exchange import STREAM_WINDOW, Exchange, ProtocolError, StreamCall, UnaryCall
 from coord._wire import frames, status, statuses
 from coord._wire.frames import END_HEADERS, call_headers, frame
@@ -148,7 +148,7 @@ def test_a_refusal_before_the_end_of_a_long_request() -> None:
 
 
 def test_a_long_answer_and_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http2, "_CONNECTION_CREDIT", 100_000)
+    monkeypatch.setattr(exchange, "_CONNECTION_CREDIT", 100_000)
     server = Server()
     for _ in range(5):
         call = server.ask()

@@ -10,9 +10,8 @@ from typing import Any
 
 import pytest
 
-from coord._client.connection.address import Endpoint
-from coord._client.http2 import exchange as http2
-from coord._client.http2 import transport_asyncio
+from coord._client.address import Endpoint
+from coord._client.http2 import exchange, transport_asyncio
 from coord._client.http2.exchange import Broken, ClientClosed
 from coord._client.http2.transport_asyncio import AsyncPool
 from coord._core.clock import now
@@ -156,7 +155,7 @@ def test_a_connection_that_was_silent_for_long(server: Answering) -> None:
     async def main(calls: AsyncPool) -> None:
         await call(calls)
         assert calls._connection is not None
-        calls._connection._heard -= http2.IDLE_SECONDS + 1
+        calls._connection._heard -= exchange.IDLE_SECONDS + 1
         await call(calls)
         assert len(server.connections) == 2
 

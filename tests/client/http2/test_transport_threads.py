@@ -16,13 +16,11 @@ from typing import Any
 
 import pytest
 
-from coord._client import fork
-from coord._client.connection.address import Endpoint
-from coord._client.http2 import exchange as http2
-from coord._client.http2 import transport_threads
+from coord._client.address import Endpoint
+from coord._client.http2 import exchange, transport_threads
 from coord._client.http2.exchange import Broken, ClientClosed
 from coord._client.http2.transport_threads import Pool, PooledConnection, Waker
-from coord._core import waiting
+from coord._core import fork, waiting
 from coord._core.clock import now
 from coord._wire import status, statuses
 from tests.client.answering import Answering, Connection
@@ -101,11 +99,11 @@ def test_connections_that_nobody_needs_any_more(server: Answering, calls: Pool) 
     pipes = [calls._connect(now() + 20) for _ in range(5)]
     for each in pipes:
         calls._give_back(each)
-        each.used -= http2.IDLE_SECONDS + 1
+        each.used -= exchange.IDLE_SECONDS + 1
     pipes[4].used = now()
     assert call(calls) == b""
     assert [each.connector for each in calls._idle] == [pipes[4].connector]
-    pipes[4].used -= http2.IDLE_SECONDS + 1
+    pipes[4].used -= exchange.IDLE_SECONDS + 1
     assert call(calls) == b""
     assert len(server.connections) == 6
 
@@ -123,7 +121,7 @@ def test_a_connection_that_was_closed_meanwhile(server: Answering, calls: Pool) 
 def test_a_server_that_takes_connections_and_says_nothing(
     server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(http2, "CONNECT_SECONDS", 0.05)
+    monkeypatch.setattr(exchange, "CONNECT_SECONDS", 0.05)
     server.greets = False
     with pytest.raises(Broken, match="says nothing") as caught:
         call(calls, seconds=None)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-from coord._client.keepalive.keeper import Keeper, Outcome
-from coord._client.keepalive.session import Commit, Grant, Renew, Request, Revoke, Session
+from coord._client.leases.keeper import Keeper, Outcome
+from coord._client.leases.renewal import Commit, Grant, Renew, Request, Revoke, Session
 from coord._core.model import Header, LeaseGrant, TxnResult
 from coord.errors import CoordError
 from tests.simulation.recipes.simulator.clock import ManualClock

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from coord._client.keepalive.declarations import Declaration, Stage
-from coord._client.keepalive.session import SERVER_REQUEST_TIMEOUT
+from coord._client.leases.declarations import Declaration, Stage
+from coord._client.leases.renewal import SERVER_REQUEST_TIMEOUT
 from coord._core.model import Header, KeyValue, LeaseGrant, RangeResult, TxnResult
 from coord.errors import (
     ClosedError,
@@ -19,7 +19,7 @@ from coord.errors import (
     UsageError,
 )
 from coord.ops import Attribute, Delete, Put
-from tests.client.keepalive.keeper_driver import DONE, Commit, Grant, ManualDriver, Renew, Revoke
+from tests.client.leases.keeper_driver import DONE, Commit, Grant, ManualDriver, Renew, Revoke
 
 
 def grant_lease(driver: ManualDriver) -> int:

@@ -7,12 +7,12 @@ import gc
 
 import pytest
 
-from coord._client.keepalive.keeper import BATCH_LIMIT, Ticket, TicketOwner
-from coord._client.keepalive.session import SERVER_REQUEST_TIMEOUT
+from coord._client.leases.keeper import BATCH_LIMIT, Ticket, TicketOwner
+from coord._client.leases.renewal import SERVER_REQUEST_TIMEOUT
 from coord._core.model import LeaseState
 from coord.errors import OutcomeUnknown, Unavailable
 from coord.ops import Delete
-from tests.client.keepalive.keeper_driver import DONE, Commit, ManualDriver, Renew, Revoke
+from tests.client.leases.keeper_driver import DONE, Commit, ManualDriver, Renew, Revoke
 
 
 class Guard:

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import pytest
 
-from coord._client.keepalive.keeper import Outcome
-from coord._client.keepalive.session import ATTEMPT_LIMIT, Phase, Session, safety_margin
+from coord._client.leases.keeper import Outcome
+from coord._client.leases.renewal import ATTEMPT_LIMIT, Phase, Session, safety_margin
 from coord._core.model import LeaseGrant, LeaseState
+from coord._wire.statuses import LEASE_EXISTS
 from coord.errors import (
     AuthenticationFailed,
     ClosedError,
-    LeaseExists,
     LeaseLost,
     LeaseNotFound,
     OutcomeUnknown,
     PermissionDenied,
+    RequestRefused,
     Unavailable,
 )
-from tests.client.keepalive.keeper_driver import Grant, ManualDriver, Renew, Revoke
+from tests.client.leases.keeper_driver import Grant, ManualDriver, Renew, Revoke
 
 
 def test_sessions_are_shared_by_time_to_live() -> None:
@@ -332,7 +333,7 @@ def test_an_id_that_exists_is_replaced() -> None:
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
     first = driver.take(Grant)
-    driver.answer(first, error=LeaseExists("taken"))
+    driver.answer(first, error=RequestRefused("taken", text=LEASE_EXISTS.text))
     driver.clock.advance(1)
     second = driver.take(Grant)
     assert second.lease != first.lease

@@ -10,13 +10,13 @@ import pytest
 
 from coord._client import calls
 from coord._client._blocking.connection.connection import Connection
+from coord._client.address import Endpoint
 from coord._client.backend import BlockingBackend
 from coord._client.calls import Call
-from coord._client.connection.address import Endpoint
 from coord._client.connection.endpoints import Settings
 from coord._client.connection.history import History
-from coord._client.keepalive.keeper import Keeper
-from coord._client.keepalive.thread import WRITES_MAX, KeeperThread, RequestSender
+from coord._client.leases.keeper import Keeper
+from coord._client.leases.thread import WRITES_MAX, KeeperThread, RequestSender
 from coord._core import clock
 from coord._core.coroutines import run_blocking
 from coord._wire import methods

@@ -10,16 +10,16 @@ from typing import Any
 
 import pytest
 
-from coord._client.connection.address import Endpoint
+from coord._client.address import Endpoint
 from coord._client.connection.history import History
 from coord._client.http2.transport_threads import Waker
-from coord._client.watch import machine as watch_machine
-from coord._client.watch import stream as watch_hub
-from coord._client.watch.machine import Inbox, WatchSpec
-from coord._client.watch.stream import AsyncHub, BlockingHub
+from coord._client.watch_stream import hub as watch_hub
+from coord._client.watch_stream import machine as watch_machine
+from coord._client.watch_stream.hub import AsyncHub, BlockingHub
+from coord._client.watch_stream.machine import Inbox, WatchSpec
 from coord._core import clock
 from coord._wire import rpc_pb2
-from coord.errors import WatchLost
+from coord.errors import RequestError
 from tests.client.interrupts import HANG_SECONDS, everywhere
 
 
@@ -42,7 +42,7 @@ def test_a_bug_in_the_thread_ends_the_watches(monkeypatch: pytest.MonkeyPatch) -
         inbox.listen(told.set)
         hub.add(WatchSpec(b"k"), inbox)
         assert told.wait(20)
-        with pytest.raises(WatchLost, match="a mistake of ours"):
+        with pytest.raises(RequestError, match="a mistake of ours"):
             inbox.take()
     hub.close()
     assert set(reported) == {ZeroDivisionError}
@@ -59,7 +59,7 @@ def test_a_bug_in_the_task_ends_the_watches() -> None:
             hub.add(WatchSpec(b"k"), inbox)
             async with asyncio.timeout(20):
                 await told.wait()
-            with pytest.raises(WatchLost, match="a mistake of ours"):
+            with pytest.raises(RequestError, match="a mistake of ours"):
                 inbox.take()
         await hub.close()
         assert {type(error) for error in reported} == {ZeroDivisionError}

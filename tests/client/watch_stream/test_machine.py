@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from coord._client.watch.machine import (
+from coord._client.watch_stream.machine import (
     FIRST_REPLY_SECONDS,
     HEARTBEAT_SECONDS,
     IDLE_SECONDS,
@@ -35,12 +35,11 @@ from coord.errors import (
     ClosedError,
     Compacted,
     CoordError,
-    FutureRevision,
     HistoryLost,
     PermissionDenied,
-    ServerBug,
+    RequestError,
+    RequestRefused,
     Unavailable,
-    WatchLost,
 )
 
 UNREACHABLE = Unavailable("gone", code=14)
@@ -219,7 +218,7 @@ def test_a_watcher_refused_in_its_confirmation_fails_and_the_next_is_created() -
     stream.on_open(0.0)
     failed, following = stream.on_reply(refused(statuses.WATCH_EMPTY_RANGE), 0.0)
     assert isinstance(failed, Fail)
-    assert isinstance(failed.error, WatchLost)
+    assert isinstance(failed.error, RequestError)
     assert following == SendCreate(b"b", b"", 0)
 
 
@@ -283,7 +282,7 @@ def test_a_watcher_ended_without_a_reason_is_created_again() -> None:
 @pytest.mark.parametrize("code", [statuses.UNAVAILABLE, statuses.INTERNAL, statuses.CANCELLED, statuses.UNKNOWN])
 def test_temporary_stream_errors_reopen_the_stream(code: int) -> None:
     stream = opened(WatchSpec(b"k"))
-    assert stream.on_stream_error(ServerBug("x", code=code), 1.0) == []
+    assert stream.on_stream_error(RequestError("x", code=code), 1.0) == []
     assert reopened(stream, 1.0) == [SendCreate(b"k", b"", 11)]
 
 
@@ -492,7 +491,7 @@ def test_a_change_is_looked_up_in_the_history(
     [
         (TxnResult(header(30), True, (RangeResult(header(30)),)), True),
         (TxnResult(header(29), True, (RangeResult(header(29)),)), False),
-        (FutureRevision("it went back"), False),
+        (RequestRefused("it went back", text=statuses.FUTURE_REVISION.text), False),
         (Compacted("nobody can tell"), True),
         (PermissionDenied("nobody can tell"), True),
         (UNREACHABLE, None),

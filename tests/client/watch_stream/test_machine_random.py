@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from coord._client.watch.machine import (
+from coord._client.watch_stream.machine import (
     Action,
     CloseStream,
     Deliver,

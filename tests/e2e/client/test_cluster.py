@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from coord import Client
-from coord._core.model import Member, ServerStatus
+from coord._core.model import ClusterMember, ServerStatus
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown, Unavailable
 from tests.support.any_client import KINDS, any_client
 from tests.support.servers import ServerProcess, running_cluster
@@ -100,7 +100,7 @@ def test_no_write_is_doubled_or_lost_and_no_history_is(cluster: list[ServerProce
 @pytest.mark.parametrize("kind", KINDS)
 def test_leader_can_be_asked_for_and_moved(cluster: list[ServerProcess], kind: str) -> None:
     with any_client(kind, endpoints(cluster), timeout=10) as f:
-        members: tuple[Member, ...] = f.do(f.client.members())
+        members: tuple[ClusterMember, ...] = f.do(f.client.members())
         assert len(members) == 3
         status: ServerStatus = f.do(f.client.status())
         other = next(member for member in members if member.id != status.leader)

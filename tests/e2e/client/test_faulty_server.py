@@ -142,7 +142,7 @@ def test_pytest_finds_the_fixtures(pytester: pytest.Pytester, monkeypatch: pytes
         import asyncio
 
         import coord
-        from coord._client.default.settings import loop_clients
+        from coord._client.default_client.settings import loop_clients
 
         def test_client(coord_client):
             with coord.lock("stock") as held:

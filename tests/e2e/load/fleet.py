@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from coord import Client
-from coord._core.model import Member
+from coord._core.model import ClusterMember
 from coord.errors import CoordError
 from coord.testing.proxy import Link, Proxy
 from tests.support.servers import ServerProcess
@@ -203,7 +203,7 @@ class Fleet:
         if member is not None:
             client.maintenance.remove_member(member.id)
 
-    def _member(self, client: Client, place: Place) -> Member | None:
+    def _member(self, client: Client, place: Place) -> ClusterMember | None:
         return next((each for each in client.members() if place.url in each.peer_urls), None)
 
     def _cluster(self, places: Sequence[Place]) -> str:

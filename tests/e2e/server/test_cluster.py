@@ -20,7 +20,7 @@ import requests
 
 import coord
 from coord import Client
-from coord._core.model import Member, PutResult
+from coord._core.model import ClusterMember, PutResult
 from coord._wire import methods, rpc_pb2
 from coord.errors import CoordError, RequestRefused, Unavailable
 from coord.server.trial_cluster import TrialCluster
@@ -177,7 +177,7 @@ def test_a_member_is_replaced() -> None:
         with Client(gone.endpoint, timeout=20) as asked:
             number = asked.status().header.member_id
             # Of itself: nobody sends it anything any more once it is removed, and yet it must hear that it is.
-            left: tuple[Member, ...] = sooner_or_later(
+            left: tuple[ClusterMember, ...] = sooner_or_later(
                 lambda: asked.maintenance.remove_member(number), refusals=(RequestRefused,)
             )
         assert number not in {member.id for member in left}

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from coord._client.background import AsyncPrograms
+from coord._client.background import AsyncBackgroundTasks
 from coord._core.coroutines import run_blocking
 from coord.errors import ClosedError
 from coord.ops import Get
@@ -61,7 +61,7 @@ def left_behind(place: Place) -> list[bytes]:
 @pytest.fixture(autouse=True)
 def no_listeners(monkeypatch: pytest.MonkeyPatch) -> None:
     """Other tests import `coord.integrations.logging`, whose listener has moments of its own, more with each try."""
-    monkeypatch.setattr("coord.events.listeners", [])
+    monkeypatch.setattr("coord._core.events.listeners", [])
 
 
 # --- signal handlers
@@ -158,7 +158,7 @@ class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompa
     def __init__(self, place: Place) -> None:
         super().__init__(place, 1)
         place.clients.append(self)
-        self.programs = AsyncPrograms(self)
+        self.programs = AsyncBackgroundTasks(self)
 
     def _background(self, program: Any, *, name: str) -> Any:
         return self.programs.start(program, name=name)

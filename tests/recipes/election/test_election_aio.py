@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from coord._client.background import AsyncPrograms
+from coord._client.background import AsyncBackgroundTasks
 from coord.errors import LeadershipLost
 from coord.ops import Delete, Txn
 from coord.recipes.election import AsyncElection, AsyncLeadership, Report
@@ -21,10 +21,10 @@ class Client(DirectBackend):
     """A client with programs in tasks."""
 
     timeout: float | None = 5.0
-    programs: AsyncPrograms | None = None
+    programs: AsyncBackgroundTasks | None = None
 
     def _background(self, program: Any, *, name: str) -> Any:
-        self.programs = self.programs or AsyncPrograms(self)
+        self.programs = self.programs or AsyncBackgroundTasks(self)
         return self.programs.start(program, name=name)
 
 

@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 import coord
-from coord._client.default import blocking as sync
+from coord._client.default_client import blocking as sync
+from coord._core.ops import Join
 from coord.errors import CallTimeout, LockLost, LockTimeout, NotOwner, OnceFailed, OutcomeUnknown, UsageError
-from coord.ops import Get, Join, Put, Txn
+from coord.ops import Get, Put, Txn
 from coord.recipes._blocking.jobs.once import Once
 from coord.recipes.jobs.once import AsyncOnce, Outcome
 from tests.support.direct_backend import DirectBackend, Place

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 import coord
-from coord._client.background import AsyncPrograms
-from coord._client.keepalive.declarations import Stage
+from coord._client.background import AsyncBackgroundTasks
+from coord._client.leases.declarations import Stage
 from coord._core.coroutines import run_blocking
 from coord._core.model import DEFAULT
 from coord.errors import CallTimeout, ClosedError, PermissionDenied, Unavailable, UsageError
@@ -448,7 +448,7 @@ class Looped(Client):
 
     def __init__(self, place: Place, number: int) -> None:
         super().__init__(place, number)
-        self.programs = AsyncPrograms(self)
+        self.programs = AsyncBackgroundTasks(self)
 
     def _background(self, program: Any, *, name: str) -> Any:
         return self.programs.start(program, name=name)

@@ -6,9 +6,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from coord import events
+from coord._client.address import Endpoint
 from coord._client.calls import Call
-from coord._client.connection.address import Endpoint
 from coord._client.connection.connection import T, _nothing, _Owner
 from coord._client.connection.endpoints import (
     Core,
@@ -25,6 +24,7 @@ from coord._client.connection.history import History
 from coord._client.connection.retry import Failure
 from coord._client.http2.exchange import IDLE_SECONDS, TIMED_OUT, Broken, ClientClosed
 from coord._client.http2.transport_threads import Pool, RawStream, Waker
+from coord._core import events
 from coord._core.clock import now
 from coord._core.waiting import Mailbox, acquire_lock, in_thread, mutex
 from coord._wire import convert, methods, status
@@ -98,10 +98,10 @@ class Connection(_Owner):
                 result = self._try_again(pending, failed.delay)
         except BaseException as error:
             if events.listeners:
-                pending.tell_end(error)
+                pending.emit_end(error)
             raise
         if events.listeners:
-            pending.tell_end(None)
+            pending.emit_end(None)
         return result
 
     def open_stream(
@@ -209,7 +209,7 @@ class Connection(_Owner):
             return response
         retry = self.core.failed(pending, failure)
         if events.listeners:
-            events.tell(events.CallRetried(call.method.name, endpoint.address, failure.status.text))
+            events.emit(events.CallRetried(call.method.name, endpoint.address, failure.status.text))
         if not failure.reached:
             self.revive(pending.deadline)
         raise TryAgain(retry.delay) from failure.cause

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any
 
 from coord._client.backend import BackendBase
-from coord._client.keepalive.keeper import Ledger, Ticket
-from coord._client.keepalive.session import Phase, Session
+from coord._client.leases.keeper import Ledger, Ticket
+from coord._client.leases.renewal import Phase, Session
 from coord.errors import CallTimeout, CoordError, LockTimeout, OutcomeUnknown
 from coord.ops import Get, Order, Target, Txn
 from coord.recipes._base.guard import OwnedTxn

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
-from coord._client.keepalive.keeper import TicketOwner
+from coord._client.leases.keeper import TicketOwner
 from coord._core.model import WatchEvent
 from coord.errors import CoordError, LockLost, LockTimeout, NotOwner
 from coord.ops import Put

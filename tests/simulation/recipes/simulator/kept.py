@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from typing import Any
 
-from coord._client.keepalive.declarations import Stage
+from coord._client.leases.declarations import Stage
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Program, SimCancelled, SimClient
 

@@ -12,10 +12,11 @@ from typing import Any, overload
 from coord._client import calls
 from coord._core.keys import prefix_end
 from coord._core.model import EventKind, Joined, KeyValue, LeaseGrant, LeaseInfo, RangeResult, TxnResult, WatchEvent
+from coord._core.ops import Join
 from coord._wire import convert, rpc_pb2
 from coord._wire.status import from_refused
 from coord._wire.statuses import Refused
-from coord.ops import Get, Join, Put, Txn
+from coord.ops import Get, Put, Txn
 from coord.server.entry_pb2 import Envelope
 from coord.server.machine.apply import StateMachine
 from coord.server.machine.txn import check_txn

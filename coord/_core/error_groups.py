@@ -1,0 +1,11 @@
+"""Groups of errors that retry loops catch."""
+
+from typing import Final
+
+from coord.errors import CallTimeout, HistoryLost, LeaseLost, OutcomeUnknown, SpaceExceeded, Unavailable
+
+TRANSIENT: Final = (Unavailable, CallTimeout, OutcomeUnknown)
+"""The servers are unreachable, have no leader, or did not respond in time."""
+
+RECOVERABLE: Final = (SpaceExceeded, HistoryLost, LeaseLost)
+"""Errors that end a call, but after which a background task can start over."""

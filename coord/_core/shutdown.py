@@ -1,0 +1,72 @@
+"""The library's only exit handler, and the order in which it shuts things down."""
+
+from __future__ import annotations
+
+import atexit
+import enum
+import os
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Final
+
+
+class ExitStage(enum.IntEnum):
+    """The stages of `shutdown`, in order. Each one needs what the later ones stop."""
+
+    FINISH_TASKS = enum.auto()
+    REVOKE_LEASES = enum.auto()
+    CLOSE_CLIENTS = enum.auto()
+    STOP_SERVERS = enum.auto()
+
+
+_handlers: Final[dict[Callable[[], object], ExitStage]] = {}
+_hooked_worker = 0  # pid of the multiprocessing worker in which the finalizer is registered
+
+
+def at_exit(stage: ExitStage, handler: Callable[[], object]) -> None:
+    """Call `handler` in the given stage of `shutdown`. It must be idempotent."""
+    _handlers[handler] = stage
+
+
+def shutdown() -> None:
+    """Revoke all leases of this process, close the default client and stop embedded servers.
+
+    This runs automatically when the interpreter exits, after the exit handlers that were registered since
+    ``import coord``. Call it before `os._exit` or `os.execv`, which skip exit handlers, or pass it to
+    `atexit.register` to run it before the handler of another library. Existing clients must not be used afterwards.
+    """
+    with ExitStack() as stack:  # runs every handler even if one fails, last in first out
+        for handler in sorted(_handlers, key=_handlers.__getitem__, reverse=True):
+            stack.callback(handler)
+
+
+def is_exiting() -> bool:
+    """Return whether the interpreter or this multiprocessing worker is running its exit handlers."""
+    util = sys.modules.get("multiprocessing.util")  # slow to import, and only relevant if it is already in use
+    return not threading.main_thread().is_alive() or (util is not None and util.is_exiting())
+
+
+def hook_worker_exit() -> None:
+    """Make sure that `shutdown` also runs in a multiprocessing worker, which skips `atexit` handlers."""
+    global _hooked_worker
+    util = sys.modules.get("multiprocessing.util")
+    if util is None or _hooked_worker == os.getpid():
+        return
+    # billiard, Celery's fork of multiprocessing, runs the same finalizers.
+    modules = [sys.modules[name] for name in ("multiprocessing.process", "billiard.process") if name in sys.modules]
+    if any(module.current_process()._parent_pid is not None for module in modules):
+        _hooked_worker = os.getpid()
+        util.Finalize(None, _shutdown_worker, exitpriority=-1000)  # after all other finalizers
+
+
+def _shutdown_worker() -> None:
+    # multiprocessing joins threads only after its finalizers, but they may still hold locks.
+    for thread in threading.enumerate():
+        if not thread.daemon and thread not in (threading.current_thread(), threading.main_thread()):
+            thread.join()
+    shutdown()
+
+
+atexit.register(shutdown)
