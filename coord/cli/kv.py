@@ -11,6 +11,7 @@ from typer.core import TyperCommand
 
 from coord import ops
 from coord._core.model import EventKind, RangeResult, WatchEvent
+from coord._core.ops import span
 from coord.cli import output
 from coord.cli.options import options_of
 
@@ -59,7 +60,7 @@ def get(
     """Read a key or a range."""
     options = options_of(context)
     request = ops.Get(
-        *ops.span(key, prefix=prefix, from_key=from_key, range_end=range_end),
+        *span(key, prefix=prefix, from_key=from_key, range_end=range_end),
         limit=limit,
         revision=rev,
         order=_choice(_ORDERS, order, "--order"),
@@ -94,7 +95,7 @@ def put(
     """Write a key."""
     options = options_of(context)
     data = b"" if ignore_value else (_read_stdin() if value is None else os.fsencode(value))
-    request = ops.Put(ops.span(key)[0], data, _lease(lease), prev_kv, ignore_value, ignore_lease)
+    request = ops.Put(span(key)[0], data, _lease(lease), prev_kv, ignore_value, ignore_lease)
     with options.connect() as client:
         result = client.write(request)
     if options.json:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from coord import ops
 from coord._core.keys import EVERYTHING, prefix_end
 from coord._core.model import Alarm, DeleteResult, Header, Joined, KeyValue, PutResult, RangeResult, TxnResult
+from coord._core.ops import Join
 from coord._wire import convert, mvcc_pb2, rpc_pb2
 from coord.errors import RequestError
 from coord.ops import Attribute, Compare, Get, Order, Relation, Target, Txn
@@ -131,7 +132,7 @@ def test_joining_a_queue_is_a_transaction(namespace: bytes) -> None:
         (Get(b"q/", b"q0", count_only=True), ops.put("q/1", b"me", lease=7)),
         (Get(b"q/1", keys_only=True),),
     )
-    sent = convert.join_request(ops.Join(b"q/1", b"me", 7, b"q/", b"q0"), namespace)
+    sent = convert.join_request(Join(b"q/1", b"me", 7, b"q/", b"q0"), namespace)
     assert sent == convert.txn_request(written, namespace)
     assert sent.compare[0].WhichOneof("target_union") == "create_revision"
 
