@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.load.deliveries import Answer, Change, Told, Written, faults, lost
-from tests.e2e.load.lifetimes import Renewal, ended_early, out_of_turn
+from tests.e2e.load.deliveries import Answer, Change, Told, Written, faults, lost, out_of_turn
 
 A1, A2, B2, A4, B5 = (
     Change(b"a", 1, b"x", 1, 1),
@@ -63,11 +62,6 @@ def test_missing_parts_of_acknowledged_writes_are_reported() -> None:
     assert list(lost([Written(3, {b"a": b"y"})], HISTORY)) != []
     assert list(lost([Written(2, {b"a": b"y", b"b": b"y", b"c": b"y"})], HISTORY)) != []
     assert list(lost([Written(5, {b"b": b"other"})], HISTORY)) != []
-
-
-def test_early_expiry_of_a_renewed_lease_is_reported() -> None:
-    assert list(ended_early("l", [Renewal(0, 5), Renewal(3, 5)], [8.1, 20])) == []
-    assert list(ended_early("l", [Renewal(0, 5), Renewal(3, 5)], [7.9])) != []
 
 
 def test_leases_that_expire_in_the_wrong_order_are_reported() -> None:

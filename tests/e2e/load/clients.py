@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import random
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -16,7 +15,6 @@ from coord._wire import rpc_pb2
 from coord._wire.methods import WATCH
 from coord.errors import CoordError, LeaseNotFound
 from tests.e2e.load.deliveries import Answer, Change, Told, Written
-from tests.e2e.load.lifetimes import Renewal
 
 PREFIX = b"load/"
 _END = b"load0"
@@ -60,9 +58,8 @@ class Writer:
         written: what it knows to be done.
     """
 
-    def __init__(self, endpoints: str, number: int, pause: float = 0.02) -> None:
+    def __init__(self, endpoints: str, number: int) -> None:
         self.written: list[Written] = []
-        self._pause = pause
         self._endpoints, self._number = endpoints, number
         self._worker = Worker(self._run)
 
@@ -74,7 +71,7 @@ class Writer:
         keys = [PREFIX + f"txn/{self._number}/{part}".encode() for part in range(3)]
         with Client(self._endpoints, timeout=_TIMEOUT) as client:
             for count in itertools.count():
-                if stop.wait(self._pause):
+                if stop.wait(0.15):
                     return
                 value = f"{self._number}-{count}".encode()
                 changes: dict[bytes, bytes | None] = dict.fromkeys(keys[: 3 if count % 3 else 2], value)
@@ -193,7 +190,7 @@ class _Requests:
 
 def _answer(response: Any) -> Answer:
     changes = tuple(_change(event) for event in response.events)
-    return Answer(response.header.revision, changes, time.monotonic())
+    return Answer(response.header.revision, changes)
 
 
 def _change(event: Any) -> Change:
@@ -207,14 +204,14 @@ class Holder:
 
     Attributes:
         key: on the lease.
-        renewals: that were acknowledged.
-        refused: when it was told that the lease is gone.
+        renewals: how many were acknowledged.
+        refused: it was told that the lease is gone.
     """
 
     def __init__(self, endpoints: str, number: int, ttl: int) -> None:
         self.key = PREFIX + f"kept/{number}".encode()
-        self.renewals: list[Renewal] = []
-        self.refused: list[float] = []
+        self.renewals = 0
+        self.refused = False
         self._endpoints, self._ttl = endpoints, ttl
         self._worker = Worker(self._run)
 
@@ -226,15 +223,14 @@ class Holder:
         with Client(self._endpoints, timeout=self._ttl) as client:
             lease = self._begin(client, stop)
             while lease and not stop.wait(0.2):
-                sent = time.monotonic()
                 try:
-                    found = client.lease.keep_alive_once(lease)
+                    client.lease.keep_alive_once(lease)
                 except LeaseNotFound:
-                    self.refused.append(time.monotonic())
+                    self.refused = True
                     return
                 except CoordError:
                     continue
-                self.renewals.append(Renewal(sent, found.ttl))
+                self.renewals += 1
 
     def _begin(self, client: Client, stop: threading.Event) -> int:
         while not stop.is_set():

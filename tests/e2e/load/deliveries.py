@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 
@@ -37,12 +37,10 @@ class Answer:
     Attributes:
         revision: of its header.
         changes: in the order in which they came.
-        at: when it arrived.
     """
 
     revision: int
     changes: tuple[Change, ...] = ()
-    at: float = 0.0
 
 
 @dataclass(slots=True)
@@ -138,3 +136,18 @@ def lost(written: Sequence[Written], history: Sequence[Change]) -> Iterator[str]
     for each in written:
         if found.get(each.revision) != each.changes:
             yield f"acknowledged at {each.revision}: {each.changes}; there is {found.get(each.revision)}"
+
+
+def out_of_turn(short: Mapping[bytes, bytes], history: Sequence[Change]) -> Iterator[str]:
+    """Leases that nobody renewed and that outlived a later and longer one.
+
+    Each key of `short` hangs on a lease, its value on one that was granted afterwards for longer. A new leader gives
+    all leases their whole time again, all at one moment: so the first must end first. How much longer the second lives
+    is the bound within which the first must have ended.
+    """
+    ends = {change.key: change.revision for change in history if change.value is None}
+    for first, second in short.items():
+        if first not in ends:
+            yield f"{first!r} never ended"
+        elif second in ends and ends[second] <= ends[first]:
+            yield f"{second!r} ended at {ends[second]}, before {first!r} at {ends[first]}"

@@ -22,15 +22,13 @@ from pathlib import Path
 from coord import Client
 from coord.errors import CoordError, LockLost
 from tests.e2e.load.clients import PREFIX, Holder, Leaver, Watcher, Worker, Writer
-from tests.e2e.load.deliveries import faults, lost
-from tests.e2e.load.lifetimes import out_of_turn
+from tests.e2e.load.deliveries import faults, lost, out_of_turn
 from tests.e2e.support.registers import Recorder, is_linearizable
 from tests.support.servers import ServerProcess, leader_of, running_cluster
 from tests.support.waiting import sooner_or_later, until
 
 FLAGS = ("--snapshot-count=150", "--snapshot-catchup-entries=300")
 TTL = 10
-KILL_EVERY_SECONDS = 20
 KEPT_REVISIONS = 500
 """Behind the slowest watcher, which may resume 200 revisions earlier."""
 
@@ -41,29 +39,32 @@ ALLOWED_GROWTH_MB = 5.0
 class Soak:
     """The clients, and what they observed."""
 
-    def __init__(self, members: list[ServerProcess], seed: int) -> None:
+    def __init__(self, members: list[ServerProcess], seed: int, kill_seconds: float) -> None:
         self.problems: list[str] = []
         self.megabytes: list[list[float]] = []  # of each member, every second
         self.kills = self.compactions = 0
         self.fences: list[int] = []
         self._members, self._random = members, random.Random(seed)
+        self._kill_seconds = kill_seconds
         self._at = at = ",".join(member.endpoint for member in members)
         self._inside = threading.Lock()
         self._watchers = [Watcher(f"m{number}", member.target, seed + number) for number, member in enumerate(members)]
         self._recorders = [Recorder(at, "register", number, pause=0.3) for number in range(3)]
-        self._writer, self._leaver = Writer(at, 0, pause=0.15), Leaver(at, 2, 6)
+        self._writer, self._leaver = Writer(at, 0), Leaver(at, 2, 6)
         self._holders = [Holder(at, number, TTL) for number in range(2)]
         self._workers = [Worker(work) for work in (self._kill, self._measure, self._compact, self._lock, self._lock)]
 
     def _kill(self, stop: threading.Event) -> None:
-        while not stop.wait(self._random.uniform(0.5, 1) * KILL_EVERY_SECONDS):
+        while not stop.wait(self._random.uniform(0.5, 1) * self._kill_seconds):
             victim = self._random.choice(self._members[1:])
-            if self.kills % 2:
+            if self.kills % 2 == 0:
                 with Client(self._at) as client, contextlib.suppress(CoordError):
                     client.maintenance.move_leader(client.status(victim.endpoint).header.member_id)
             victim.kill()
             self.kills += 1
-            stop.wait(self._random.choice((1, 15)))  # after the longer time it needs a snapshot
+            stop.wait(
+                self._random.choice((0.1, 0.75)) * self._kill_seconds
+            )  # it may then need a snapshot
             victim.start()
 
     def _measure(self, stop: threading.Event) -> None:
@@ -124,7 +125,7 @@ class Soak:
         calls = [call for recorder in self._recorders for call in recorder.stop()]
         if not is_linearizable(calls):
             yield "the history of the register is not linearizable"
-        renewals = sum(len(holder.renewals) for holder in self._holders)
+        renewals = sum(holder.renewals for holder in self._holders)
         print(f"{self.kills} kills, {self.compactions} compactions, {len(self.fences)} locks, {renewals} renewals")
         print(f"{len(calls)} calls of the register, {len(history)} events on {len(streams)} watch streams")
 
@@ -146,18 +147,24 @@ def _megabytes(member: ServerProcess) -> float:
     return 0
 
 
+def run(seconds: float, seed: int) -> list[str]:
+    """Return what went wrong."""
+    with running_cluster("bundled", flags=FLAGS) as members:
+        leader_of(members)
+        soak = Soak(members, seed, kill_seconds=min(20, seconds / 4))
+        try:
+            time.sleep(seconds)
+        finally:
+            problems = list(soak.finish())
+    return problems
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.load.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=20)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
-    with running_cluster("bundled", flags=FLAGS) as members:
-        leader_of(members)
-        soak = Soak(members, options.seed)
-        try:
-            time.sleep(60 * options.minutes)
-        finally:
-            problems = list(soak.finish())
+    problems = run(60 * options.minutes, options.seed)
     print(*problems[:20], f"soak: {len(problems)} violations in {options.minutes:g} minutes", sep="\n")
     return 1 if problems else 0
 

@@ -22,7 +22,7 @@ RATE = PAYLOAD // 2
 @pytest.fixture
 def behind() -> Iterator[tuple[Fleet, Place]]:
     """A fleet, and a member of it that is dead and must be sent the state."""
-    with fleet_of(3, 0, "--snapshot-count=10", "--snapshot-catchup-entries=2") as fleet:
+    with fleet_of(3, "--snapshot-count=10", "--snapshot-catchup-entries=2") as fleet:
         leader = fleet.leader()
         late = next(place for place in fleet.members if place is not leader)
         late.server.kill()
@@ -71,7 +71,7 @@ def test_a_transfer_whose_sender_is_gone_begins_again(behind: tuple[Fleet, Place
 
 
 def test_a_slow_link_full_of_entries_costs_no_heartbeat() -> None:
-    with fleet_of(3, 0) as fleet:
+    with fleet_of(3) as fleet:
         leader = fleet.leader()
         slow = next(place for place in fleet.members if place is not leader)
         others = ",".join(place.server.endpoint for place in fleet.members if place is not slow)

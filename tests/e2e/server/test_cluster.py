@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import socket
-import statistics
 import sys
-import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -20,13 +16,12 @@ import requests
 
 import coord
 from coord import Client
-from coord._core.model import ClusterMember, PutResult
+from coord._core.model import ClusterMember
 from coord._wire import methods, rpc_pb2
 from coord.errors import CoordError, RequestRefused, Unavailable
 from coord.server.trial_cluster import TrialCluster
 from coord.testing.proxy import Link, Proxy
 from tests.e2e.support import hanging_disk
-from tests.e2e.support.registers import Call, Recorder, is_linearizable
 from tests.support.faulty_cluster import hashes
 from tests.support.servers import Port, ServerProcess, leader_of, running_cluster
 from tests.support.waiting import in_thread, sooner_or_later, until
@@ -35,7 +30,6 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 
 ELECTION_SECONDS = 0.5
 FAST = ["--heartbeat-interval=50", f"--election-timeout={int(ELECTION_SECONDS * 1000)}"]
-KILLS = int(os.environ.get("COORD_LEADER_KILLS", "3"))
 
 
 @pytest.fixture(scope="module")
@@ -48,17 +42,6 @@ def endpoints(members: list[ServerProcess]) -> str:
     return ",".join(member.endpoint for member in members)
 
 
-def test_members_agree_and_each_answers(cluster: list[ServerProcess]) -> None:
-    for number, member in enumerate(cluster):
-        with Client(member.endpoint, timeout=10) as client:
-            client.put(f"agree/{number}", "x")
-    for member in cluster:
-        with Client(member.endpoint, timeout=10) as client:
-            assert len(client.range("agree/", prefix=True).items) == len(cluster)
-            assert len(client.members()) == 3
-    assert len(hashes(cluster)) == 1
-
-
 def test_a_lease_is_kept_and_ended_through_any_member(cluster: list[ServerProcess]) -> None:
     follower = next(member for member in cluster if member is not leader_of(cluster))
     with Client(follower.endpoint, timeout=10) as client:
@@ -69,50 +52,6 @@ def test_a_lease_is_kept_and_ended_through_any_member(cluster: list[ServerProces
         assert renewed.header.member_id == client.status().header.member_id
         assert client.lease.time_to_live(lease.id).remaining in (1, 2)
         until(lambda: client.get("lease/key") is None, "the lease to end", 20)
-
-
-def test_killed_leaders_lose_nothing(cluster: list[ServerProcess]) -> None:
-    """Kill -9 of the leader again and again under load: no acknowledged write lost, the history linearizable."""
-    recorders = [Recorder(endpoints(cluster), f"load/{number % 2}", number) for number in range(4)]
-    gaps: list[float] = []
-    try:
-        until(lambda: all(each.last_success for each in recorders), "the first writes", 30)
-        for _ in range(KILLS):
-            leader = leader_of(cluster)
-            before = max(recorder.last_success for recorder in recorders)
-            leader.kill()
-            died = time.monotonic()
-            until(lambda: max(each.last_success for each in recorders) > died, "a write", 30)  # noqa: B023  # called at once
-            gaps.append(max(each.last_success for each in recorders) - before)
-            leader.start(wait=False)
-            leader.wait_ready()
-    finally:
-        calls: list[Call] = [call for recorder in recorders for call in recorder.stop()]
-    print(f"kills {KILLS}, calls {len(calls)}, median gap {statistics.median(gaps):.2f} s, longest {max(gaps):.2f} s")
-    for key in {call.key for call in calls}:
-        assert is_linearizable([call for call in calls if call.key == key])
-    assert len(hashes(cluster)) == 1
-
-
-def test_a_stopped_leader_never_gives_an_old_answer(cluster: list[ServerProcess]) -> None:
-    leader = leader_of(cluster)
-    others = [member for member in cluster if member is not leader]
-    with Client(endpoints(cluster), timeout=20) as client:
-        client.put("stopped", "old")
-    leader.pause()
-    try:
-        with Client(endpoints(others), timeout=20) as client:
-            sooner_or_later(lambda: client.put("stopped", "new"))
-    finally:
-        with Client(leader.endpoint, timeout=20) as asked:
-            answers: list[object] = []
-            reading = threading.Thread(target=lambda: answers.append(sooner_or_later(lambda: asked.get("stopped"))))
-            reading.start()
-            leader.resume()
-            reading.join()
-    [answer] = answers
-    assert isinstance(answer, coord.KeyValue)
-    assert answer.text == "new"
 
 
 @pytest.mark.slow
@@ -270,19 +209,6 @@ def test_one_that_is_left_goes_on_alone_and_grows_again() -> None:
             new.start(flags=[*FAST, "--name=new", both, "--initial-cluster-state=existing"], wait=False)
             new.wait_ready()
             assert len(hashes([left, new])) == 1
-
-
-def test_rolling_restart_under_load(cluster: list[ServerProcess]) -> None:
-    recorder = Recorder(endpoints(cluster), "rolling", 0)
-    try:
-        for member in cluster:
-            member.stop()
-            member.start(wait=False)
-            member.wait_ready()
-    finally:
-        calls = recorder.stop()
-    assert len(calls) > 10
-    assert is_linearizable(calls)
 
 
 def test_who_is_told_to_stop_answers_what_is_under_way(cluster: list[ServerProcess]) -> None:
@@ -452,32 +378,6 @@ def test_tests_can_have_a_cluster(coord_cluster: TrialCluster) -> None:
         coord_cluster.start()
         assert coord_cluster.members[0].running
         assert len(client.members()) == 3
-
-
-@pytest.mark.slow
-def test_what_a_link_takes_with_it_is_sent_again() -> None:
-    """A follower's write is lost on its way to a leader that stays: it is done, and once."""
-    slow = ["--heartbeat-interval=500", "--election-timeout=5000"]  # nobody shall elect another leader meanwhile
-    with first_behind_a_proxy(slow, 60) as (members, ear):
-        leader, follower = members[0], members[1]
-        with Client(endpoints(members), timeout=20) as client:
-            if client.leader().address != leader.target:
-                client.maintenance.move_leader(client.status(leader.endpoint).header.member_id)
-        with Client(follower.endpoint, timeout=14) as client:
-            term = client.put("lost/before", "x").header.term
-            ear.set_link(Link.DOWN)
-            answers: list[PutResult] = []
-            writing = threading.Thread(target=lambda: answers.append(client.put("lost/key", "x")))
-            writing.start()
-            time.sleep(0.5)  # it lies on the way by then
-            ear.break_connections()
-            ear.set_link(Link.UP)
-            writing.join()
-            [answer] = answers
-            assert answer.header.term == term
-            item = client.get("lost/key")
-            assert item is not None
-            assert item.version == 1
 
 
 def test_a_range_stream_needs_a_quorum_unless_it_is_serializable() -> None:

@@ -23,6 +23,8 @@ FLOOD_BYTES: Final = 2 << 10
 _KEYS_PER_TXN: Final = 16
 _NO_EFFECT: Final = (UNREACHABLE, statuses.NO_LEADER, statuses.NO_SPACE, statuses.TOO_MANY_REQUESTS)
 
+Workload = Callable[[], Coroutine[Any, Any, None]]
+
 
 def under(prefix: bytes) -> dict[str, Any]:
     return {"key": prefix or b"\0", "range_end": prefix + b"\xff"}
@@ -59,13 +61,20 @@ class Clients:
                 await self._stopping.wait()
         return not self._stopping.is_set()
 
-    async def repeat(self, workload: Callable[[], Coroutine[Any, Any, Any]], pause: float) -> None:
-        while await self._sleep(self._random.uniform(0, 2 * pause)):
-            try:
-                await workload()
-            except Refused as refused:
-                self.counts["failed requests"] += 1
-                require(not self.calm or refused.status == statuses.TOO_MANY_REQUESTS, f"a request failed: {refused}")
+    async def repeat(self, workload: Workload, pause: float, *, overlapping: bool = False) -> None:
+        """With `overlapping`, a round that waits for a failed member does not keep the next from the other members."""
+        async with asyncio.TaskGroup() as rounds:
+            while await self._sleep(self._random.uniform(0, 2 * pause)):
+                task = rounds.create_task(self._round(workload))
+                if not overlapping:
+                    await task
+
+    async def _round(self, workload: Workload) -> None:
+        try:
+            await workload()
+        except Refused as refused:
+            self.counts["failed requests"] += 1
+            require(not self.calm or refused.status == statuses.TOO_MANY_REQUESTS, f"a request failed: {refused}")
 
     async def call(self, method: Method, request: Any, host: str = "") -> Any:
         """Make a call that must be linearizable: it cannot return a revision older than one that was seen before."""

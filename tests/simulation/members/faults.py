@@ -86,9 +86,10 @@ async def restart(run: Simulation, victim: Machine, seconds: float) -> None:
 
 
 async def pause(run: Simulation, victim: Machine, seconds: float) -> None:
+    """Suspend the process. It may hear from its clients again before it hears from the other members."""
     if victim.loop is not None:
         victim.loop.paused_until = run.world.now + seconds
-    await asyncio.sleep(seconds)
+    await (partition(run, victim, seconds + 0.1) if run.random.random() < 0.7 else asyncio.sleep(seconds))
 
 
 async def move_leader(run: Simulation, victim: Machine, seconds: float) -> None:
@@ -138,5 +139,5 @@ async def _insist(run: Simulation, method: Method, request: Any, done_before: St
 
 FAULTS: Final[tuple[Callable[[Simulation, Machine, float], Awaitable[None]], ...]] = (
     *(partition, partition, delay, lose_messages, slow_disk, slow_disk, full_disk, power_loss, power_loss),
-    *(kill, restart, pause, move_leader, add_member, remove_member),
+    *(kill, restart, pause, pause, move_leader, add_member, remove_member),
 )

@@ -76,9 +76,11 @@ class World:
                 if loop.busy:
                     continue
             loop.turn()
-        if self.failure is not None:
-            raise self.failure
-        task.result()
+        error = self.failure or task.exception()
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        if error is not None:
+            raise error
 
 
 class Loop:
@@ -130,9 +132,10 @@ class Loop:
         """End the process. Its coroutines are closed now; otherwise their cleanup would run on another loop."""
         self.dead = True
         with self._entered():
-            for task in self._tasks:
-                with contextlib.suppress(Exception):
-                    cast(Any, task.get_coro()).close()
+            for coroutine in [cast(Any, task.get_coro()) for task in self._tasks]:
+                while coroutine.cr_frame is not None and not coroutine.cr_running:  # its cleanup may await
+                    with contextlib.suppress(Exception, BaseExceptionGroup):
+                        coroutine.close()
         self.resources.close()
 
     @contextlib.contextmanager

@@ -30,7 +30,7 @@ def run_one(seed: int, *, defect: str = "", verbose: bool = False) -> tuple[Coun
         notes = simulation.world.notes[0 if verbose else -_NOTES :]
         repeat = f"seed {seed}: python -m tests.simulation.members --schedules 1 --seed {seed} --verbose"
         repeat += f" --defect {defect}" if defect else ""
-        report = "\n".join((repeat, *notes, traceback.format_exc()[-3000:]))
+        report = "\n".join((repeat, *notes, traceback.format_exc()[-4000:]))
     finally:
         gc.enable()
     counts = {

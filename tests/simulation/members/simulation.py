@@ -122,18 +122,13 @@ class Simulation:
         while not all(machine.member for machine in self.machines):  # noqa: ASYNC110 - they have no event for this
             await asyncio.sleep(0.05)
         clients, terms = self.clients, self._terms()
-        workloads = [
-            (clients.register, 0.1),
-            (clients.register, 0.2),
-            (clients.hold_lease, 0.2),
-            (clients.maintain, 0.7),
-        ]
-        workloads += self.random.sample([(clients.bulk, 0.5), (clients.flood, 0.2), (clients.hold_lease, 0.2)], 1)
+        extra = self.random.choice(((clients.bulk, 0.5), (clients.flood, 0.2), (clients.hold_lease, 0.2)))
         for watcher in (clients.watch(b""), clients.watch(self.random.choice((b"", b"reg/", b"bulk/")), slow=True)):
             asyncio.create_task(watcher).add_done_callback(asyncio.Task.result)
         self._waiting_for = "the faults to end"
         async with asyncio.TaskGroup() as tasks:
-            for workload, pause in workloads:
+            tasks.create_task(clients.repeat(clients.register, 0.06, overlapping=True))
+            for workload, pause in ((clients.hold_lease, 0.2), (clients.maintain, 0.7), extra):
                 tasks.create_task(clients.repeat(workload, pause))
             faults = [self._inject() for _ in range(0 if clients.calm else self.random.randint(1, 3))]
             await asyncio.gather(asyncio.sleep(FAULT_SECONDS), *faults)
@@ -146,7 +141,7 @@ class Simulation:
 
     async def _inject(self) -> None:
         await asyncio.sleep(self.random.uniform(0, FAULT_SECONDS))
-        fault, seconds = self.random.choice(FAULTS), self.random.uniform(0.1, 1.5)
+        fault, seconds = self.random.choice(FAULTS), self.random.triangular(0, 1.8, 1.2)
         victim = self.leader() if self.random.random() < 0.4 else self.random.choice(self.members())
         self.world.note(f"{fault.__name__}: {victim.host} for {seconds:.2f} s")
         self.clients.counts["faults"] += 1
