@@ -62,9 +62,7 @@ class Soak:
                     client.maintenance.move_leader(client.status(victim.endpoint).header.member_id)
             victim.kill()
             self.kills += 1
-            stop.wait(
-                self._random.choice((0.1, 0.75)) * self._kill_seconds
-            )  # it may then need a snapshot
+            stop.wait(self._random.choice((0.1, 0.75)) * self._kill_seconds)  # it may then need a snapshot
             victim.start()
 
     def _measure(self, stop: threading.Event) -> None:

@@ -30,7 +30,7 @@ from tests.simulation.members.network import Network, NetworkLoop
 FAULT_SECONDS: Final = 1.5
 """Faults begin within this time."""
 
-_DEADLINE_SECONDS: Final = 60.0
+_DEADLINE_SECONDS: Final = 30.0
 _MEMORY_DIRECTORY: Final = "/dev/shm" if os.path.isdir("/dev/shm") else None
 
 
@@ -55,6 +55,7 @@ class Simulation:
             lease_checkpoint=self.random.random() < 0.3,
             lease_checkpoint_interval_s=1,
             watch_progress_interval_s=0.5,
+            max_learners=5,  # so that a repeated addition is refused as a duplicate
             strict_reconfig_check=False,  # it waits five seconds after each restart
         )
 
