@@ -5,7 +5,7 @@ Source: etcd server/etcdserver/api/v3rpc/lease.go.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
 
@@ -133,16 +133,11 @@ class LeaseApi:
         leases = [request.ID for request in requests]
         if self._auth.enabled:
             leases = self._permitted(self._identify(ctx), leases)
+        return self._renewals.renew(leases, self._encode_renewals)
 
-        def encode(ttls: list[int]) -> list[bytes]:
-            header, response = self._state.header_field(), rpc_pb2.LeaseKeepAliveResponse
-            return [
-                header + response(ID=lease, TTL=ttl).SerializeToString()
-                for lease, ttl in zip(leases, ttls, strict=True)
-            ]
-
-        ttls = self._renewals.renew(leases)
-        return ttls.map(encode) if isinstance(ttls, Pending) else encode(ttls)
+    def _encode_renewals(self, leases: Sequence[int], ttls: list[int]) -> list[bytes]:
+        header, message = self._state.header_field(), rpc_pb2.LeaseKeepAliveResponse
+        return [header + message(ID=each, TTL=ttl).SerializeToString() for each, ttl in zip(leases, ttls, strict=True)]
 
     def _permitted(self, caller: Identity, leases: list[int]) -> list[int]:
         """The leases before the first one that the caller may not renew. That one ends the stream in the next batch."""

@@ -13,6 +13,8 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from itertools import islice, repeat
 from typing import Any, Final, TypeAlias
 
 from coord._wire.methods import Method
@@ -20,20 +22,19 @@ from coord._wire.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest
 from coord._wire.statuses import TIMED_OUT, Refused
 from coord.server.consensus import NORMAL
 from coord.server.member import commands
-from coord.server.member.pending import Chained, Pending
+from coord.server.member.pending import Pending
 from coord.server.member.replica import Replica
-from coord.server.peer_pb2 import RenewRequest
+from coord.server.peer_pb2 import RenewRequest, RenewResponse
 from coord.server.peers.links import LEASE_RENEW
 from coord.server.transport.grpc_server import pending_for
 
 RETRY: Final = -1
 RETRY_SECONDS: Final = 0.05
 
-FORWARDED_LEASES: Final = 2000
-"""No further batch is added to a request to the leader that has so many leases."""
+REQUEST_LEASES: Final = 1000
+"""No further batch is added to a request that has so many leases."""
 
-Ttls: TypeAlias = "list[int] | Pending[list[int]]"
-"""The new TTL of each lease; 0 if it does not exist."""
+Respond: TypeAlias = Callable[[Sequence[int], list[int]], Any]
 
 
 class LeaderRenewals:
@@ -44,16 +45,16 @@ class LeaderRenewals:
         self._changed_at: OrderedDict[int, int] = OrderedDict()  # lease -> index of its last grant or revocation
         self._scanned = 0
 
-    def renew(self, leases: Sequence[int]) -> Ttls:
-        """Renew the leases. A TTL may be `RETRY`, and is 0 for an expired lease that is not revoked yet.
+    def renew(self, leases: Sequence[int]) -> Pending[RenewResponse]:
+        """Confirm the leadership, then renew the leases."""
+        return self._replica.confirm_leader().map(lambda _: RenewResponse(ttls=self.renew_confirmed(leases)))
+
+    def renew_confirmed(self, leases: Sequence[int]) -> list[int]:
+        """Renew the leases and return their TTLs: `RETRY`, or 0 for one that has expired or does not exist.
 
         Raises:
-            Refused: If the replica has stopped, or the log does not accept the end of a checkpoint.
+            Refused: If the log does not accept the end of a checkpoint.
         """
-        confirmation = self._replica.confirm_leader()
-        return self._renew(leases) if confirmation is None else confirmation.map(lambda _: self._renew(leases))
-
-    def _renew(self, leases: Sequence[int]) -> list[int]:
         replica, state = self._replica, self._replica.state
         if not (state.lessor.primary and replica.is_leader):
             return [RETRY] * len(leases)
@@ -87,82 +88,83 @@ class LeaderRenewals:
         return changed_at
 
 
+class _Batch(Pending[Any]):
+    """The renewals of one stream that wait for the leader."""
+
+    __slots__ = ("deadline", "leases", "respond")
+
+    def __init__(self, leases: Sequence[int], respond: Respond, deadline: float) -> None:
+        super().__init__()
+        self.leases, self.respond, self.deadline = leases, respond, deadline
+
+    def cancel(self) -> None:
+        self.fail(asyncio.CancelledError())
+
+
 class Renewals:
-    """Renews leases for the clients of any member. A follower has one request to the leader in progress at a time."""
+    """Renews leases for the clients of any member. The batches that arrive during one request share the next."""
 
     def __init__(self, replica: Replica, ask_leader: Callable[[Method, Any], Coroutine[Any, Any, Any]]) -> None:
         """`ask_leader` returns the leader's response, or None if this member is the leader."""
         self._replica = replica
+        self._loop = asyncio.get_running_loop()
         self._ask_leader = ask_leader
         self._leader = LeaderRenewals(replica)
-        self._queue: deque[tuple[Sequence[int], Pending[list[int]]]] = deque()
+        self._queue: deque[_Batch] = deque()
         self._request: Pending[Any] | None = None
         replica.on_role_change.append(self._abandon_request)
 
-    def renew(self, leases: Sequence[int]) -> Ttls:
-        """Renew the leases. An expired one is reported only when its keys are deleted.
+    def renew(self, leases: Sequence[int], respond: Respond) -> Any:
+        """Return `respond(leases, ttls)`, or a pending for it. A TTL is 0 only when the lease and its keys are gone.
 
         Raises:
-            Refused: If no leader renews them in time.
+            Refused: If no leader renews the leases in time.
         """
-        ttls = self._attempt(leases)
-        if isinstance(ttls, Pending):
-            return Chained(ttls, lambda: self._settle(leases, ttls.result()))
-        return self._settle(leases, ttls)
+        if self._replica.leads_alone and min(ttls := self._leader.renew_confirmed(leases)) > 0:
+            return respond(leases, ttls)
+        batch = _Batch(leases, respond, self._loop.time() + self._replica.limits.request_timeout)
+        self._enqueue(batch)
+        return batch
 
-    def _attempt(self, leases: Sequence[int]) -> Ttls:
+    def _enqueue(self, batch: _Batch) -> None:
+        self._queue.append(batch)
+        if self._request is None:
+            self._send()
+
+    def _send(self) -> None:
+        batches: list[_Batch] = []
+        leases: list[int] = []
+        while self._queue and len(leases) < REQUEST_LEASES:
+            if not (batch := self._queue.popleft()).done:
+                batches.append(batch)
+                leases += batch.leases
+        self._request = request = self._start_request(leases) if batches else None
+        if request is not None:
+            request.on_done(partial(self._answered, batches))
+
+    def _start_request(self, leases: list[int]) -> Pending[Any]:
         if self._replica.is_leader:
             return self._leader.renew(leases)
-        ttls: Pending[list[int]] = Pending()
-        self._queue.append((leases, ttls))
-        self._forward()
-        return ttls
+        return pending_for(self._ask_leader(LEASE_RENEW, RenewRequest(leases=leases)), cancellable=True)
 
-    def _settle(self, leases: Sequence[int], ttls: list[int]) -> Ttls:
-        if min(ttls) > 0 or not self._unsettled(leases, ttls):
-            return ttls
-        return pending_for(self._retry(leases, ttls), cancellable=True)
+    def _answered(self, batches: list[_Batch], request: Pending[Any]) -> None:
+        response = None if request.error is not None else request.result()
+        ttls = repeat(RETRY) if response is None else iter(response.ttls)
+        for batch in batches:
+            if request.error is None or isinstance(request.error, asyncio.CancelledError):
+                self._settle(batch, list(islice(ttls, len(batch.leases))))
+            else:
+                batch.fail(request.error)
+        self._loop.call_soon(self._send)
 
-    def _unsettled(self, leases: Sequence[int], ttls: list[int]) -> list[int]:
-        lessor = self._replica.state.lessor
-        return [at for at, ttl in enumerate(ttls) if ttl == RETRY or (not ttl and leases[at] in lessor)]
-
-    async def _retry(self, leases: Sequence[int], ttls: list[int]) -> list[int]:
-        try:
-            async with asyncio.timeout(self._replica.limits.request_timeout):
-                while positions := self._unsettled(leases, ttls):
-                    await asyncio.sleep(RETRY_SECONDS)
-                    again = self._attempt([leases[at] for at in positions])
-                    for at, ttl in zip(positions, await again if isinstance(again, Pending) else again, strict=True):
-                        ttls[at] = ttl
-        except TimeoutError:
-            raise Refused(TIMED_OUT) from None
-        return ttls
-
-    def _forward(self) -> None:
-        if self._request is not None or not self._queue:
-            return
-        request, batches = RenewRequest(), []
-        while self._queue and len(request.leases) < FORWARDED_LEASES:
-            batches.append(self._queue.popleft())
-            request.leases.extend(batches[-1][0])
-
-        def deliver(done: Pending[Any]) -> None:
-            abandoned = isinstance(done.error, asyncio.CancelledError) or (done.error is None and done.result() is None)
-            start = 0
-            for leases, ttls in batches:
-                if abandoned:
-                    ttls.resolve([RETRY] * len(leases))
-                elif done.error is not None:
-                    ttls.fail(done.error)
-                else:
-                    ttls.resolve(done.result().ttls[start : start + len(leases)])
-                start += len(leases)
-            self._request = None
-            self._forward()
-
-        self._request = pending_for(self._ask_leader(LEASE_RENEW, request), cancellable=True)
-        self._request.on_done(deliver)
+    def _settle(self, batch: _Batch, ttls: list[int]) -> None:
+        lessor, results = self._replica.state.lessor, zip(batch.leases, ttls, strict=True)
+        if min(ttls) > 0 or not any(ttl == RETRY or (not ttl and lease in lessor) for lease, ttl in results):
+            batch.resolve(batch.respond(batch.leases, ttls))
+        elif self._loop.time() < batch.deadline:
+            self._loop.call_later(RETRY_SECONDS, self._enqueue, batch)
+        else:
+            batch.fail(Refused(TIMED_OUT))
 
     def _abandon_request(self) -> None:
         """A leader that is paused or cut off would hold up all renewals until its connection times out."""

@@ -254,15 +254,21 @@ class Replica:
             return None
         return self._wait_for_read_index(applied=True)
 
-    def confirm_leader(self) -> Pending[None] | None:
-        """Like `read_barrier`, but done as soon as a majority has confirmed the leader, whatever is applied by then.
+    @property
+    def leads_alone(self) -> bool:
+        """True if this member leads and is the only voter, so that its leadership needs no confirmation."""
+        return self._failure is None and self._consensus.local_read_index() >= 0
 
-        Raises:
-            Refused: If the replica has stopped.
-        """
-        if self._failure is None and self._consensus.local_read_index() >= 0:
-            return None
-        return self._wait_for_read_index(applied=False)
+    def confirm_leader(self) -> Pending[None]:
+        """Like `read_barrier`, but done as soon as a majority has confirmed the leader, whatever is applied by then."""
+        done: Pending[None] = Pending()
+        if self.leads_alone:
+            done.resolve(None)
+        elif self._stopping or self._failure is not None:
+            done.fail(self._refusal(statuses.STOPPED))
+        else:
+            return self._wait_for_read_index(applied=False)
+        return done
 
     def unapplied_entries(self, after: int) -> list[Entry]:
         """The committed entries after an index that are not completely applied."""

@@ -18,10 +18,9 @@ from coord._wire.statuses import Refused, Status
 from coord.server.logs import logger
 from coord.server.member.journal import run_in_thread
 from coord.server.member.network import Network, Reconfiguration
-from coord.server.member.pending import Pending
 from coord.server.member.renewals import LeaderRenewals
 from coord.server.member.replica import Replica, answer_as_leader
-from coord.server.peer_pb2 import HashRequest, MembersResponse, RenewRequest, RenewResponse, StateRequest
+from coord.server.peer_pb2 import HashRequest, MembersResponse, RenewRequest, StateRequest
 from coord.server.peers import links
 from coord.server.peers.connections import UPGRADE, IncomingConnection
 from coord.server.peers.links import CLUSTER_KEY, REMOVED, SENDER_KEY, Introduction, handshake
@@ -106,10 +105,7 @@ class PeerService:
             Refused: No majority confirms the leader in time.
         """
         self._check_sender(ctx)
-        ttls = self._renewals.renew(request.leases)
-        return (
-            ttls.map(lambda done: RenewResponse(ttls=done)) if isinstance(ttls, Pending) else RenewResponse(ttls=ttls)
-        )
+        return self._renewals.renew(request.leases)
 
     def lease_time_to_live(self, ctx: Context, request: Any) -> Any:
         """Return the remaining time of a lease to a client of another member.

@@ -765,6 +765,7 @@ class _BatchedCall:
         self._call = call
         self._answer = answer
         self._requests: list[Any] = []
+        self._pending: Pending[Any] | None = None
         self._busy = False  # with a batch, or its responses wait for the client's flow-control window
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -775,6 +776,8 @@ class _BatchedCall:
             await self._ended
         finally:
             self._call._on_data = self._call.on_sent = None
+            if self._pending is not None:
+                self._pending.cancel()
 
     def _start(self) -> None:
         if self._busy or self._ended.done():
@@ -787,6 +790,7 @@ class _BatchedCall:
                 self._busy = True
                 responses = self._answer(requests)
                 if isinstance(responses, Pending):
+                    self._pending = responses
                     responses.on_done(self._answered)
                 else:
                     self._send(responses)
@@ -815,7 +819,7 @@ class _BatchedCall:
     def _continue(self) -> None:
         call, self._busy = self._call, False
         call.on_sent = None
-        if self._requests or call.buffered or call.complete or call._refusal:
+        if self._requests or call._buffer or call.complete or call._refusal:
             asyncio.get_running_loop().call_soon(self._start)
 
 
