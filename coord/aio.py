@@ -42,12 +42,12 @@ if TYPE_CHECKING:
         topic,
         unique,
     )
-    from coord._client._blocking.watch import Watch
     from coord._client.address import Tls
     from coord._client.client import AsyncClient as Client
     from coord._client.default_client.aio import connect, default_client, use_as_default
     from coord._client.default_client.blocking import configure
     from coord._client.leases.renewal import Session
+    from coord._client.watch import AsyncWatch as Watch
     from coord._core.model import (
         DEFAULT,
         ConnectionState,

@@ -318,7 +318,6 @@ class LockTimeout(WaitTimeout):
 
     Attributes:
         name: Name of the lock, election or job.
-        unanswered: True if the server did not answer, so that the lock may be free.
         holder: Who held the lock then, such as "MainThread 4711 on host7"; empty if unknown.
         host: Host of the holder.
         pid: Process id of the holder.
@@ -326,7 +325,6 @@ class LockTimeout(WaitTimeout):
     """
 
     name: str = ""
-    unanswered: bool = False
     holder: str = ""
     host: str = ""
     pid: int = 0
@@ -373,8 +371,10 @@ class CacheFull(CoordError):
     keys: int = 0
 
 
-class NotOwner(CoordError):
+class NotOwner(CoordError, RuntimeError, ValueError):
     """The caller tried to release or use something that it does not hold.
+
+    It is also what `threading` raises in that case: `RuntimeError` for a lock, `ValueError` for a bounded semaphore.
 
     Attributes:
         name: Name of the lock, election or job.

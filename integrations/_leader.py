@@ -27,12 +27,12 @@ RETRY_SECONDS = 1.0
 def retry_while_leading(leader: coord.Leadership, request: Callable[[], T]) -> T | None:
     """Repeat an idempotent request through server failures. Returns None if leadership ends first."""
     logged: type[CoordError] | None = None
-    while not leader.lost:
+    while not leader.ended:
         try:
             return request()
         except (Unavailable, CallTimeout, OutcomeUnknown, SpaceExceeded, HistoryLost, LeaseLost, NotOwner) as error:
             if type(error) is not logged:
                 logged = type(error)
                 logger.warning("the leader of %r cannot start work: %s", leader.name, error)
-        leader.lost.wait(RETRY_SECONDS)
+        leader.ended.wait(RETRY_SECONDS)
     return None

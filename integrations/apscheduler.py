@@ -129,7 +129,7 @@ class _Gate:
 
     def process_jobs(self) -> float | None:
         """Start the jobs that are due, if this process leads. Returns the seconds until the next call."""
-        if self._leader is None or self._leader.lost:
+        if self._leader is None or self._leader.ended:
             return None
         for store in self._memory_stores().values():  # on every call, because stores can be added at any time
             if "get_due_jobs" not in vars(store):
@@ -146,10 +146,10 @@ class _Gate:
         self._stored_one_off = None
         self._skip_runs_until(last_run)
         self._leader = leader
-        while not leader.lost:
+        while not leader.ended:
             if self._scheduler.running:
                 self._scheduler.wakeup()
-            leader.lost.wait(POLL_SECONDS)
+            leader.ended.wait(POLL_SECONDS)
 
     def _memory_stores(self) -> dict[str, MemoryJobStore]:
         """The job stores that do not know which runs other processes have started."""

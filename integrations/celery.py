@@ -51,7 +51,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
 
     def tick(self, *arguments: Any, **options: Any) -> float:
         """Send a task that is due, if this beat leads. Returns the seconds until the next call."""
-        if self._leader is None or self._leader.lost:
+        if self._leader is None or self._leader.ended:
             self._roles = self._roles or self._election.transitions(interval=self.max_interval)
             self._leader = next(self._roles).leader
             if self._leader is None or not self._take_over(self._leader):

@@ -131,7 +131,7 @@ class Coord:
             try:
                 held = await lock.acquire(timeout=timeout)
             except CoordError as error:
-                if isinstance(error, LockTimeout) and not error.unanswered:
+                if isinstance(error, LockTimeout):
                     raise HTTPException(409, f"{wanted!r} is locked by another request or program") from error
                 logger.warning("a request failed, because the lock %r could not be acquired: %s", wanted, error)
                 raise HTTPException(503, f"the lock {wanted!r} cannot be acquired at the moment") from error

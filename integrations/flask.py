@@ -49,12 +49,13 @@ class Coord:
                 raise coord.UsageError(f"unknown setting COORD_{name.upper()} in app.config")
         coord.configure(**{name: options[name] for name in options.keys() & _SETTINGS})
 
-        def refuse(error: coord.LockTimeout) -> HTTPException | ResponseReturnValue:
-            if error.unanswered:
-                return app.handle_http_exception(ServiceUnavailable("The lock cannot be acquired at the moment."))
-            return app.handle_http_exception(Conflict("Another request or program holds the lock."))
+        def refuse(error: Exception) -> HTTPException | ResponseReturnValue:
+            if isinstance(error, coord.LockTimeout):
+                return app.handle_http_exception(Conflict("Another request or process holds the lock."))
+            return app.handle_http_exception(ServiceUnavailable("The coordination server is unreachable."))
 
-        app.register_error_handler(coord.LockTimeout, refuse)
+        for kind in (coord.LockTimeout, coord.CallTimeout, coord.Unavailable):
+            app.register_error_handler(kind, refuse)
         app.extensions["coord"] = self
 
     def ready(self) -> tuple[dict[str, object], int]:

@@ -43,7 +43,7 @@ def leader_label(label: str) -> Callable[[coord.Leadership], None]:
     own = os.environ.get("POD_NAME") or os.environ["HOSTNAME"]
 
     def keep_label(leader: coord.Leadership) -> None:
-        while not leader.lost:
+        while not leader.ended:
             try:
                 labelled = _pods_with(label)
                 for other in labelled - {own}:  # its process was killed, or does not know yet that it lost
@@ -52,7 +52,7 @@ def leader_label(label: str) -> Callable[[coord.Leadership], None]:
                     _set_label(own, label, "true")
             except (OSError, HTTPException) as error:
                 logger.warning("the label %r is not up to date: %s", label, error)
-            leader.lost.wait(CHECK_SECONDS)
+            leader.ended.wait(CHECK_SECONDS)
         try:
             _set_label(own, label, None)
         except (OSError, HTTPException) as error:

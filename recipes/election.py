@@ -44,22 +44,14 @@ from coord.errors import (
 )
 from coord.ops import Attribute, Compare, Delete, Get, Order, Relation, Target, Txn
 from coord.recipes._base.client import Background, RecipeClient, call_deadline, client_deadline
+from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import is_contender
 from coord.recipes._base.live_view import RangeFollower
 from coord.recipes._base.names import CallName
+from coord.recipes._base.owner import OwnerInfo, describe_caller, parse_owner
 from coord.recipes._base.retry import OUTAGE_PAUSE_SECONDS, Retrier, grace_period_end, logger, retry_forever
-from coord.recipes._base.wait_queue import (
-    AcquireOptions,
-    Contended,
-    Owner,
-    Ownership,
-    WaitQueue,
-    describe_caller,
-    election_rules,
-    parse_owner,
-    with_session,
-)
+from coord.recipes._base.wait_queue import AcquireOptions, Ownership, WaitQueue, election_rules, with_session
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -111,7 +103,7 @@ class Candidate:
         return self.key.rpartition(b"/")[2].decode("ascii", "backslashreplace")
 
     @property
-    def owner(self) -> Owner:
+    def owner(self) -> OwnerInfo:
         """Host, pid, task and start time of the candidate's process, if the value is coord's description."""
         return parse_owner(self.value)
 
@@ -160,8 +152,8 @@ def find_candidate(queue: Sequence[Candidate], wanted: Candidate | str | bytes) 
 class LeadershipBase(GuardBase):
     """A leader's guard, as transfers and reports need it."""
 
-    kind: ClassVar[str] = "Leadership"
-    loss_type: ClassVar[type[LeaseLost]] = LeadershipLost
+    _kind: ClassVar[str] = "Leadership"
+    _loss_type: ClassVar[type[LeaseLost]] = LeadershipLost
     _release_ends_block: ClassVar[bool] = True
     _suspended = False  # Leadership is not proven, because a transfer may have ended it.
 
@@ -242,9 +234,9 @@ class LeadershipTransfer:
 
     def __init__(self, guard: LeadershipBase, to: Candidate | str | bytes, timeout: Timeout) -> None:
         self._waits = waits(timeout)  # for candidates that do not rejoin
-        self._retrier = Retrier(guard.backend, call_deadline(guard.backend, timeout), guard.session)
+        self._retrier = Retrier(guard._backend, call_deadline(guard._backend, timeout), guard._session)
         self._guard = guard
-        self._backend = guard.backend
+        self._backend = guard._backend
         self._target = to
         start = guard.key.rpartition(b"/")[0] + b"/"
         self._queue = Get(start, prefix_end(start), order=Order.ASCEND, target=Target.CREATE)
@@ -267,7 +259,7 @@ class LeadershipTransfer:
         except LeadershipLost:
             raise
         except LeaseLost as lost:
-            raise self._guard.loss() from lost
+            raise self._guard._loss() from lost
 
     async def _run(self) -> None:
         guard = self._guard
@@ -295,8 +287,8 @@ class LeadershipTransfer:
         seen = await self._retrier.read(self._queue)
         queue = parse_candidates(guard.key.rpartition(b"/")[0], seen.items)
         if (guard.key, guard.term) not in [(each.key, each.term) for each in queue]:
-            guard.key_is_gone()
-            raise guard.loss()
+            guard._mark_lost()
+            raise guard._loss()
         return queue, seen.header.revision
 
     async def _wait_until_gone(self, staying: Sequence[bytes], target: bytes, from_revision: int) -> None:
@@ -307,7 +299,7 @@ class LeadershipTransfer:
         keys = (*staying, target, guard.key)
         watch = self._backend.watch([WatchTarget(key, puts=False) for key in keys], from_revision=from_revision)
         try:
-            await watch.next(deadline=self._retrier.deadline, session=guard.session)
+            await watch.next(deadline=self._retrier.deadline, session=guard._session)
         except Compacted:
             return  # The queue is read again anyway.
         finally:
@@ -337,8 +329,8 @@ class LeadershipTransfer:
             return False
         if not result.succeeded and not self._may_have_happened:
             guard._suspended = False
-            guard.key_is_gone()
-            raise guard.loss()
+            guard._mark_lost()
+            raise guard._loss()
         await guard._release()
         first_key = None if result.succeeded else result.range(1).first
         if not result.succeeded and (first_key is None or first_key.key != target.key):
@@ -592,7 +584,7 @@ class Candidacy(WaitQueue, Generic[L]):
         except LeaseLost:
             return False
         except HistoryLost:
-            guard.key_is_gone()
+            guard._mark_lost()
         except CallTimeout:
             return guard.state is not LeaseState.LOST
         return False
@@ -600,17 +592,17 @@ class Candidacy(WaitQueue, Generic[L]):
     async def _wait_for_deletion(self, guard: L, until: float) -> None:
         """Wait until the own key is deleted. A leader that writes nothing would not notice otherwise."""
         if self._watch is None:
-            seen = await Retrier(self._backend, until, guard.session).read(Get(guard.key, keys_only=True))
+            seen = await Retrier(self._backend, until, guard._session).read(Get(guard.key, keys_only=True))
             gone = seen.first is None or seen.first.create_revision != guard.fence
             self._watch = self._watch_deletion(guard.key, seen.header.revision + 1)
         else:
             try:
-                gone = bool((await self._watch.next(deadline=until, session=guard.session)).events)
+                gone = bool((await self._watch.next(deadline=until, session=guard._session)).events)
             except Compacted:
                 self._stop_watching()
                 return
         if gone:
-            guard.key_is_gone()
+            guard._mark_lost()
 
     def _stop_watching(self) -> None:
         watch, self._watch = self._watch, None

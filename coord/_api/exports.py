@@ -253,7 +253,7 @@ ORIGINS = {
         "UsageError": ("coord.errors", "UsageError"),
         "View": ("coord.recipes.registry.discover", "AsyncView"),
         "WaitTimeout": ("coord.errors", "WaitTimeout"),
-        "Watch": ("coord._client._blocking.watch", "Watch"),
+        "Watch": ("coord._client.watch", "AsyncWatch"),
         "WatchBatch": ("coord._core.model", "WatchBatch"),
         "WatchEvent": ("coord._core.model", "WatchEvent"),
         "add_listener": ("coord.events", "add_listener"),

@@ -114,4 +114,4 @@ def _run(guard: Guard, command: Sequence[str], ttl: float) -> int:
     code = processes.run(command, environment=names, signal_to_send=signal_to_send)
     if not ending:
         return code
-    raise guard.loss() if guard.cause else LockLost("the command was ended before the lock was lost")
+    raise guard._loss() if guard.cause else LockLost("the command was ended before the lock was lost")

@@ -28,12 +28,12 @@ class LockMiddleware(MiddlewareMixin):
     """
 
     def process_exception(self, request: HttpRequest, exception: Exception) -> HttpResponse | None:
-        """Answer `coord.LockTimeout`. Django handles all other exceptions."""
-        if not isinstance(exception, coord.LockTimeout):
-            return None
-        if exception.unanswered:
-            return HttpResponse(b"The lock cannot be acquired at the moment.", status=503)
-        return HttpResponse(b"Another request or program holds the lock.", status=409)
+        """Respond to a busy lock or an unreachable server. Django handles all other exceptions."""
+        if isinstance(exception, coord.LockTimeout):
+            return HttpResponse(b"Another request or process holds the lock.", status=409)
+        if isinstance(exception, (coord.CallTimeout, coord.Unavailable)):
+            return HttpResponse(b"The coordination server is unreachable.", status=503)
+        return None
 
 
 class LeaderCommand(BaseCommand, ABC):
@@ -43,7 +43,7 @@ class LeaderCommand(BaseCommand, ABC):
 
         class Command(LeaderCommand):
             def handle_leader(self, leader, *args, **options):
-                while not leader.lost.wait(60):
+                while not leader.ended.wait(60):
                     send_reminders()
 
     SIGTERM ends the command in order, so that the next process leads at once.
@@ -64,4 +64,4 @@ class LeaderCommand(BaseCommand, ABC):
 
     @abstractmethod
     def handle_leader(self, leader: coord.Leadership, *args: Any, **options: Any) -> str | None:
-        """The work of the command. It must return when ``leader.lost`` is set: another process may lead then."""
+        """The work of the command. It must return when ``leader.ended`` is set: another process may lead then."""

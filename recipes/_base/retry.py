@@ -1,7 +1,7 @@
 """Retries of requests and of long-running loops.
 
-A call that waits for hours must not fail because the server restarts. Only idempotent requests are retried: reads, and
-writes whose conditions fail the second time.
+A call that waits for hours must survive a server restart. Only idempotent requests are retried: reads, and writes whose
+conditions fail the second time.
 """
 
 from __future__ import annotations
@@ -9,48 +9,61 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar, overload
+from typing import Final, TypeVar
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
-from coord._core.model import Joined, RangeResult, TxnResult, WatchEvent
-from coord._core.ops import Join
-from coord.errors import CallTimeout, Compacted, CoordError, LeaseLost, OutcomeUnknown
+from coord._core.model import RangeResult, TxnResult, WatchEvent
+from coord.errors import (
+    CallTimeout,
+    Compacted,
+    CoordError,
+    LeaseLost,
+    LeaseNotFound,
+    OutcomeUnknown,
+    RequestRefused,
+    Unavailable,
+    WaitTimeout,
+)
 from coord.ops import Get, Txn
 
 logger = logging.getLogger("coord.background")
 T = TypeVar("T")
 
 ATTEMPT_SECONDS: Final = 5.0
-"""Time for one request. If its answer is lost, it cannot be carried out hours later."""
+"""The timeout of one attempt. It bounds how late an unanswered request can still be applied."""
+
+PROBE_SECONDS: Final = 0.5
+"""The timeout of the extra read that explains why a wait has timed out."""
 
 RETRY_PAUSE_SECONDS: Final = 0.1
+OUTAGE_PAUSE_SECONDS: Final = 5.0
+MAX_BACKOFF_SECONDS: Final = 0.032
 
 
 @dataclass(slots=True)
 class Retrier:
-    """Repeats requests until they are answered.
+    """Retries requests after transient errors.
+
+    Every method raises `CallTimeout` when the deadline passes and `LeaseLost` when the session is lost.
 
     Attributes:
-        backend: The client.
-        deadline: Instant at which to give up; None for never.
+        backend: The backend that sends the requests.
+        deadline: When to give up, or None to retry forever.
         session: Give up as soon as this session is lost.
+        in_doubt: Whether an unanswered attempt of the last `resolve` may have been applied, however that call ended.
     """
 
     backend: Backend
     deadline: float | None
     session: Session | None = None
+    in_doubt: bool = False
 
-    async def repeat(self, request: Callable[..., Awaitable[Any]]) -> Any:
-        """Call ``request(deadline=...)`` until it is answered.
-
-        Raises:
-            CallTimeout: If the deadline passed. The last request may have been carried out.
-            LeaseLost: If the session was lost.
-            RequestRefused, HistoryLost, ClosedError.
-        """
+    async def repeat(self, request: Callable[..., Awaitable[T]]) -> T:
+        """Call ``request(deadline=...)`` until it succeeds. After a timeout, the last attempt may have been applied."""
         while True:
             try:
                 return await request(deadline=self.attempt())
@@ -58,129 +71,124 @@ class Retrier:
                 await self.pause(error)
 
     async def read(self, request: Get) -> RangeResult:
-        """Read a range; see `repeat` for the errors."""
-        result: RangeResult = await self.repeat(partial(self.backend.range, request))
-        return result
+        """Read a range."""
+        return await self.repeat(partial(self.backend.range, request))
 
     async def txn(self, request: Txn) -> TxnResult:
-        """Commit a transaction that may be carried out twice; see `repeat` for the errors.
+        """Commit a transaction whose conditions fail if it has already been applied."""
+        return await self.repeat(partial(self.backend.txn, request))
 
-        Its conditions must fail if it was carried out before. The caller tells this from other reasons by what the
-        other branch reads.
-        """
-        result: TxnResult = await self.repeat(partial(self.backend.txn, request))
-        return result
+    async def claim(self, ticket: Ticket, request: Txn) -> TxnResult:
+        """Commit a transaction that creates the key of a ticket. See `txn`."""
+        return await self.repeat(lambda deadline: self.backend.claim(ticket, request, deadline=deadline))
 
-    @overload
-    async def claim(self, ticket: Ticket, request: Txn) -> TxnResult: ...
+    async def resolve(
+        self, request: Txn, ticket: Ticket | None = None, *, in_doubt: bool = False
+    ) -> tuple[TxnResult, bool]:
+        """Like `txn`, but also return whether an earlier attempt may have been applied.
 
-    @overload
-    async def claim(self, ticket: Ticket, request: Join) -> Joined: ...
-
-    async def claim(self, ticket: Ticket, request: Any) -> Any:
-        """Create the key of a ticket, like `txn`; see `repeat` for the errors."""
-        return await self.repeat(partial(self.backend.claim, ticket, request))
-
-    async def resolve(self, request: Txn) -> tuple[TxnResult, bool]:
-        """Like `txn`, and returns whether an earlier attempt may have been carried out.
+        Args:
+            request: The transaction.
+            ticket: The ticket whose key the transaction creates, if any.
+            in_doubt: Whether an attempt made before this call may have been applied.
 
         Raises:
-            OutcomeUnknown: If time or session ended after an attempt that may have been carried out.
-            CallTimeout: If the deadline passed, and nothing was carried out.
-            LeaseLost: If the session was lost, and nothing was carried out.
-            RequestRefused, HistoryLost, ClosedError.
+            OutcomeUnknown: Instead of `CallTimeout` or `LeaseLost`, if an attempt may have been applied.
         """
-        unknown = False
-        while True:
-            try:
-                return await self.backend.txn(request, deadline=self.attempt()), unknown
-            except TRANSIENT as error:
-                unknown = unknown or not error.outcome_known
+        send = self.backend.txn if ticket is None else partial(self.backend.claim, ticket)
+        try:
+            while True:
+                self.in_doubt = True  # remains set if the request is interrupted
                 try:
+                    result = await send(request, deadline=self.attempt())
+                except CoordError as error:
+                    # A claim also reports a lost lease after it was applied, unless the server rejected the lease.
+                    late_loss = isinstance(error, LeaseLost) and not isinstance(error.__cause__, LeaseNotFound)
+                    self.in_doubt = in_doubt = in_doubt or late_loss or not error.outcome_known
+                    if not isinstance(error, TRANSIENT):
+                        raise
                     await self.pause(error)
-                except (CallTimeout, LeaseLost) as end:
-                    if unknown:
-                        raise OutcomeUnknown("no answer came in time") from end
-                    raise
+                else:
+                    self.in_doubt = in_doubt
+                    return result, in_doubt
+        except (CallTimeout, LeaseLost) as error:
+            if in_doubt:
+                raise OutcomeUnknown("no response arrived in time; the request may have been applied") from error
+            raise
 
     async def watch(
         self, targets: Sequence[WatchTarget], from_revision: int, react: Callable[[WatchEvent], T]
     ) -> T | None:
-        """Call `react` with each event until it returns something true, and return that.
+        """Call `react` with each event and return its first truthy result.
 
-        Returns None if events were compacted. What is watched must then be read again.
-
-        Raises:
-            CallTimeout: If the deadline passed.
-            LeaseLost: If the session was lost.
-            ClosedError: If the client was closed.
+        Returns None if events were compacted, in which case the caller must read the keys again.
         """
-        watch = self.backend.watch(targets, from_revision=from_revision)
-        try:
+        with closing(self.backend.watch(targets, from_revision=from_revision)) as watch, suppress(Compacted):
             while True:
-                batch = await watch.next(deadline=self.deadline, session=self.session)
-                for event in batch.events:
+                for event in (await watch.next(deadline=self.deadline, session=self.session)).events:
                     if found := react(event):
                         return found
-        except Compacted:
-            return None
-        finally:
-            watch.close()
+        return None
 
     def attempt(self) -> float:
-        """The deadline for the next request."""
+        """Return the deadline of the next attempt."""
         limit = self.backend.now() + ATTEMPT_SECONDS
         return limit if self.deadline is None else min(limit, self.deadline)
 
     async def pause(self, error: CoordError) -> None:
-        """Wait a moment after a failed request.
-
-        Raises:
-            CallTimeout: If there is no time for another one; `error` is its cause.
-            LeaseLost: If the session was lost.
-            ClosedError: If the client was closed.
-        """
+        """Wait briefly after a request failed with `error`."""
         until = self.backend.now() + RETRY_PAUSE_SECONDS
         if self.deadline is not None and until >= self.deadline:
-            raise CallTimeout("the server did not answer in time") from error
+            raise CallTimeout("the server did not respond in time") from error
         await self.backend.sleep(until=until, session=self.session)
 
 
-OUTAGE_PAUSE_SECONDS: Final = 5.0
+async def timeout_error(backend: Backend, late: CallTimeout, expired: WaitTimeout, *, wait: bool = True) -> CoordError:
+    """Return the error for a wait that ended with `late`: `expired`, or `CallTimeout` if the server is unreachable.
+
+    Otherwise a wrong address would look like a busy lock. A call that does not `wait` can only time out on a request.
+    """
+    root: CoordError = late
+    while isinstance(root.__cause__, CoordError):
+        root = root.__cause__
+    if wait and isinstance(root, CallTimeout) and not (root.endpoint or root.unanswered):
+        return expired
+    if wait and not isinstance(root, Unavailable):
+        # A short timeout can expire in the middle of a request to a healthy server.
+        with suppress(*TRANSIENT):
+            with suppress(RequestRefused):
+                await backend.range(Get(b"coord/", count_only=True), deadline=backend.now() + PROBE_SECONDS)
+            return expired
+    return CallTimeout(f"{expired}: {root}")
 
 
 def grace_period_end(backend: Backend, ttl: float) -> float:
-    """The instant before which a loop must not acquire anything, because the cluster has lost its data.
+    """Return the earliest time at which a loop may acquire anything after the cluster has lost its data.
 
-    The new store does not know the previous owner, which may take one TTL to notice that.
+    The new store does not know the previous owner, which may take one TTL to notice the loss.
     """
     return backend.history_lost_at + ttl
 
 
 async def retry_forever(backend: Backend, what: str, attempt: Callable[[], Awaitable[T]], *, ttl: float = 0) -> T:
-    """Repeat the work of a long-running loop until no `RECOVERABLE` error ends it.
-
-    Without this, a job that ran every five minutes ended in all processes when the server was full for a minute.
+    """Retry `attempt` after every `RECOVERABLE` error, so that an outage does not stop a loop in all processes.
 
     Args:
-        backend: The backend to wait on.
-        what: Name of the loop in log messages.
+        backend: The backend to sleep on.
+        what: The name of the loop, for log messages.
         attempt: The work.
-        ttl: TTL of what the work acquires; see `grace_period_end`.
-
-    Raises:
-        CoordError: Any other error.
+        ttl: The TTL of what the work acquires. See `grace_period_end`.
     """
     logged: type[CoordError] | None = None
     while True:
         while (until := grace_period_end(backend, ttl)) > backend.now():
             await backend.sleep(until=until)
-        began = backend.now()
+        started = backend.now()
         try:
             return await attempt()
         except RECOVERABLE as error:
-            if backend.now() - began > OUTAGE_PAUSE_SECONDS:
-                logged = None  # it worked in between, so this is another outage
+            if backend.now() - started > OUTAGE_PAUSE_SECONDS:
+                logged = None  # it worked for a while, so this is a new outage
             if type(error) is not logged:
                 logged = type(error)
                 logger.warning("%s was interrupted and will continue as soon as possible: %s", what, error)
@@ -188,18 +196,9 @@ async def retry_forever(backend: Backend, what: str, attempt: Callable[[], Await
             await backend.sleep(until=backend.now() + OUTAGE_PAUSE_SECONDS)
 
 
-LONGEST_BACKOFF: Final = 0.032  # seconds
-
-
 async def back_off(backend: Backend, conflicts: int, salt: bytes, session: Session | None = None) -> None:
-    """Pause after a transaction that failed because somebody else was faster, from the second time on.
-
-    The pause differs for each caller, so that one of many always succeeds.
-
-    Raises:
-        LeaseLost: If the session was lost.
-        ClosedError: If the client was closed.
-    """
+    """Sleep after repeated transaction conflicts. The jitter derived from `salt` lets one of many callers succeed."""
     if conflicts > 1:
-        share = zlib.crc32(salt + b"%d" % conflicts) / 2**32
-        await backend.sleep(until=backend.now() + share * min(LONGEST_BACKOFF, 0.001 * 2**conflicts), session=session)
+        jitter = zlib.crc32(salt + b"%d" % conflicts) / 2**32
+        delay = jitter * min(MAX_BACKOFF_SECONDS, 0.001 * 2**conflicts)
+        await backend.sleep(until=backend.now() + delay, session=session)

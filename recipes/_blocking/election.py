@@ -18,10 +18,12 @@ from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT, Default, LeaseState
 from coord.errors import HistoryLost, LeadershipLost, NotOwner, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
+from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import Guard, lost_on_close
 from coord.recipes._base.names import CallName
+from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import grace_period_end, logger, retry_forever
-from coord.recipes._base.wait_queue import Contended, Ownership, describe_caller
+from coord.recipes._base.wait_queue import Ownership
 from coord.recipes.election import (
     Candidacy,
     Candidate,

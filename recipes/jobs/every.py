@@ -40,16 +40,9 @@ from coord.recipes._base.failures import ended_itself
 from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.names import encode_name, name_fields
+from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier, retry_forever
-from coord.recipes._base.wait_queue import (
-    AcquireOptions,
-    Ownership,
-    PlaceLost,
-    WaitQueue,
-    check_place,
-    describe_caller,
-    election_rules,
-)
+from coord.recipes._base.wait_queue import AcquireOptions, Ownership, PlaceLost, WaitQueue, check_place, election_rules
 from coord.recipes.jobs.once import Run, new_run, parse_run
 
 logger = logging.getLogger("coord.every")
@@ -281,7 +274,7 @@ class PeriodicJob(Generic[G]):
             LeaseLost: If leadership was lost.
             RequestRefused, HistoryLost, ClosedError: If a request fails for good.
         """
-        retrier = Retrier(self._backend, None, guard.session)
+        retrier = Retrier(self._backend, None, guard._session)
         recent = await self._recent(retrier)
         # Before the first run ever, no run counts as missed.
         first = self._schedule.current(int(self._wall() * 1000))
@@ -308,7 +301,7 @@ class PeriodicJob(Generic[G]):
 
     async def _sleep(self, guard: G, milliseconds: int) -> None:
         seconds = min(milliseconds / 1000, CLOCK_CHECK_SECONDS)
-        await self._backend.sleep(until=self._backend.now() + seconds, session=guard.session)
+        await self._backend.sleep(until=self._backend.now() + seconds, session=guard._session)
 
     def _warn_ahead(self, milliseconds: int) -> None:
         if not self._warned:
@@ -355,7 +348,7 @@ class PeriodicJob(Generic[G]):
         try:
             answer, _ = await retrier.resolve(request)
         except OutcomeUnknown as unknown:
-            raise guard.loss() from unknown
+            raise guard._loss() from unknown
         if not answer.succeeded:
             check_place(answer, guard.fence)
 

@@ -32,24 +32,21 @@ from coord._core.waiting import async_caller
 from coord.errors import CallTimeout, CoordError, LeaseLost, LockLost, LockTimeout, NotOwner, OnceFailed, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
 from coord.recipes._base.client import RecipeClient, call_deadline, client_deadline
+from coord.recipes._base.contended import Contended
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.holder import confirm_holder
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.names import CallName
-from coord.recipes._base.retry import Retrier
+from coord.recipes._base.owner import OwnerInfo, describe_caller, parse_owner
+from coord.recipes._base.retry import Retrier, timeout_error
 from coord.recipes._base.wait_queue import (
     AcquireOptions,
-    Contended,
-    Owner,
     Ownership,
     PlaceLost,
     WaitQueue,
     check_place,
-    describe_caller,
     election_rules,
-    lock_timeout,
-    parse_owner,
     with_session,
 )
 from coord.recipes.locks.lock import Guards, anybody
@@ -105,7 +102,7 @@ class Run:
     """
 
     outcome: Outcome
-    by: Owner
+    by: OwnerInfo
     began: float
     ended: float = 0.0
     tries: int = 1
@@ -262,7 +259,9 @@ class OnceJob(Generic[G]):
                 self._backend, options, lambda session: self._enter_with(session, by, options, seen)
             )
         except CallTimeout as late:
-            raise lock_timeout(f"the job {self.name!r} was not done in time", self.name, late) from late
+            raise await timeout_error(
+                self._backend, late, LockTimeout(f"the job {self.name!r} was not done in time", name=self.name)
+            ) from late
 
     async def enter_or_skip(self, by: bytes, ttl: float) -> tuple[G | None, Run | None]:
         """Like `enter`, but also returns no guard if another process runs the job and proves to be alive."""
@@ -278,7 +277,9 @@ class OnceJob(Generic[G]):
                     seen = await Retrier(backend, call_deadline(backend, DEFAULT)).read(Get(self._state))
                     return None, _parse(seen.first)
             except CallTimeout as late:
-                raise lock_timeout(f"the job {self.name!r} was not done in time", self.name, late) from late
+                raise await timeout_error(
+                    self._backend, late, LockTimeout(f"the job {self.name!r} was not done in time", name=self.name)
+                ) from late
 
     async def _enter_with(
         self, session: Session, by: bytes, options: AcquireOptions, seen: KeyValue | None
@@ -331,16 +332,16 @@ class OnceJob(Generic[G]):
         """
         request = Txn(guard.proof, (Put(self._state, run.encode()),), (Get(self._state),))
         try:
-            answer, _ = await Retrier(self._backend, None, guard.session).resolve(request)
+            answer, _ = await Retrier(self._backend, None, guard._session).resolve(request)
         except LeaseLost as lost:
-            raise guard.loss() from lost
+            raise guard._loss() from lost
         if answer.succeeded:
             return
         found = _parse(answer.range(0).first)
         # An earlier attempt may have been applied before ownership was lost.
         if found is None or (found.fence, found.outcome) != (run.fence, run.outcome):
-            guard.key_is_gone()
-            raise guard.loss()
+            guard._mark_lost()
+            raise guard._loss()
 
     async def reset(self, by: bytes, options: AcquireOptions) -> None:
         """Delete the recorded state, so that the job is run again. Waits while another process runs it.
@@ -353,7 +354,9 @@ class OnceJob(Generic[G]):
         try:
             await with_session(self._backend, options, lambda session: self._reset_with(session, by, options))
         except CallTimeout as late:
-            raise lock_timeout(f"the job {self.name!r} did not end in time", self.name, late) from late
+            raise await timeout_error(
+                self._backend, late, LockTimeout(f"the job {self.name!r} did not end in time", name=self.name)
+            ) from late
 
     async def _reset_with(self, session: Session, by: bytes, options: AcquireOptions) -> None:
         guard = await self._queue.take_with(session, by, options, self._make_guard)

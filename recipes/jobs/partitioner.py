@@ -29,7 +29,6 @@ from math import inf
 from types import MappingProxyType
 from typing import Any, ClassVar, Final, NamedTuple, cast
 
-from coord._core import events
 from coord._core.backend import Backend, Declared, Ticket
 from coord._core.callables import async_call, async_check_callback
 from coord._core.coroutines import async_as_coroutine
@@ -214,8 +213,8 @@ class GroupState:
 class ShardBase(GuardBase):
     """The guard of a shard, as `Share` needs it."""
 
-    kind: ClassVar[str] = "Shard"
-    loss_type: ClassVar[type[LeaseLost]] = ShardLost
+    _kind: ClassVar[str] = "Shard"
+    _loss_type: ClassVar[type[LeaseLost]] = ShardLost
     _release_ends_block: ClassVar[bool] = True
 
     release_deadline = inf  # The client deletes the key then, at the latest.
@@ -234,16 +233,16 @@ class ShardBase(GuardBase):
     @property
     def state(self) -> LeaseState:
         """HELD, UNSURE or LOST. See `GuardBase.state`."""
-        return LeaseState.LOST if self.backend.now() >= self.release_deadline else super().state
+        return LeaseState.LOST if self._backend.now() >= self.release_deadline else super().state
 
     def remaining(self) -> float:
         """Seconds for which ownership is proven. See `GuardBase.remaining`."""
-        return max(0.0, min(super().remaining(), self.release_deadline - self.backend.now()))
+        return max(0.0, min(super().remaining(), self.release_deadline - self._backend.now()))
 
     def release_by(self, deadline: float) -> None:
         """Release the shard at this instant at the latest, whatever happens until then."""
         self.release_deadline = min(self.release_deadline, deadline)
-        self.backend.limit(self.ticket, self.release_deadline, partial(_key_is_gone, weakref.ref(self)))
+        self._backend.limit(self.ticket, self.release_deadline, partial(_key_is_gone, weakref.ref(self)))
 
     @property
     def ticket(self) -> Ticket:
@@ -252,13 +251,9 @@ class ShardBase(GuardBase):
 
     def retire(self) -> bool:
         """End ownership in this process, before the key is deleted. False if it had ended before."""
-        if not self._may_release():
-            return False
-        self._tell_release()
-        self._released = True
-        self._forget_loss()
-        self._tell_end(events.Released, "released")
-        return True
+        if not self._released:
+            self._interrupt()  # the shard is taken away from the code that works on it
+        return self._finish("released")
 
 
 class AsyncShard(ShardBase, AsyncGuard):
@@ -272,7 +267,7 @@ class AsyncShard(ShardBase, AsyncGuard):
 def _key_is_gone(reference: weakref.ref[ShardBase]) -> None:
     shard = reference()
     if shard is not None:
-        shard.key_is_gone()
+        shard._mark_lost()
 
 
 async def release_shards(backend: Backend, shards: Sequence[ShardBase]) -> None:
@@ -480,7 +475,7 @@ class Share:
             for number, shard in list(shards.items()):
                 owner = self.group.owners.get(number)
                 if self.group.revision >= shard.fence and (owner is None or owner.key != shard.key):
-                    shard.key_is_gone()
+                    shard._mark_lost()
                 if shard.state is LeaseState.LOST:
                     del shards[number]
 

@@ -23,22 +23,14 @@ from coord._core.waiting import async_caller
 from coord.errors import CallTimeout, LeaseLost, LeaseNotFound, LockTimeout, NotOwner, SpaceExceeded, UsageError
 from coord.ops import Get, Put, Txn
 from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.holder import confirm_holder
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.names import CallName
-from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import (
-    AcquireOptions,
-    Contended,
-    Ownership,
-    WaitQueue,
-    check_place,
-    describe_caller,
-    lock_rules,
-    lock_timeout,
-    with_session,
-)
+from coord.recipes._base.owner import describe_caller
+from coord.recipes._base.retry import Retrier, timeout_error
+from coord.recipes._base.wait_queue import AcquireOptions, Ownership, WaitQueue, check_place, lock_rules, with_session
 from coord.recipes.locks.lock import Guards, anybody
 
 P = ParamSpec("P")
@@ -76,7 +68,9 @@ class UniqueRuns(Generic[G]):
         try:
             return await with_session(self._backend, options, lambda session: self._enter_with(session, by, options))
         except CallTimeout as late:
-            raise lock_timeout(f"{self._name!r} could not begin in time", self._name, late) from late
+            raise await timeout_error(
+                self._backend, late, LockTimeout(f"{self._name!r} could not begin in time", name=self._name)
+            ) from late
 
     async def enter_or_skip(self, by: bytes, ttl: float) -> G | None:
         """Begin a run. Returns None if it has run in this period, or another run proves to be alive or succeeds.
@@ -97,7 +91,9 @@ class UniqueRuns(Generic[G]):
                 if done.items or await confirm_holder(backend, self._line, ttl):
                     return None
             except CallTimeout as late:
-                raise lock_timeout(f"{self._name!r} could not begin in time", self._name, late) from late
+                raise await timeout_error(
+                    self._backend, late, LockTimeout(f"{self._name!r} could not begin in time", name=self._name)
+                ) from late
 
     async def _enter_with(self, session: Session, by: bytes, options: AcquireOptions) -> G:
         guard = await self._queue.take_with(session, by, options, self._make_guard)
@@ -136,14 +132,14 @@ class UniqueRuns(Generic[G]):
                 report = Txn(guard.proof, (Put(guard.key, by, guard.lease),))
                 await self._backend.txn(report, deadline=self._backend.now() + NO_WAIT)
             return
-        retrier = Retrier(self._backend, None, guard.session)
+        retrier = Retrier(self._backend, None, guard._session)
         try:
             lease = await retrier.repeat(functools.partial(self._backend.grant, left))
             answer = await retrier.txn(Txn(guard.proof, (Put(self._done, by, lease),)))
         except (LeaseLost, LeaseNotFound):  # the second: the server was away until the period was over
             return
         if not answer.succeeded:
-            guard.key_is_gone()
+            guard._mark_lost()
 
 
 class Entered(Generic[G]):

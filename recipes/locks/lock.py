@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -28,17 +29,11 @@ from coord._core.model import DEFAULT, KeyValue
 from coord._core.waiting import async_caller
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner
 from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.keys import writers_of
-from coord.recipes._base.wait_queue import (
-    AcquireOptions,
-    Contended,
-    Owner,
-    WaitQueue,
-    describe_caller,
-    lock_rules,
-    parse_owner,
-)
+from coord.recipes._base.owner import OwnerInfo, describe_caller, parse_owner
+from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, lock_rules
 
 T = TypeVar("T")
 A = TypeVar("A", bound=AsyncGuard)
@@ -68,7 +63,7 @@ class Contender:
     """
 
     position: int
-    owner: Owner
+    owner: OwnerInfo
     key: bytes
     create_revision: int
     lease: int
@@ -185,9 +180,7 @@ class AsyncAcquirable(Contended, Generic[A]):
         """
         try:
             return self._keep(await self._take(self._options(0)))
-        except LockTimeout as busy:
-            if busy.__cause__ is not None:
-                raise
+        except LockTimeout:
             return None
 
     async def release(self) -> bool:
@@ -214,7 +207,7 @@ class AsyncAcquirable(Contended, Generic[A]):
         caller = self._caller()
         guard = await self._win(self._options(DEFAULT))
         await guard.__aenter__()
-        guard.keep_in(self._held)
+        guard._kept_in = weakref.ref(self._held)
         # The last step: if Ctrl-C comes before it, the guard is dropped and the lock released.
         self._held[guard] = self._entered[guard] = caller
         return guard
@@ -269,8 +262,6 @@ class AsyncAcquirable(Contended, Generic[A]):
             raise error.with_traceback(None) from None  # its message says what to configure, a long traceback hides it
 
     async def _with_holder(self, late: LockTimeout) -> LockTimeout:
-        if late.unanswered:
-            return late
         try:
             holder = next(iter(await self._contenders(HOLDER_SECONDS, HOLDER_KEYS)), None)
             if holder is None or not holder.owner.host:
@@ -285,7 +276,7 @@ class AsyncAcquirable(Contended, Generic[A]):
     def _keep(self, guard: A) -> A:
         """Keep the guard for `release`."""
         caller = self._caller()
-        guard.keep_in(self._held)
+        guard._kept_in = weakref.ref(self._held)
         # The last step: if Ctrl-C comes before it, the guard is dropped and the lock released.
         self._held[guard] = caller
         return guard

@@ -14,21 +14,20 @@ from coord._core.backend import Backend, Session
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT, KeyValue
-from coord.errors import CallTimeout, UsageError
+from coord.errors import UsageError
 from coord.ops import Attribute, Compare, Relation, Txn
 from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import RESERVED, is_reserved
 from coord.recipes._base.names import encode_name
+from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import (
     AcquireOptions,
     Ownership,
     PlaceLost,
     WaitQueue,
-    describe_caller,
     lock_rules,
-    lock_timeout,
     with_session,
 )
 from coord.recipes.locks.lock import AsyncAcquirable, Contender, lock_contenders
@@ -82,13 +81,8 @@ class WaitQueues:
             LockTimeout: If one was not acquired before the deadline, or at once if `options` say not to wait.
             LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: As `WaitQueue.take`.
         """
-        try:
-            return await with_session(
-                self._backend, options, lambda session: self._take_with(session, value, options, own)
-            )
-        except CallTimeout as error:
-            names = ", ".join(self._names)
-            raise lock_timeout(f"{names}: not acquired in time", names, error) from error
+        name = ", ".join(self._names).encode()
+        return await with_session(self._backend, options, lambda each: self._take_with(each, value, options, own), name)
 
     async def _take_with(
         self, session: Session, value: bytes, options: AcquireOptions, own: Callable[[Sequence[Won]], G]
@@ -146,7 +140,7 @@ class MultiGuardBase(GuardBase):
         return proof_of(self._won)
 
     async def _withdraw(self) -> bool:
-        return await self.backend.withdraw(*(each.ownership.ticket for each in reversed(self._won)))
+        return await self._backend.withdraw(*(each.ownership.ticket for each in reversed(self._won)))
 
 
 class AsyncMultiGuard(MultiGuardBase, AsyncGuard):

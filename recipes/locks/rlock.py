@@ -24,7 +24,8 @@ from coord._core.waiting import async_acquire_lock, async_caller, async_mutex
 from coord.errors import LockLost, LockTimeout, UsageError
 from coord.recipes._base.client import HasBackend
 from coord.recipes._base.guard import AsyncGuard, GuardBase
-from coord.recipes._base.wait_queue import AcquireOptions, Ownership, WaitQueue, describe_caller, lock_rules
+from coord.recipes._base.owner import describe_caller
+from coord.recipes._base.wait_queue import AcquireOptions, Ownership, WaitQueue, lock_rules
 from coord.recipes.locks.lock import AsyncAcquirable
 
 M = TypeVar("M")
@@ -144,10 +145,10 @@ class ReentrantBase(GuardBase):
         """The number of guards that the owner has of this lock."""
         return self._hold.depth
 
-    def key_is_gone(self) -> None:
+    def _mark_lost(self) -> None:
         """The key was deleted, and with it the ownership of all guards."""
         for guard in self._hold.end():
-            GuardBase.key_is_gone(guard)
+            GuardBase._mark_lost(guard)
 
     async def _withdraw(self) -> bool:
         # A forked child has nothing to release, and a thread that it does not have may hold the inherited lock.

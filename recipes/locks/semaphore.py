@@ -27,7 +27,7 @@ from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.keys import permit_count_of
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, WaitQueue, check_place, permit_rules
+from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, WaitQueue, check_place, not_acquired, permit_rules
 from coord.recipes.locks.lock import AsyncAcquirable, Contender, semaphore_contenders
 
 MOST_PERMITS: Final = 10_000  # a waiter reads as many keys
@@ -94,7 +94,7 @@ class PermitQueue(WaitQueue):
                 await self._announce(ticket, fence, retrier)
             return True
         if not options.wait:
-            raise self._not_acquired()
+            raise not_acquired(self._rules.name)
         oldest = seen.range(2).first
         resized = count is not None and (oldest is None or oldest.create_revision < count.mod_revision)
         if len(ahead) == permits or resized:
@@ -102,7 +102,7 @@ class PermitQueue(WaitQueue):
         else:
             predecessor = ahead[0].key
             targets = [WatchTarget(predecessor), WatchTarget(ticket.key, puts=False)]
-            await self._wait_for(targets, (predecessor, ticket.key), seen.header.revision + 1, retrier)
+            await retrier.watch(targets, seen.header.revision + 1, lambda _: True)
         return False
 
     async def _look(self, ticket: Ticket, fence: int, retrier: Retrier) -> tuple[TxnResult, int]:
@@ -150,7 +150,7 @@ class PermitQueue(WaitQueue):
             WatchTarget(ticket.key, puts=False),
         ]
         keys = {item.key for item in ahead} | {self._count_key, ticket.key}
-        await self._wait_for(targets, keys, from_revision, retrier)
+        await retrier.watch(targets, from_revision, lambda event: event.item.key in keys)
 
     async def holding(self, deadline: float | None, limit: int = 0) -> tuple[list[KeyValue], int]:
         """The contenders, as `places` returns them, and the number of permits.
@@ -191,7 +191,7 @@ class AsyncPermit(AsyncGuard):
 
     __slots__ = ()
 
-    kind = "Permit"
+    _kind = "Permit"
 
 
 class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):

@@ -20,7 +20,6 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from coord._core import events
 from coord._core.backend import Backend
 from coord._core.callables import async_check_callback
 from coord._core.coroutines import async_as_coroutine, run_async
@@ -31,9 +30,10 @@ from coord.errors import CoordError, JobLost, LeaseLost, QueueEmpty, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn
 from coord.recipes._base.client import RecipeClient, call_deadline, client_deadline
 from coord.recipes._base.failures import SHUTDOWN
-from coord.recipes._base.guard import AsyncGuard, GuardBase, tell_loss_of
+from coord.recipes._base.guard import AsyncGuard, GuardBase, notify_loss
+from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier, retry_forever
-from coord.recipes._base.wait_queue import AcquireOptions, describe_caller
+from coord.recipes._base.wait_queue import AcquireOptions
 from coord.recipes.queue.operations import (
     DEDUP_SECONDS,
     ClaimedJob,
@@ -71,8 +71,8 @@ class JobBase(GuardBase):
 
     __slots__ = ()
 
-    kind: ClassVar[str] = "Job"
-    loss_type: ClassVar[type[LeaseLost]] = JobLost
+    _kind: ClassVar[str] = "Job"
+    _loss_type: ClassVar[type[LeaseLost]] = JobLost
     # The usual cause is a loop over a queue without `with job:`. It does each job, and then gets it again.
     _why_dropped: ClassVar[str] = "it was neither acknowledged nor given back: use `with job:`"
 
@@ -130,13 +130,13 @@ class JobBase(GuardBase):
 
     @property
     def _overdue(self) -> bool:
-        return self.backend.now() >= self._completion.hold_until
+        return self._backend.now() >= self._completion.hold_until
 
     def remaining(self) -> float:
         """Seconds for which no other consumer can have the job; 0 if it is lost."""
-        return max(0.0, min(super().remaining(), self._completion.hold_until - self.backend.now()))
+        return max(0.0, min(super().remaining(), self._completion.hold_until - self._backend.now()))
 
-    def loss(self) -> LeaseLost:
+    def _loss(self) -> LeaseLost:
         """The error that describes how the job was lost."""
         text = f"job {self.id!r} of the queue {self.name!r} was lost: {self.cause}"
         return JobLost(text, cause=self.cause, lease=self.lease, queue=self.name, job=self.id, tries=self.tries)
@@ -154,29 +154,26 @@ class JobBase(GuardBase):
         default = self._completion.hold
         if default is None:
             return
-        until = self.backend.now() + (default if hold is None else seconds(hold, "hold"))
-        if not self.backend.limit(self._ownership.ticket, until, partial(tell_loss_of, weakref.ref(self))):
-            raise self.loss()
+        until = self._backend.now() + (default if hold is None else seconds(hold, "hold"))
+        if not self._backend.limit(self._ownership.ticket, until, partial(notify_loss, weakref.ref(self))):
+            raise self._loss()
         self._completion.hold_until = until
 
     async def _ack(self, timeout: Timeout) -> None:
         self.check()
-        self._completed(await self._completion.ack(call_deadline(self.backend, timeout)), "done")
+        self._completed(await self._completion.ack(call_deadline(self._backend, timeout)), "done")
 
     async def _nack(self, delay: Duration, reason: str, timeout: Timeout, *, counts: bool = True) -> None:
         pause = seconds(delay, "delay")
         self.check()
-        deadline = call_deadline(self.backend, timeout)
+        deadline = call_deadline(self._backend, timeout)
         self._completed(await self._completion.nack(pause, reason, deadline, counts=counts), "returned")
 
     def _completed(self, succeeded: bool, outcome: str) -> None:
         if not succeeded:
-            self.key_is_gone()
-            raise self.loss()
-        self._tell_release()
-        self._released = True
-        self._forget_loss()
-        self._tell_end(events.Released, outcome)
+            self._mark_lost()
+            raise self._loss()
+        self._finish(outcome)
 
     async def _leave(self, error: BaseException | None) -> None:
         """Acknowledge the job, or give it back with the error as the reason. In any case it is not held afterwards."""

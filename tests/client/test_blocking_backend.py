@@ -18,7 +18,7 @@ from coord._client.backend import BlockingBackend
 from coord._client.connection.endpoints import Settings
 from coord._core.backend import WatchTarget
 from coord._core.coroutines import run_blocking
-from coord.errors import CallTimeout, CertificateError, LockTimeout
+from coord.errors import CallTimeout, CertificateError
 from tests.support.waiting import until
 
 LONG = 0.05
@@ -77,7 +77,7 @@ def test_a_server_that_accepts_connections_and_does_not_answer_is_told_of() -> N
         socket.create_server(("127.0.0.1", 0)) as silent,
         connect(f"http://127.0.0.1:{silent.getsockname()[1]}") as client,
     ):
-        with pytest.raises(LockTimeout, match="did not answer") as caught:
+        with pytest.raises(CallTimeout, match="not acquired in time") as caught:
             client.lock("stock", timeout=0.1).acquire()
         assert caught.value.unanswered
 

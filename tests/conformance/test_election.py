@@ -81,7 +81,7 @@ def test_leadership_is_passed_over_those_in_front(client: coord.Client, other: c
         election.transfer("nobody")
     leader.check()
     election.transfer("c", timeout=PATIENCE)
-    assert leader.lost
+    assert leader.ended
     leads = waiting[1]()
     stands(election, 2)  # who was in front stands again
     leads.resign()

@@ -40,7 +40,7 @@ def test_a_server_that_does_not_answer_is_reported():
     ("error", "status"),
     [
         (coord.LockTimeout("held"), 409),
-        (coord.LockTimeout("no answer", unanswered=True), 503),
+        (coord.CallTimeout("no response"), 503),
     ],
 )
 def test_a_request_without_its_lock_is_refused(error, status):

@@ -10,7 +10,7 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown
 from coord.ops import Txn
-from coord.recipes._base.guard import OwnedTxn
+from coord.recipes._base.fencing import FencedTxnBase
 from coord.recipes._base.retry import Retrier
 from tests.support.cluster_runs import LUCK, counts, is_about_recipes, is_own_write, kills, too_lucky
 from tests.support.servers import ROOT
@@ -42,7 +42,7 @@ def test_unknown_outcomes_of_own_writes_are_excused() -> None:
         backend: Any = BrokenBackend(error)
         guard: Any = SimpleNamespace(backend=backend, proof=(), check=lambda: None)
         assert is_own_write(raised(backend.txn())) == excused
-        assert is_own_write(raised(OwnedTxn(guard).run(timeout=1.0))) == excused
+        assert is_own_write(raised(FencedTxnBase(guard)._commit(timeout=1.0))) == excused
         assert is_own_write(ExceptionGroup("tasks", [raised(backend.txn())])) == excused
 
 

@@ -20,8 +20,8 @@ from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.failures import ended_itself
 from coord.recipes._base.guard import Guard, lost_on_close
 from coord.recipes._base.names import encode_name, name_fields
+from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import retry_forever
-from coord.recipes._base.wait_queue import describe_caller
 from coord.recipes.jobs.every import (
     LEADERSHIP_ENDED,
     MAX_KEPT_RUNS,

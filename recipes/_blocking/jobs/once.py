@@ -18,9 +18,10 @@ from coord._core.model import DEFAULT, Default
 from coord._core.waiting import caller
 from coord.errors import CoordError, LockLost, NotOwner, UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import Guard
 from coord.recipes._base.names import CallName
-from coord.recipes._base.wait_queue import Contended, describe_caller
+from coord.recipes._base.owner import describe_caller
 from coord.recipes.jobs.once import MAX_RESULT_BYTES, OnceJob, Outcome, P, Run, logger
 from coord.recipes.locks.lock import Guards, anybody
 

@@ -15,9 +15,10 @@ from coord._core.model import DEFAULT, LONGEST_TTL
 from coord._core.waiting import caller
 from coord.errors import NotOwner, UsageError
 from coord.recipes._base.client import HasBackend
+from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import Guard
 from coord.recipes._base.names import CallName
-from coord.recipes._base.wait_queue import Contended, describe_caller
+from coord.recipes._base.owner import describe_caller
 from coord.recipes.jobs.unique import Entered, OnConflict, P, R, UniqueRuns
 from coord.recipes.locks.lock import Guards, anybody
 

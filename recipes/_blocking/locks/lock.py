@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
@@ -17,8 +18,10 @@ from coord._core.model import DEFAULT
 from coord._core.waiting import caller
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner
 from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import Guard
-from coord.recipes._base.wait_queue import AcquireOptions, Contended, WaitQueue, describe_caller, lock_rules
+from coord.recipes._base.owner import describe_caller
+from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, lock_rules
 from coord.recipes.locks.lock import HOLDER_KEYS, HOLDER_SECONDS, Contender, Guards, anybody, has_ended, lock_contenders
 
 A = TypeVar("A", bound=Guard)
@@ -69,9 +72,7 @@ class Acquirable(Contended, Generic[A]):
         """
         try:
             return self._keep(self._take(self._options(0)))
-        except LockTimeout as busy:
-            if busy.__cause__ is not None:
-                raise
+        except LockTimeout:
             return None
 
     def release(self) -> bool:
@@ -98,7 +99,7 @@ class Acquirable(Contended, Generic[A]):
         caller = self._caller()
         guard = self._win(self._options(DEFAULT))
         guard.__enter__()
-        guard.keep_in(self._held)
+        guard._kept_in = weakref.ref(self._held)
         # The last step: if Ctrl-C comes before it, the guard is dropped and the lock released.
         self._held[guard] = self._entered[guard] = caller
         return guard
@@ -153,8 +154,6 @@ class Acquirable(Contended, Generic[A]):
             raise error.with_traceback(None) from None  # its message says what to configure, a long traceback hides it
 
     def _with_holder(self, late: LockTimeout) -> LockTimeout:
-        if late.unanswered:
-            return late
         try:
             holder = next(iter(self._contenders(HOLDER_SECONDS, HOLDER_KEYS)), None)
             if holder is None or not holder.owner.host:
@@ -169,7 +168,7 @@ class Acquirable(Contended, Generic[A]):
     def _keep(self, guard: A) -> A:
         """Keep the guard for `release`."""
         caller = self._caller()
-        guard.keep_in(self._held)
+        guard._kept_in = weakref.ref(self._held)
         # The last step: if Ctrl-C comes before it, the guard is dropped and the lock released.
         self._held[guard] = caller
         return guard

@@ -12,7 +12,8 @@ from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.guard import Guard
-from coord.recipes._base.wait_queue import AcquireOptions, describe_caller
+from coord.recipes._base.owner import describe_caller
+from coord.recipes._base.wait_queue import AcquireOptions
 from coord.recipes._blocking.locks.lock import Acquirable
 from coord.recipes.locks.lock import Contender, lock_contenders
 from coord.recipes.locks.multi import MultiGuardBase, WaitQueues, Won, in_order

@@ -16,7 +16,8 @@ from coord._core.waiting import acquire_lock, caller, mutex
 from coord.errors import LockTimeout, UsageError
 from coord.recipes._base.client import HasBackend
 from coord.recipes._base.guard import Guard
-from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, describe_caller, lock_rules
+from coord.recipes._base.owner import describe_caller
+from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, lock_rules
 from coord.recipes._blocking.locks.lock import Acquirable
 from coord.recipes.locks.rlock import Holds, ReentrantBase, SharedHold, _holds
 

@@ -21,7 +21,7 @@ class Permit(Guard):
 
     __slots__ = ()
 
-    kind = "Permit"
+    _kind = "Permit"
 
 
 class Semaphore(Acquirable[Permit]):

@@ -20,8 +20,9 @@ from coord.errors import QueueEmpty, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn
 from coord.recipes._base.client import RecipeClient, call_deadline, client_deadline
 from coord.recipes._base.guard import Guard
+from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier, retry_forever
-from coord.recipes._base.wait_queue import AcquireOptions, describe_caller
+from coord.recipes._base.wait_queue import AcquireOptions
 from coord.recipes.queue.operations import (
     DEDUP_SECONDS,
     ClaimedJob,

@@ -18,7 +18,8 @@ PRELUDE = """
 import asyncio, faulthandler, os, signal, sys, threading, traceback
 from coord._client.client import AsyncClient
 from coord import Client
-from coord.errors import ForkedError, ClosedError
+from coord.errors import ForkedError
+from coord.errors import ClosedError
 
 endpoint = sys.argv[1]
 # A process that hangs shows where, and ends.

@@ -11,7 +11,7 @@ import pytest
 
 from coord._core.model import KeyValue
 from coord.errors import UsageError
-from coord.recipes._base.wait_queue import parse_owner
+from coord.recipes._base.owner import parse_owner
 from coord.recipes.config.schema import json_or_text
 from coord.recipes.config.sources import ChangeMetadata, is_written_by, parse_entry, parse_rollout
 from coord.recipes.jobs import progress as part

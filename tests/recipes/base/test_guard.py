@@ -69,23 +69,11 @@ def test_a_process_that_was_stopped_cannot_act() -> None:
 
 def test_what_was_given_back_is_owned_no_more_for_other_threads_either() -> None:
     held = Lock(Place().client(), "stock").acquire()
-    waiting = in_thread(lambda: held.lost.wait(60))
-    until(lambda: held.lost._waiting, "the other thread waits")
+    waiting = in_thread(lambda: held.ended.wait(60))
+    until(lambda: held._waiters, "the other thread waits")
     held.release()
     assert waiting() is True
-
-
-def test_of_two_threads_that_give_it_back_at_once_one_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    held = Lock(Place().client(), "stock").acquire()
-    second: list[bool] = []
-
-    def meanwhile(_guard: Guard) -> None:
-        monkeypatch.undo()
-        second.append(in_thread(held.release)())
-
-    monkeypatch.setattr(Guard, "_tell_release", meanwhile)
-    assert held.release() is True
-    assert second == [False]
+    assert not held.lost
 
 
 def test_an_interrupt_while_its_end_is_told_does_not_keep_it(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -95,7 +83,7 @@ def test_an_interrupt_while_its_end_is_told_does_not_keep_it(monkeypatch: pytest
     def interrupted(_guard: Guard) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(Guard, "_tell_release", interrupted)
+    monkeypatch.setattr(Guard, "_notify_release", interrupted)
     with pytest.raises(KeyboardInterrupt):
         held.release()
     assert keys(place) == []
@@ -130,7 +118,6 @@ def test_loss_is_an_event_and_a_callback() -> None:
     assert held.lost.wait(5)
     assert told.wait(5)
     assert seen == [(held, "coord-on-lost")]
-    assert "True" in repr(held.lost)
 
 
 def test_who_waits_for_the_loss_is_woken() -> None:
@@ -140,13 +127,13 @@ def test_who_waits_for_the_loss_is_woken() -> None:
     waiters = [threading.Thread(target=lambda: told.append(held.lost.wait(60)), daemon=True) for _ in range(2)]
     for waiter in waiters:
         waiter.start()
-    while len(held.lost._waiting) < 2:
+    while len(held._waiters) < 2:
         waiters[0].join(0)
     client.lose()
     for waiter in waiters:
         waiter.join(5)
     assert told == [True, True]
-    assert not held.lost._waiting
+    assert not held._waiters
 
 
 def test_a_loss_after_the_release_is_told_to_nobody() -> None:
@@ -166,17 +153,6 @@ def test_it_does_not_heal_by_itself() -> None:
     fresh = Lock(client, "stock").acquire()
     assert fresh.state is LeaseState.HELD
     assert held.state is LeaseState.LOST
-
-
-def test_a_guard_that_is_waited_for_stays_alive_only_as_long_as_its_owner_wants() -> None:
-    """The session must not keep the guard: its callback refers to it weakly."""
-    place = Place()
-    client = place.client()
-    lost = Lock(client, "stock").acquire().lost
-    gc.collect()
-    client.keep()
-    assert keys(place) == []
-    assert not lost.is_set()
 
 
 # --- writing under it

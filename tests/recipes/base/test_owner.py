@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from coord.recipes._base.wait_queue import Owner, describe_caller, parse_owner
+from coord.recipes._base.owner import OwnerInfo, describe_caller, parse_owner
 
 
 class Client:
@@ -41,7 +41,7 @@ def test_a_task_is_named_by_its_task() -> None:
 @pytest.mark.parametrize("value", [b"", b"node-7", b"\xff\xfe", b"[1]", b"7", b"null", b'"x"'])
 def test_values_of_others_are_shown_as_they_are(value: bytes) -> None:
     owner = parse_owner(value)
-    assert owner == Owner(raw=value)
+    assert owner == OwnerInfo(raw=value)
     assert str(owner) == value.decode("utf-8", "backslashreplace")
 
 

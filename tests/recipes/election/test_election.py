@@ -69,7 +69,7 @@ def test_a_block_leads_and_resigns() -> None:
     assert keys(place) == []
     assert election.leader() is None
     assert election.leading is None
-    assert leader.lost, "work in other threads learns that leadership ended"
+    assert leader.ended, "work in other threads learns that leadership ended"
 
 
 def test_a_term_costs_two_requests() -> None:
@@ -126,7 +126,7 @@ def test_a_loss_raises_leadership_lost_at_the_end_of_the_block() -> None:
 def lead_until_lost(client: Client) -> None:
     with Election(client, "cron").lead("a") as leader:
         client.lose()
-        assert leader.lost
+        assert leader.ended
         with pytest.raises(LeadershipLost):
             leader.proclaim("b")
 
@@ -164,7 +164,7 @@ def test_resigning_sets_lost_before_the_key_is_deleted(monkeypatch: pytest.Monke
     plain = client.withdraw
 
     async def withdraw(*tickets: Any) -> bool:
-        seen.append((leader.lost.is_set(), len(keys(place))))
+        seen.append((leader.ended.is_set(), len(keys(place))))
         return await plain(*tickets)
 
     monkeypatch.setattr(client, "withdraw", withdraw)

@@ -46,7 +46,7 @@ def test_a_block_leads_speaks_and_resigns() -> None:
             assert (found.text, found.term) == ("b", leader.term)
             assert [each.text for each in await election.candidates()] == ["b"]
         assert keys(place) == []
-        assert leader.lost
+        assert leader.ended
         assert await election.leader() is None
         await election.campaign("c")
         assert await election.resign() is True
@@ -106,7 +106,7 @@ def test_a_block_that_resigns_or_transfers_goes_on() -> None:
             target = OtherCandidate(place, b"b")
             await leader.transfer("b")
             await turns()
-            assert leader.lost
+            assert leader.ended
         assert keys(place) == [target.key]
         task = asyncio.current_task()
         assert task is not None

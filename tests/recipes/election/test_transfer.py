@@ -41,7 +41,7 @@ def test_the_target_leads_and_candidates_in_front_lose_their_keys(by: str) -> No
     assert found is not None
     assert found.text == "c"
     assert leader.state is LeaseState.LOST
-    assert leader.lost
+    assert leader.ended
     assert leader.cause == "withdrawn"
     assert len(client.requests) == 4, "the queue, the transaction, the ledger's deletion; and our own look"
 
@@ -174,7 +174,7 @@ def test_without_any_answer_leadership_is_given_up() -> None:
     fail_writes(client, OutcomeUnknown("lost"), happens=False)
     with pytest.raises(OutcomeUnknown):
         election.transfer("b", timeout=2)
-    assert leader.lost
+    assert leader.ended
     with pytest.raises(NotOwner):
         leader.check()
     assert keys(place) == [target.key], "a late one could still delete our key, so we leave"

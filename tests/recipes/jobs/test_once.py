@@ -248,9 +248,8 @@ def test_asyncio() -> None:
         assert queue_keys(place) == []
         client = place.client()
         client.troubles = [CallTimeout("late", endpoint="a:1")] * 200
-        with pytest.raises(LockTimeout, match="late") as caught:
+        with pytest.raises(CallTimeout, match="late"):
             await AsyncOnce(client, "other", timeout=1).begin()
-        assert caught.value.unanswered
 
     asyncio.run(main())
 

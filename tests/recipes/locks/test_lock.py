@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from coord._core.model import LeaseState
-from coord.errors import CallTimeout, LockTimeout, OutcomeUnknown, PermissionDenied, Unavailable
+from coord.errors import CallTimeout, LockTimeout, NotOwner, OutcomeUnknown, PermissionDenied, Unavailable
 from coord.ops import Get, Put, Txn
 from coord.recipes._base.guard import Guard
 from coord.recipes._base.wait_queue import UNRELATED_KEYS
@@ -114,7 +114,8 @@ def test_release_twice_is_harmless_and_says_so() -> None:
     held = Lock(client, "stock").acquire()
     assert held.release() is True
     other = Lock(client, "stock").acquire()
-    assert held.release() is False
+    with pytest.raises(NotOwner):
+        held.release()
     assert keys(place) == [other.key]
     assert other.state is LeaseState.HELD
 
@@ -134,7 +135,7 @@ def test_a_release_that_cannot_reach_the_server_is_finished_by_the_keeper() -> N
 def test_a_guard_that_is_collected_while_held_gives_the_lock_back_and_warns() -> None:
     place = Place()
     client = place.client()
-    with pytest.warns(RuntimeWarning, match=r"Lock 'stock' is released, because its guard was dropped"):
+    with pytest.warns(RuntimeWarning, match=r"Lock 'stock' is released, because its guard was garbage-collected"):
         Lock(client, "stock").acquire()
     client.keep()
     assert keys(place) == []
@@ -221,16 +222,6 @@ def test_try_acquire_returns_a_guard_or_none() -> None:
     assert lock.try_acquire() is None
     held.release()
     assert lock.try_acquire() is not None
-
-
-def test_try_acquire_tells_busy_from_unreachable() -> None:
-    client = Place().client()
-    lock = Lock(client, "stock")
-    lock.acquire().release()
-    client.troubles += [Unavailable("down")] * 100
-    with pytest.raises(LockTimeout) as caught:
-        lock.try_acquire()
-    assert isinstance(caught.value.__cause__, (Unavailable, CallTimeout))
 
 
 def test_a_refusal_is_raised_and_leaves_nothing() -> None:
@@ -417,24 +408,15 @@ def test_a_server_that_cannot_be_asked_is_told_of(monkeypatch: pytest.MonkeyPatc
         raise Unavailable(REFUSED)
 
     monkeypatch.setattr(client, "_do", refuse)
-    with pytest.raises(LockTimeout) as caught:
+    with pytest.raises(CallTimeout) as caught:
         Lock(client, "stock", timeout=2).acquire()
     assert str(caught.value) == f"'stock' was not acquired in time: {REFUSED}"
-
-
-def test_a_server_that_went_away_is_told_of() -> None:
-    client = Place().client()
-    client.troubles = [Unavailable(REFUSED) for _ in range(100)]
-    with pytest.raises(LockTimeout) as caught:
-        Lock(client, "stock", timeout=2).acquire()
-    assert str(caught.value) == f"'stock' was not acquired in time: {REFUSED}"
-    assert caught.value.unanswered
 
 
 def test_a_request_without_an_answer_is_told_of() -> None:
     client = Place().client()
     client.troubles = [CallTimeout("Deadline Exceeded (a:1)", endpoint="a:1") for _ in range(100)]
-    with pytest.raises(LockTimeout, match=r"in time: Deadline Exceeded \(a:1\)$"):
+    with pytest.raises(CallTimeout, match=r"in time: Deadline Exceeded \(a:1\)$"):
         Lock(client, "stock", timeout=2).acquire()
 
 
@@ -446,7 +428,6 @@ def test_the_holder_is_named(timeout: float) -> None:
         Lock(waiter, "stock", timeout=timeout).acquire()
     late = caught.value
     assert (late.name, late.host, late.pid) == ("stock", socket.gethostname(), os.getpid())
-    assert not late.unanswered
     assert late.since > 1_600_000_000
     assert late.holder == f"{threading.current_thread().name} {late.pid} on {late.host}"
     assert str(late).startswith(

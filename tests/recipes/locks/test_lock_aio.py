@@ -100,7 +100,8 @@ def test_timeouts_and_second_releases() -> None:
             await AsyncLock(place.client(), "stock", timeout=2).acquire()
         assert keys(place) == [held.key]
         assert await held.release() is True
-        assert await held.release() is False
+        with pytest.raises(NotOwner):
+            await held.release()
         with pytest.raises(NotOwner):
             held.check()
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from coord._core.model import LeaseState
-from coord.errors import LockLost, LockTimeout, UsageError
+from coord.errors import LockLost, LockTimeout, NotOwner, UsageError
 from coord.ops import Delete, Get, Txn
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
@@ -34,7 +34,8 @@ def test_all_of_them_are_held_and_given_back() -> None:
         assert 9 < held.remaining() <= 10
     assert keys(place) == []
     assert held.state is LeaseState.LOST
-    assert held.release() is False
+    with pytest.raises(NotOwner):
+        held.release()
 
 
 def test_names_are_merged_and_ordered() -> None:
@@ -176,6 +177,7 @@ def test_asyncio() -> None:
             assert list(held.fences) == ["a", "b"]
             assert await AsyncLocks(place.client(), "c", "a").try_acquire() is None
         assert keys(place) == []
-        assert await held.release() is False
+        with pytest.raises(NotOwner):
+            await held.release()
 
     asyncio.run(program())

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from coord._core.model import LeaseState
-from coord.errors import LockLost, LockTimeout, UsageError
+from coord.errors import LockLost, LockTimeout, NotOwner, UsageError
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes.locks.rlock import AsyncRLock
@@ -60,7 +60,8 @@ def test_the_last_release_frees_it_in_whatever_order() -> None:
     lock = RLock(place.client(), "stock")
     outer, inner = lock.acquire(), lock.acquire()
     assert outer.release() is True
-    assert outer.release() is False, "a second release takes nothing from the others"
+    with pytest.raises(NotOwner):
+        outer.release()
     assert keys(place) == [inner.key]
     assert inner.state is LeaseState.HELD
     assert inner.release() is True

@@ -14,7 +14,7 @@ from coord._client.leases.keeper import Ledger, Ticket
 from coord._client.leases.renewal import Phase, Session
 from coord.errors import CallTimeout, CoordError, LockTimeout, OutcomeUnknown
 from coord.ops import Get, Order, Target, Txn
-from coord.recipes._base.guard import OwnedTxn
+from coord.recipes._base.fencing import FencedTxnBase
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, WaitQueue
 from coord.recipes._base.wait_queue import Ownership as Owned
@@ -258,7 +258,7 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(programs=(1, 1), hold=1.0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    swap(stack, OwnedTxn, "op", property(lambda self: Txn(then=tuple(self._then))))
+    swap(stack, FencedTxnBase, "op", property(lambda self: Txn(then=tuple(self._then))))
 
 
 @mutant(

@@ -304,7 +304,7 @@ def _(stack: contextlib.ExitStack) -> None:
 def _(stack: contextlib.ExitStack) -> None:
     def extend(self: JobBase, hold: Any = None) -> None:
         if self._completion.hold is not None:
-            self.backend.limit(self._ownership.ticket, self.backend.now() + self._completion.hold, lambda: None)
+            self._backend.limit(self._ownership.ticket, self._backend.now() + self._completion.hold, lambda: None)
 
     swap(stack, JobBase, "extend", extend)
 

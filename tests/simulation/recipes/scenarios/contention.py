@@ -14,9 +14,10 @@ from typing import Any
 
 from coord._client.leases.keeper import TicketOwner
 from coord._core.model import WatchEvent
-from coord.errors import CoordError, LockLost, LockTimeout, NotOwner
+from coord.errors import CallTimeout, CoordError, LockLost, LockTimeout, NotOwner
 from coord.ops import Put
-from coord.recipes._base.guard import GuardBase, OwnedTxn
+from coord.recipes._base.fencing import FencedTxnBase
+from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.wait_queue import AcquireOptions, QueueRules, Waiter, election_rules
 from tests.simulation.recipes.simulator.choices import Choices
 from tests.simulation.recipes.simulator.scenario import Scenario
@@ -97,7 +98,7 @@ class Contention(Scenario):
             options = AcquireOptions(self.world.ttl, deadline, wait=limit != 0)
             try:
                 guard = await take(b"", options, lambda place: self.make_guard(backend, place))
-            except LockTimeout:
+            except (LockTimeout, CallTimeout):
                 self.timeouts += 1
                 continue
             self.enter(guard)
@@ -106,8 +107,9 @@ class Contention(Scenario):
                 taken += 1
             finally:
                 self.guards.pop(guard.key, None)
-                await guard._release()
-            if guard._loss_found_late and guard.lease in self.world.server.machine.lessor:
+                held = guard.remaining() > 0
+                kept = await guard._release()
+            if held and not kept and guard.lease in self.world.server.machine.lessor:
                 raise Violation(f"{guard!r} is said to have been lost, and its lease lives")
         return taken
 
@@ -121,12 +123,12 @@ class Contention(Scenario):
             return
         try:
             # Without asking the clock first: the store alone must refuse it if ownership is over.
-            write = OwnedTxn(guard).then(*(Put(key, b"%d" % fence) for key, fence in marks.items()))
+            write = FencedTxnBase(guard).then(*(Put(key, b"%d" % fence) for key, fence in marks.items()))
             answer = await backend.txn(write.op, deadline=backend.now() + 2.0)
         except CoordError:
             return
         if not answer.succeeded:
-            guard.key_is_gone()
+            guard._mark_lost()
             return
         try:
             guard.check()
@@ -164,7 +166,7 @@ class Contention(Scenario):
 
     def proves(self, guard: GuardBase) -> bool:
         """True if the holder believes in its ownership, rightly as far as it can know."""
-        given_up = guard._released or guard._gone
+        given_up = guard._released or guard._loss_cause
         return not given_up and proven_until(guard) > self.world.clock.now() and guard.lease not in self.world.revoked
 
     def _is_its_turn(self, guard: GuardBase) -> None:

@@ -26,7 +26,8 @@ from coord._client.leases.keeper import Ticket
 from coord._core.model import EventKind, LeaseState, WatchEvent
 from coord.errors import CallTimeout, CoordError, LeadershipLost, LockTimeout, NoCandidate, NotOwner, OutcomeUnknown
 from coord.ops import Put, Txn, missing
-from coord.recipes._base.guard import GuardBase, OwnedTxn
+from coord.recipes._base.fencing import FencedTxnBase
+from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.keys import is_contender
 from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, election_rules
 from coord.recipes.election import Candidacy, Leader, LeadershipBase, LeadershipTransfer, Observer, Report
@@ -105,7 +106,7 @@ class ElectionScenario(LockScenario):
                 guard = await line.take(
                     b"candidate %d" % cycle, terms, lambda place: SimLeadership(backend, "L", place, None)
                 )
-            except LockTimeout:
+            except (LockTimeout, CallTimeout):
                 self.timeouts += 1
                 continue
             self.enter(guard)
@@ -130,20 +131,20 @@ class ElectionScenario(LockScenario):
 
     async def _say(self, guard: SimLeadership) -> None:
         """Proclaim a value without checking the guard: the store must refuse it if the term is over."""
-        backend = guard.backend
+        backend = guard._backend
         try:
-            proclamation = OwnedTxn(guard).put(guard.key, SAID + b"%d" % guard.term, lease=guard.lease)
+            proclamation = FencedTxnBase(guard).put(guard.key, SAID + b"%d" % guard.term, lease=guard.lease)
             answer = await backend.txn(proclamation.op, deadline=backend.now() + 2.0)
         except CoordError:
             return
         if not answer.succeeded:
-            guard.key_is_gone()
+            guard._mark_lost()
 
     async def _pass_on(self, guard: SimLeadership) -> None:
         others = [(term, key) for key, (term, _, _) in self._stands.items() if key != guard.key]
         if not others:
             return
-        backend, (_, target) = guard.backend, max(others)
+        backend, (_, target) = guard._backend, max(others)
         try:
             await LeadershipTransfer(guard, target, PATIENCE).complete()
         except (NoCandidate, CallTimeout) as stays:

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coord._core.model import EventKind, WatchEvent
-from coord.errors import LockLost, LockTimeout, OnceFailed, OutcomeUnknown
+from coord.errors import CallTimeout, LockLost, LockTimeout, OnceFailed, OutcomeUnknown
 from coord.ops import Get
 from coord.recipes._base.wait_queue import AcquireOptions, Ownership, election_rules
 from coord.recipes.jobs.once import OnceJob, Outcome, Run, once_queue_of, once_state_of, parse_run
@@ -80,7 +80,7 @@ class OnceScenario(Contention):
         job = OnceJob(backend, NAME, self.shape.tries, self.world.clock.now, own)
         try:
             guard, run = await (job.enter_or_skip(BY, terms.ttl) if limit == 0 else job.enter(BY, terms))
-        except LockTimeout:
+        except (LockTimeout, CallTimeout):
             self.timeouts += 1
             return
         except OnceFailed:

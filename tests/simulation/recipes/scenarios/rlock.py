@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
-from coord.errors import LockLost, LockTimeout
+from coord.errors import CallTimeout, LockLost, LockTimeout
 from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, lock_rules
 from coord.recipes.locks.rlock import Holds, ReentrantBase, SharedHold
 from tests.simulation.recipes.scenarios.contention import NAME, Contention
@@ -72,7 +72,7 @@ class RLockScenario(Contention):
 
             try:
                 outer = make(await holds.find_or_take((NAME, owner), lambda own: line.take(b"", options, own)))  # noqa: B023  # awaited at once
-            except LockTimeout:
+            except (LockTimeout, CallTimeout):
                 self.timeouts += 1
                 continue
             self.enter(outer)

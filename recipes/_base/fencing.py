@@ -1,0 +1,81 @@
+"""Where the fencing token is checked: transactions that commit only while their sender owns a key.
+
+A holder can be paused or partitioned for so long that another client takes over, and no local check can rule that out.
+So the server checks: every fenced write compares the create revision of the owned key with the holder's fencing token.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from coord._core.backend import Backend
+from coord._core.builder import TxnBuilder
+from coord._core.coroutines import run_blocking
+from coord._core.durations import Timeout
+from coord._core.model import DEFAULT, TxnResult
+from coord.errors import LeaseLost
+from coord.ops import Attribute, Compare, Relation, Txn
+from coord.recipes._base.client import call_deadline
+
+
+def owns(key: bytes, fence: int) -> Compare:
+    """Return the condition that `key` still exists and was created at revision `fence`."""
+    return Compare(key, Attribute.CREATE, Relation.EQUAL, fence)
+
+
+class _Guard(Protocol):
+    _backend: Backend
+
+    @property
+    def proof(self) -> tuple[Compare, ...]: ...
+    def check(self) -> None: ...
+    def _mark_lost(self) -> None: ...
+    def _loss(self) -> LeaseLost: ...
+
+
+class FencedTxnBase(TxnBuilder):
+    """The part of a fenced transaction that blocking and asyncio code share."""
+
+    def __init__(self, guard: _Guard) -> None:
+        super().__init__()
+        self._guard = guard
+
+    @property
+    def op(self) -> Txn:
+        """The caller's transaction, nested inside one that checks the fencing token."""
+        inner = super().op
+        return Txn(compares=self._guard.proof, then=(inner,) if inner.compares else inner.then)
+
+    async def _commit(self, timeout: Timeout) -> TxnResult:
+        guard = self._guard
+        guard.check()
+        result = await guard._backend.txn(self.op, deadline=call_deadline(guard._backend, timeout))
+        if not result.succeeded:
+            guard._mark_lost()
+            raise guard._loss()
+        inner = result.results[0] if self._compares else result
+        assert isinstance(inner, TxnResult)
+        return inner
+
+
+class FencedTxn(FencedTxnBase):
+    """A transaction that commits only while its guard is held. After a loss, neither branch is executed."""
+
+    def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
+        """Commit the transaction.
+
+        Raises:
+            LockLost: If ownership was lost. Nothing was written.
+            NotOwner: If the guard was released.
+            OutcomeUnknown: If the request was sent but no response arrived.
+            RequestError: If the request fails.
+        """
+        return run_blocking(self._commit(timeout))
+
+
+class AsyncFencedTxn(FencedTxnBase):
+    """A transaction that commits only while its guard is held. After a loss, neither branch is executed."""
+
+    async def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
+        """Commit the transaction. See `FencedTxn.commit`."""
+        return await self._commit(timeout)

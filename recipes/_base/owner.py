@@ -1,0 +1,76 @@
+"""The description of a process that holders and waiters store in their keys."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import secrets
+import socket
+import threading
+import time
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from coord._core.keys import as_text
+from coord.recipes._base.failures import PARSE_ERRORS
+
+
+@dataclass(frozen=True, slots=True)
+class OwnerInfo:
+    """A holder or waiter, as described in its key. Unknown fields are empty or 0.
+
+    Attributes:
+        host: The hostname.
+        pid: The process ID.
+        task: The name of the thread or asyncio task, or the `owner` passed to `rlock`.
+        since: The Unix time of the request. It is informational and never used for ordering.
+        client: A random ID of the client.
+        raw: The stored value.
+    """
+
+    host: str = ""
+    pid: int = 0
+    task: str = ""
+    since: float = 0.0
+    client: str = ""
+    raw: bytes = b""
+
+    def __str__(self) -> str:
+        return f"{self.task or 'pid'} {self.pid} on {self.host}" if self.host else as_text(self.raw)
+
+
+_quoted = lru_cache(maxsize=256)(json.dumps)
+_prefixes: WeakKeyDictionary[object, tuple[int, str]] = WeakKeyDictionary()
+
+
+def describe_caller(client: object, task: str | None = None) -> bytes:
+    """Return the value to store for the calling thread or task, or for the owner named `task`."""
+    pid, prefix = _prefixes.get(client, (0, ""))
+    if pid != os.getpid():  # cached, because it is needed for every acquisition
+        fields = {"host": socket.gethostname(), "pid": os.getpid(), "client": secrets.token_hex(4)}
+        _, prefix = _prefixes[client] = os.getpid(), json.dumps(fields, separators=(",", ":")).removesuffix("}")
+    if task is None:
+        # Without a running loop, current_task() raises, which is slow.
+        running = None if asyncio._get_running_loop() is None else asyncio.current_task()
+        task = running.get_name() if running is not None else threading.current_thread().name
+    return f'{prefix},"task":{_quoted(task)},"since":{time.time():.3f}}}'.encode()
+
+
+def parse_owner(value: bytes) -> OwnerInfo:
+    """Parse a stored value. This never raises, because other clients may store anything."""
+    try:
+        fields: Any = json.loads(value)
+        pid, since = fields.get("pid"), fields.get("since")
+        return OwnerInfo(
+            host=str(fields.get("host", "")),
+            pid=pid if isinstance(pid, int) else 0,
+            task=str(fields.get("task", "")),
+            since=float(since) if isinstance(since, (int, float)) else 0.0,
+            client=str(fields.get("client", "")),
+            raw=value,
+        )
+    except PARSE_ERRORS:
+        return OwnerInfo(raw=value)
