@@ -104,7 +104,7 @@ async def register(endpoint: str, numbers: Sequence[int], address: str, at_once:
         async def put(part: Sequence[int]) -> None:
             async with gate:
                 made = [instance(number, address) for number in part]
-                await client.txn().then(*(Put(each.key, each.encode()) for each in made)).commit()
+                await client.txn().then(*(Put(each.key, each._encode()) for each in made)).commit()
 
         async with asyncio.TaskGroup() as group:
             for at in range(0, len(numbers), at_once):

@@ -86,9 +86,9 @@ class Coord:
                 for start in self._jobs.values():
                     start()
                 if self._service:
-                    self._serving = client.serving(
+                    self._serving = await client.serving(
                         self._service, self._address, drain=self._drain, metadata=self._metadata
-                    )
+                    ).open()
                 async with request_locks(app if self._has_locks else None):
                     yield
             finally:

@@ -509,7 +509,7 @@ def register(
     """Register an instance of a service: ``async with client.register("orders", "10.0.0.7:8080"): ...``.
 
     The instance stays registered until the end of the block. It also works without a block:
-    ``registration = await client.register("orders", "10.0.0.7:8080")``. Then the instance stays registered until
+    ``registration = await client.register("orders", "10.0.0.7:8080").open()``. Then the instance stays registered until
     `close`, until the client is closed, or until the program ends.
 
     If the process dies, the instance expires after `ttl` seconds. If its lease is lost, for example in a long network

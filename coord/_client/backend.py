@@ -281,12 +281,6 @@ class BackendBase:
         """Like `watch`, with all options of a watcher."""
         return Watching(self, self._hub, specs)
 
-    @property
-    def unattended(self) -> dict[int, object]:
-        """See `coord._core.backend.Backend.unattended`."""
-        made: dict[int, object] = vars(self).setdefault("_unattended", {})
-        return made
-
     def declare(self, key: bytes, value: bytes, *, ttl: float, pace: float = 0.0, owner: object = None) -> Declared:
         """See `coord._core.backend.Backend.declare`."""
         return Declared(self, self._keeper.keeper.declare(key, value, ttl, pace, owner))

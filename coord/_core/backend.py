@@ -316,11 +316,6 @@ class Backend(Protocol):
         """Watch `targets` from revision `from_revision` on, or from now on if it is 0."""
         ...
 
-    @property
-    def unattended(self) -> dict[int, object]:
-        """Objects that must live as long as the client although nothing else refers to them, by their `id`."""
-        ...
-
     def declare(self, key: bytes, value: bytes, *, ttl: float, pace: float = 0.0, owner: object = None) -> Declared:
         """Have the keeper maintain `key` with `value`, attached to a lease.
 

@@ -1,64 +1,69 @@
-"""Keys that the client's keeper keeps stored: registrations, memberships and progress reports.
+"""Ephemeral keys: the base of registrations, memberships and progress reports.
 
-The key belongs to a lease that the keeper renews. If the lease is lost, for example in a long partition or after a
-restore from a backup, the keeper stores the key again with a new lease. The key is deleted when the entry or its client
-is closed, and expires `ttl` seconds after the process died.
+The key is attached to a lease that the client renews. If the lease is lost, for example in a long network partition,
+the client writes the key again with a new lease. The key is deleted when the object or its client is closed, and
+expires `ttl` seconds after the process dies.
 """
 
 from __future__ import annotations
 
 import os
 import threading
+import warnings
+import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Generator
-from types import TracebackType
-from typing import Any, ClassVar, Generic, ParamSpec, Protocol, Self, TypeVar
+from collections.abc import Callable
+from typing import Any, ClassVar, Generic, Protocol, Self, TypeVar
 
 from coord._core.backend import Declared
-from coord._core.coroutines import run_blocking
+from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
-from coord.errors import CallTimeout, ClosedError, ForkedError
+from coord.errors import CallTimeout, ClosedError, ForkedError, UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
 
 
-class Entry(Protocol):
-    """A value and the key that it is stored at."""
+class Storable(Protocol):
+    """A value that knows its key."""
 
     @property
     def key(self) -> bytes:
         """The key."""
         ...
 
-    def encode(self) -> bytes:
-        """The value as it is stored."""
-        ...
+    def _encode(self) -> bytes: ...
 
 
-V = TypeVar("V", bound=Entry)
-P = ParamSpec("P")
-R = TypeVar("R")
+V = TypeVar("V", bound=Storable)
 
 
-class KeptEntryBase(Generic[V]):
-    """Shared by the blocking and asyncio classes. The keeper stores the entry as soon as this object exists."""
+def warn_if_never_opened(owner: object, label: str) -> weakref.finalize[Any, Any]:
+    """Issue a warning when `owner` is garbage-collected, unless the result is detached first."""
+    return weakref.finalize(owner, warnings.warn, f"{label} was never opened; use 'with' or open()", RuntimeWarning, 2)
+
+
+class EphemeralBase(Generic[V]):
+    """The state of an ephemeral key, shared by the blocking and asyncio classes."""
 
     _pace: ClassVar[float] = 0.0
-    """Minimum seconds between two updates."""
+    """Minimum interval between two writes, in seconds."""
 
-    _owns = True
-    """The keeper deletes the key when this object is garbage-collected."""
-
-    def __init__(self, client: RecipeClient, value: V, ttl: Duration) -> None:
+    def __init__(self, client: RecipeClient, value: V, ttl: Duration, timeout: Timeout = DEFAULT) -> None:
         self._client = client
-        self._backend = client._backend
         self._value = value
         self._ttl = ttl_seconds(ttl)
+        self._timeout = timeout
+        self._pid: int | None = None  # the process that opened it
         self._closed = False
-        self._pid = os.getpid()
-        self._updating = threading.Lock()
-        self._declared: Declared | None = None  # None while the entry is not to be stored
-        self._store()
+        self._scoped = False  # the key is deleted when this object is garbage-collected
+        self._lock = threading.Lock()
+        self._declared: Declared | None = None
+        self._warning = warn_if_never_opened(self, self._label)
+
+    @property
+    def closed(self) -> bool:
+        """Whether it has been closed."""
+        return self._closed
 
     @property
     @abstractmethod
@@ -67,170 +72,126 @@ class KeptEntryBase(Generic[V]):
 
     @abstractmethod
     def _last_value(self, value: V) -> V | None:
-        """The value to store just before the key is deleted, so that watchers can tell a close from an expired lease.
-
-        None if there is no such value.
-        """
+        """The value to write just before the key is deleted, so that watchers can tell a close from an expiry."""
 
     def _should_store(self, value: V) -> bool:
-        """False if the key must not exist while the entry has this value."""
+        """Whether the key should exist while it has this value."""
         return True
 
-    async def _settled(self, timeout: Timeout) -> None:
-        """Wait until the newest value is stored."""
+    def _start(self, *, scoped: bool) -> None:
+        """Start writing the key, without waiting for the server."""
+        with self._lock:
+            if self._pid is None and not self._closed:
+                self._warning.detach()
+                self._pid, self._scoped = os.getpid(), scoped
+                self._store(self._value)
+
+    async def _wait_stored(self, timeout: Timeout) -> None:
         deadline = client_deadline(self._client, timeout)
         while True:
-            with self._updating:
-                declared = self._declared
+            with self._lock:
                 self._check_open()
+                declared = self._declared
             if declared is None:
                 return
             try:
                 await declared.settled(deadline=deadline)
                 return
-            except CallTimeout as late:
-                raise CallTimeout(f"{self._label} was not stored in time") from late.__cause__
+            except CallTimeout as error:
+                raise CallTimeout(f"timed out storing {self._label}") from error.__cause__
             except ClosedError:
+                # Also raised if the value has since changed to one that is not stored.
                 if self._closed or declared is self._declared:
                     raise
-                # Its value changed meanwhile to one that is not stored.
 
     async def _replace(self, change: Callable[[V], V], timeout: Timeout) -> V:
         """Change the value and wait until it is stored."""
-        with self._updating:
+        with self._lock:
             self._check_open()
-            changed = change(self._value)
-            self._say(changed)
-        await self._settled(timeout)
-        return changed
+            value = change(self._value)
+            self._store(value)
+        await self._wait_stored(timeout)
+        return value
 
-    def _say(self, value: V) -> None:
-        """Set the value. The caller holds the lock `_updating`."""
-        before, self._value = self._value, value
-        try:
-            self._store()
-        except BaseException:
-            self._value = before
-            raise
-
-    def _store(self) -> None:
-        """Have the keeper store the present value, or delete the key. The caller holds the lock `_updating`."""
-        value, declared = self._value, self._declared
+    def _store(self, value: V) -> None:
+        """Set the value, which is written in the background. The caller holds the lock."""
         if not self._should_store(value):
-            if declared is not None:
-                declared.drop()
+            if self._declared is not None:
+                self._declared.drop()
                 self._declared = None
-        elif declared is not None:
-            declared.update(value.encode())
+        elif self._declared is not None:
+            self._declared.update(value._encode())
         else:
-            self._declared = self._backend.declare(
-                value.key, value.encode(), ttl=self._ttl, pace=self._pace, owner=self if self._owns else None
+            self._declared = self._client._backend.declare(
+                value.key, value._encode(), ttl=self._ttl, pace=self._pace, owner=self if self._scoped else None
             )
+        self._value = value
 
     def _check_open(self) -> None:
-        self._check_process()
-        if self._closed:
-            raise ClosedError(f"{self._label} was closed")
-
-    def _check_process(self) -> None:
-        if os.getpid() != self._pid:
+        if self._pid not in (None, os.getpid()):
             raise ForkedError(f"{self._label} belongs to the parent process")
+        if self._closed:
+            raise ClosedError(f"{self._label} is closed")
+        if self._pid is None:
+            raise UsageError(f"{self._label} is not open; use 'with' or call open() first")
 
-    async def _withdraw(self) -> None:
-        """Delete the key."""
-        with self._updating:
+    async def _delete(self) -> None:
+        with self._lock:
             self._closed = True
-        # Also if it was closed before: a signal handler may have raised at this point.
+        self._warning.detach()
+        # Even if already closed: a signal handler may have interrupted the earlier call.
         if self._declared is not None:
             last = self._last_value(self._value)
-            await self._declared.withdraw(None if last is None else last.encode())
+            await self._declared.withdraw(None if last is None else last._encode())
 
 
-class KeptEntry(KeptEntryBase[V]):
-    """For blocking code. Leaving the ``with`` block deletes the key; without a block it stays until `close`.
-
-    The keeper deletes the key when this object is garbage-collected, so no key stays behind wherever a signal handler
-    raises. Once the entry is stored, the client refers to the object until a ``with`` block is entered or it is closed.
-    """
-
-    def __init__(self, client: RecipeClient, value: V, ttl: Duration, timeout: Timeout) -> None:
-        super().__init__(client, value, ttl)
-        self._timeout = timeout
-
-    def __enter__(self) -> Self:
-        self.open()
-        self._backend.unattended.pop(id(self), None)
-        return self
-
-    def settle(self, *, timeout: Timeout = DEFAULT) -> Self:
-        """Wait until the entry is stored with a valid lease.
-
-        Raises:
-            CallTimeout: If that took too long; the client keeps trying.
-            RequestRefused: If the server refuses the entry for good.
-            ForkedError: If the entry belongs to the parent process.
-            ClosedError: If the entry or the client was closed.
-        """
-        run_blocking(self._settled(timeout))
-        if not self._closed:
-            self._backend.unattended[id(self)] = self
-        return self
-
-    def open(self) -> Self:
-        """Wait until the entry is stored. If that fails, the key is deleted again.
-
-        Raises:
-            CallTimeout: If that took too long.
-            RequestRefused, ClosedError: As for `settle`.
-        """
-        try:
-            return self.settle(timeout=self._timeout)
-        except BaseException:
-            self._end()
-            raise
-
-    def _end(self) -> None:
-        self._backend.unattended.pop(id(self), None)
-        run_blocking(self._withdraw())
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._end()
-
-
-class AsyncKeptEntry(KeptEntryBase[V]):
-    """For asyncio. Use it with ``async with``, or await it and close it yourself."""
-
-    _owns = False  # it stays stored from the moment it is made, even if it is never awaited
-
-    def __init__(self, client: RecipeClient, value: V, ttl: Duration, timeout: Timeout) -> None:
-        super().__init__(client, value, ttl)
-        self._timeout = timeout
-
-    async def settle(self, *, timeout: Timeout = DEFAULT) -> Self:
-        """Wait until the entry is stored; see `KeptEntry.settle`."""
-        await self._settled(timeout)
-        return self
+class AsyncEphemeral(EphemeralBase[V]):
+    """A key that exists for the duration of an ``async with`` block, or from `open` to `close`."""
 
     async def open(self) -> Self:
-        """Wait until the entry is stored, else delete it again; see `KeptEntry.open`."""
+        """Write the key and wait until it is stored. It remains until this object or the client is closed.
+
+        If this fails, the object is closed and no key is left behind.
+
+        Raises:
+            CallTimeout: If the server did not respond in time.
+            RequestRefused: If the server rejected the key.
+            UsageError: If this client already has an open key with the same id.
+            ClosedError: If this object or the client is closed.
+        """
+        return await self._open(scoped=False)
+
+    async def _open(self, *, scoped: bool) -> Self:
         try:
+            self._start(scoped=scoped)
             return await self.settle(timeout=self._timeout)
         except BaseException:
-            await self._end()
+            await self.close()
             raise
 
-    async def _end(self) -> None:
-        await self._withdraw()
+    async def settle(self, *, timeout: Timeout = DEFAULT) -> Self:
+        """Wait until the latest value is stored with a valid lease.
 
-    def __await__(self) -> Generator[Any, None, Self]:
-        return self.open().__await__()
+        Raises:
+            CallTimeout: If the timeout expired. The client keeps trying in the background.
+            RequestRefused: If the server rejected the key.
+            UsageError: If this object has not been opened.
+            ForkedError: If it was opened in the parent process.
+            ClosedError: If this object or the client is closed.
+        """
+        await run_async(self._wait_stored(timeout))
+        return self
+
+    async def close(self) -> None:
+        """Delete the key. Calling this again has no effect.
+
+        Waits at most one second. If the server is unreachable, the client keeps trying in the background.
+        """
+        await run_async(self._delete())
 
     async def __aenter__(self) -> Self:
-        return await self.open()
+        # Scoped, so that the key is also deleted if a signal handler raises just before the block starts.
+        return await self._open(scoped=True)
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        await self._end()
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

@@ -34,7 +34,7 @@ from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord.errors import CoordError, UsageError
 from coord.ops import Delete, Get, Order, Put, Txn
 from coord.recipes._base.client import RecipeClient, client_deadline
-from coord.recipes._base.ephemeral import KeptEntryBase
+from coord.recipes._base.ephemeral import EphemeralBase
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.live_view import RangeFollower
@@ -134,7 +134,7 @@ class Part:
         """Its key after its end."""
         return ProgressKeys(self.job).ended_prefix(self.name) + self.run.id.encode()
 
-    def encode(self) -> bytes:
+    def _encode(self) -> bytes:
         """The value that is stored."""
         fields: dict[str, object] = {"since": self.run.since, "state": self.state.value, "done": self.done}
         if self.total is not None:
@@ -397,7 +397,7 @@ def _milliseconds(instant: float) -> int:
     return max(0, int(instant * 1000))
 
 
-class AsyncReporter(KeptEntryBase[Part]):
+class AsyncReporter(EphemeralBase[Part]):
     """Reports one part of a job, until `finish` or `fail` ends it. `AsyncProgress.begin` returns it."""
 
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
@@ -405,6 +405,7 @@ class AsyncReporter(KeptEntryBase[Part]):
     def __init__(self, client: RecipeClient, part: Part, ttl: Duration, wall: Callable[[], float]) -> None:
         super().__init__(client, part, ttl)
         self._wall = wall
+        self._start(scoped=True)
 
     def __repr__(self) -> str:
         part = self._value
@@ -429,9 +430,9 @@ class AsyncReporter(KeptEntryBase[Part]):
             UsageError: If a number or the message is invalid.
             ClosedError: If the part has ended or the client was closed.
         """
-        with self._updating:
+        with self._lock:
             self._check_open()
-            self._say(update_part(self._value, done, message, total))
+            self._store(update_part(self._value, done, message, total))
 
     async def finish(self, *, timeout: Timeout = DEFAULT) -> None:
         """End the part as FINISHED. Does nothing if it has ended before.
@@ -459,18 +460,18 @@ class AsyncReporter(KeptEntryBase[Part]):
         return value
 
     async def _finish(self, state: PartState, error: str, timeout: Timeout) -> None:
-        with self._updating:
+        with self._lock:
             if self._closed:
                 return
-            self._check_process()  # A forked child that leaves the block must not end the part of its parent.
+            self._check_open()  # A forked child that leaves the block must not end the part of its parent.
             self._closed = True
             part = self._value = end_part(self._value, state, error)
-        last_value: bytes | None = part.encode()
+        last_value: bytes | None = part._encode()
         end_time_key = END_TIMES + b"%016x-%s" % (_milliseconds(self._wall()), part.run.id.encode())
         try:
             # This may be repeated or arrive late, because only this worker uses these keys.
-            ops = (Put(part.ended_key, part.encode()), Put(end_time_key, part.ended_key), Delete(part.key))
-            await run_async(Retrier(self._backend, client_deadline(self._client, timeout)).txn(Txn(then=ops)))
+            ops = (Put(part.ended_key, part._encode()), Put(end_time_key, part.ended_key), Delete(part.key))
+            await run_async(Retrier(self._client._backend, client_deadline(self._client, timeout)).txn(Txn(then=ops)))
             last_value = None
         finally:
             assert self._declared is not None  # a part always has one
@@ -543,9 +544,9 @@ class AsyncProgress:
         part = await run_async(prepare_part(self._client, part, time.time(), self._timeout))
         reporter = AsyncReporter(self._client, part, self._ttl, time.time)
         try:
-            await run_async(reporter._settled(self._timeout))
+            await run_async(reporter._wait_stored(self._timeout))
         except BaseException:
-            await run_async(reporter._withdraw())
+            await run_async(reporter._delete())
             raise
         return reporter
 

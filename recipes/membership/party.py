@@ -28,7 +28,7 @@ from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, Default, KeyValue
 from coord.errors import CallTimeout, UsageError
 from coord.recipes._base.client import RecipeClient, call_deadline
-from coord.recipes._base.ephemeral import AsyncKeptEntry
+from coord.recipes._base.ephemeral import AsyncEphemeral
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.frozen import freeze_fields
 from coord.recipes._base.keys import quoted
@@ -83,7 +83,7 @@ class Member:
         """The member's key."""
         return party_prefix(self.party) + self.id.encode()
 
-    def encode(self) -> bytes:
+    def _encode(self) -> bytes:
         """The stored value."""
         facts: dict[str, object] = {"metadata": dict(self.metadata)}
         if self.leaving:
@@ -105,7 +105,7 @@ def new_member(
         raise UsageError(f"an id must consist of up to 128 letters, digits, '.', '_', '~' and '-', not {id!r}")
     made = Member(party, id or secrets.token_hex(8), checked_metadata(metadata))
     try:
-        made.key, made.encode()  # Check that both can be encoded.
+        made.key, made._encode()  # Check that both can be encoded.
     except UnicodeEncodeError as error:
         raise UsageError(f"the member cannot be stored as UTF-8: {error}") from error
     return made
@@ -209,15 +209,15 @@ class MembersFollower(RangeFollower[C]):
 # --- Being a member
 
 
-class AsyncMembership(AsyncKeptEntry[Member]):
+class AsyncMembership(AsyncEphemeral[Member]):
     """The own membership of a party: ``async with party.join({"role": "x"}) as me: ...``.
 
-    Leaving the block leaves the party. Without a block the membership lasts until `leave` is called or the client is
+    Leaving the block leaves the party. Without a block the membership lasts until `close` is called or the client is
     closed, even if this object is dropped.
     """
 
     def __repr__(self) -> str:
-        state = "left" if self._closed else "kept"
+        state = "closed" if self._closed else "not open" if self._pid is None else "open"
         return f"<{type(self).__name__} {self._value.party!r} {self._value.id} {state}>"
 
     @property
@@ -241,13 +241,6 @@ class AsyncMembership(AsyncKeptEntry[Member]):
             RequestRefused, ClosedError: If the request fails for good.
         """
         return await run_async(self._replace(lambda current: new_member(current.party, metadata, current.id), timeout))
-
-    async def leave(self) -> None:
-        """Leave the party. Can be called again.
-
-        It takes a limited time: if the server does not answer, the client removes the member later.
-        """
-        await self._end()
 
 
 # --- The party
@@ -321,7 +314,7 @@ class AsyncParty(AsyncLiveView[Change, Seen]):
     ) -> AsyncMembership:
         """Join the party: ``async with party.join({"role": "x"}) as me: ...``.
 
-        Leaving the block leaves the party. Without a block, use ``me = await party.join()`` and ``await me.leave()``.
+        Leaving the block leaves the party. Without a block, use ``me = await party.join().open()`` and ``me.close()``.
 
         Args:
             metadata: Description of the member, for all to read.

@@ -40,7 +40,7 @@ from coord._core.model import DEFAULT, KeyValue
 from coord._core.signals import exit_on_sigterm
 from coord.errors import CallTimeout, CheckFailed, ClosedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient
-from coord.recipes._base.ephemeral import AsyncKeptEntry
+from coord.recipes._base.ephemeral import AsyncEphemeral
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.frozen import freeze_fields
 from coord.recipes._base.names import CallName, check_stable
@@ -125,7 +125,7 @@ class Instance:
         suffix = "" if self.layout == "coord" else FOREIGN_LAYOUTS[self.layout].suffix
         return service_prefix(self.service, self.layout) + f"{self.id}{suffix}".encode()
 
-    def encode(self) -> bytes:
+    def _encode(self) -> bytes:
         """The value as it is stored."""
         if self.layout != "coord":
             return FOREIGN_LAYOUTS[self.layout].encode(self.address, self.metadata)
@@ -174,7 +174,7 @@ def new_instance(
         raise UsageError(f"an id has {allowed}, not {id!r}")
     instance = Instance(service, id, address, copied, weight, zone, 0, state, layout)
     try:
-        instance.key, instance.encode()  # only to check that both can be encoded
+        instance.key, instance._encode()  # only to check that both can be encoded
     except UnicodeEncodeError as error:
         raise UsageError(f"a field cannot be encoded as UTF-8: {error}") from error
     return instance
@@ -274,7 +274,7 @@ def _parse_foreign(item: KeyValue, service: str, layout: Layout) -> Instance | N
 
 def to_json(instance: Instance) -> dict[str, Any]:
     """An instance as JSON, for the state file of a view."""
-    return {"key": instance.key.decode(), "value": instance.encode().decode(), "revision": instance.revision}
+    return {"key": instance.key.decode(), "value": instance._encode().decode(), "revision": instance.revision}
 
 
 def from_json(stored: Any, service: str, layout: Layout) -> Instance:
@@ -354,19 +354,17 @@ class HealthCheckerBase:
     Args:
         check: The check.
         label: Description of the instance, for log messages.
-        on_change: Called with the new health whenever it changes, on any thread. It must not block.
 
     Attributes:
         healthy: True if the instance is healthy, according to its checks.
         error: The error of the last check; None if it passed, or if no check has finished yet.
-        wanted: Returns False once the program should end.
+        target: Returns the callback for changes of `healthy`, or None once the registration is gone.
     """
 
-    def __init__(self, check: Check, label: str, on_change: Callable[[bool], object]) -> None:
+    def __init__(self, check: Check, label: str) -> None:
         self._check = check
         self._label = label
-        self._on_change = on_change
-        self.wanted: Callable[[], bool] = lambda: True
+        self.target: Callable[[], Callable[[bool], object] | None] = lambda: bool
         self.healthy = False
         self.error: Exception | None = None
         self._failures = 0  # in a row
@@ -374,14 +372,14 @@ class HealthCheckerBase:
         self._stopped = False
 
     async def run(self, backend: Backend) -> None:
-        """The background program. It ends when it is stopped, or when `wanted` returns False.
+        """The background program. It ends when it is stopped, or when `target` returns None.
 
         Raises:
             ClosedError: If the client was closed, or the program was stopped.
         """
         run: CheckRun | None = None
         try:
-            while self.wanted():
+            while self.target() is not None:
                 started = backend.now()
                 if run is None or run.finished:
                     run = CheckRun()
@@ -445,7 +443,8 @@ class HealthCheckerBase:
                 logger.info("%s is healthy: its check passed", self._label)
             else:
                 logger.error("%s is unhealthy: its check failed", self._label, exc_info=error)
-            self._on_change(self.healthy)
+            if (on_change := self.target()) is not None:
+                on_change(self.healthy)
         elif error is not None and not had_failed:
             # Only the first failure in a row: a check may fail for days.
             logger.warning("the check of %s failed", self._label, exc_info=error)
@@ -454,20 +453,17 @@ class HealthCheckerBase:
 class HealthChecker(HealthCheckerBase):
     """Runs the checks of a registration in blocking code."""
 
-    def __init__(self, check: Check, label: str, on_change: Callable[[bool], object]) -> None:
+    def __init__(self, check: Check, label: str) -> None:
         if is_async(check.call):
             raise UsageError(f"{check.call!r} is a coroutine function; register with coord.aio instead")
-        super().__init__(check, label, on_change)
+        super().__init__(check, label)
 
 
 class AsyncHealthChecker(HealthCheckerBase):
     """Runs the checks of a registration in asyncio: coroutine functions on the event loop, others in threads."""
 
-    def __init__(self, check: Check, label: str, on_change: Callable[[bool], object]) -> None:
-        super().__init__(check, label, on_change)
-        self._loop = asyncio.get_running_loop()
-
     def _begin(self, run: CheckRun) -> None:
+        self._loop = asyncio.get_running_loop()
         if is_async(self._check.call):
             self._start_task(run, self._check.call)
         else:
@@ -514,11 +510,11 @@ def failure_of(answer: object) -> CheckFailed | None:
 # --- Registrations
 
 
-class AsyncRegistration(AsyncKeptEntry[Instance]):
+class AsyncRegistration(AsyncEphemeral[Instance]):
     """Register an instance of a service: ``async with client.register("orders", "10.0.0.7:8080"): ...``.
 
     The instance stays registered until the end of the block. It also works without a block:
-    ``registration = await client.register("orders", "10.0.0.7:8080")``. Then the instance stays registered until
+    ``registration = await client.register("orders", "10.0.0.7:8080").open()``. Then the instance stays registered until
     `close`, until the client is closed, or until the program ends.
 
     If the process dies, the instance expires after `ttl` seconds. If its lease is lost, for example in a long network
@@ -579,13 +575,11 @@ class AsyncRegistration(AsyncKeptEntry[Instance]):
         self._check_program: Background | None = None
         if checked is not None:
             instance = replace(instance, state=UNHEALTHY)
-            self._checker = self._make_checker(checked, f"{service!r} at {address}")
+            self._checker = self._checker_type(checked, f"{service!r} at {address}")
         super().__init__(client, instance, ttl, timeout)
-        if self._checker is not None:
-            self._check_program = client._background(self._checker.run, name=f"check {service!r} {instance.id}")
 
     def __repr__(self) -> str:
-        state = "closed" if self._closed else "kept"
+        state = "closed" if self._closed else "not open" if self._pid is None else "open"
         return f"<{type(self).__name__} {self._value.service!r} {self._value.id} {state}>"
 
     @property
@@ -635,31 +629,22 @@ class AsyncRegistration(AsyncKeptEntry[Instance]):
         return await run_async(self._replace(changed, timeout))
 
     async def close(self) -> None:
-        """Deregister the instance. Closing again is harmless.
+        """Deregister the instance. Calling this again has no effect.
 
-        This takes at most a second. If the server does not answer, the client keeps trying in the background.
+        Waits at most one second. If the server is unreachable, the client keeps trying in the background.
         """
-        await self._end()
-
-    async def _end(self) -> None:
         try:
-            await super()._end()
+            await super().close()
         finally:
             if self._check_program is not None:
                 await self._check_program.stop(timeout=0)
 
-    def _make_checker(self, check: Check, label: str) -> HealthCheckerBase:
-        # The thread of the checker must not keep a registration alive whose key is deleted when it is collected.
-        registration: Callable[[], AsyncRegistration | None] = weakref.ref(self) if self._owns else lambda: self
-
-        def on_change(healthy: bool) -> None:
-            found = registration()
-            if found is not None:
-                found._set_healthy(healthy)
-
-        checker = self._checker_type(check, label, on_change)
-        checker.wanted = lambda: registration() is not None
-        return checker
+    def _start(self, *, scoped: bool) -> None:
+        super()._start(scoped=scoped)
+        if self._checker is not None and self._check_program is None and not self._closed:
+            # The checker must not keep a scoped registration alive.
+            self._checker.target = weakref.WeakMethod(self._set_healthy) if scoped else lambda: self._set_healthy
+            self._check_program = self._client._background(self._checker.run, name=f"check {self._value.id}")
 
     @property
     def _label(self) -> str:
@@ -674,12 +659,11 @@ class AsyncRegistration(AsyncKeptEntry[Instance]):
         return value.layout == "coord" or value.state == UP
 
     def _set_healthy(self, healthy: bool) -> None:
-        with self._updating:
+        with self._lock:
             if self._closed:
                 return
-            self._value = replace(self._value, state=UP if healthy else UNHEALTHY)
             try:
-                self._store()
+                self._store(replace(self._value, state=UP if healthy else UNHEALTHY))
             except ClosedError:
                 return  # the client was closed, which ends the registration too
             except UsageError as error:  # in other layouts: the id was registered again while the key was deleted

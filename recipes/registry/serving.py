@@ -16,7 +16,6 @@ import logging
 from collections.abc import Callable
 from contextlib import closing
 from math import inf
-from types import TracebackType
 from typing import Any, Final, Self, TypeVar, Unpack
 
 from coord._core.backend import Backend
@@ -24,9 +23,10 @@ from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.model import KeyValue
 from coord._core.signals import BeforeSigterm
-from coord.errors import CoordError
+from coord.errors import ClosedError, CoordError
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
-from coord.recipes._base.client import RecipeClient
+from coord.recipes._base.client import Background, RecipeClient
+from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.retry import retry_forever
 from coord.recipes.registry.listening import (
     Claim,
@@ -102,41 +102,52 @@ class AsyncServing:
         self._leaving = False
         self._master = GunicornMaster()
         self._before_sigterm = BeforeSigterm(self._leave)
-
-        @async_as_coroutine
-        async def program(backend: Backend) -> None:
-            await self._serve(backend)
-
-        self._program = client._background(program, name=f"serve {service}")
-        self._before_sigterm.install()
-        async_before_worker_exit(self._master, self._program.stop)
+        self._task: Background | None = None
+        self._warning = warn_if_never_opened(self, f"the registration of {service!r}")
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._service!r} {self._program!r}>"
+        return f"<{type(self).__name__} {self._service!r} {self._task!r}>"
 
     @property
     def leaving(self) -> bool:
         """True after SIGTERM or `close`, when the server should get no new clients."""
         return self._leaving
 
-    async def close(self) -> None:
-        """Deregister, and return `drain` seconds later. After SIGTERM, or if called again, there is nothing to do."""
-        self._leaving = True
-        await self._program.stop(timeout=None)
-        self._before_sigterm.remove()
+    async def open(self) -> Self:
+        """Start in the background and return immediately. The server is registered as soon as it listens.
 
-    async def __aenter__(self) -> Self:
+        Raises:
+            ClosedError: If this object or the client is closed.
+        """
+        if self._leaving:
+            raise ClosedError(f"the registration of {self._service!r} is closed")
+        if self._task is None:
+            self._warning.detach()
+            self._task = self._client._background(self._serve, name=f"serve {self._service}")
+            self._before_sigterm.install()
+            async_before_worker_exit(self._master, self._task.stop)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def close(self) -> None:
+        """Deregister, then wait `drain` seconds. Has no effect after SIGTERM or an earlier call."""
+        self._leaving = True
+        self._warning.detach()
+        if self._task is not None:
+            await self._task.stop(timeout=None)
+            self._before_sigterm.remove()
+
+    async def __aenter__(self) -> Self:
+        return await self.open()
+
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     def _leave(self) -> None:
         self._leaving = True
-        self._program.abandon()
+        if self._task is not None:
+            self._task.abandon()
 
+    @async_as_coroutine
     async def _serve(self, backend: Backend) -> None:
         try:
             address = await run_async(_eventually(backend, lambda: async_served_address(self._address)))

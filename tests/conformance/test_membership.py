@@ -51,7 +51,7 @@ def test_who_died_vanishes_and_callbacks_hear_of_it(server: ServerProcess, prefi
         threads.add(threading.current_thread().name)
 
     with coord.connect(server.endpoint, namespace=prefix) as dying, client.monitor("workers", on_event=hear) as monitor:
-        dying.party("workers").join(id="a")
+        dying.party("workers").join(id="a").open()
         until(lambda: [each.id for each in monitor.members] == ["a"], "it is there")
         dying.close()  # without leaving: its lease is revoked, as if it had run out
         until(lambda: heard == [JOINED, VANISHED], f"it vanishes, heard {heard}")
@@ -83,15 +83,15 @@ def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
 def test_who_went_while_the_past_was_forgotten_is_missed(fresh_server: Callable[..., ServerProcess]) -> None:
     server = fresh_server()
     with coord.connect(server.endpoint) as client, coord.connect(server.endpoint) as other:
-        made = client.party("workers").join(id="a")
+        made = client.party("workers").join(id="a").open()
         events = other.monitor("workers").events()
         assert take(events, 1) == [(JOINED, "a")]
         server.pause()
         server.kill()
         # While the monitor, which nobody asks for events, is away: everything it would need is compacted.
         server.start()
-        made.leave()
-        client.party("workers").join(id="b", timeout=PATIENCE)
+        made.close()
+        client.party("workers").join(id="b", timeout=PATIENCE).open()
         client.compact(client.put("elsewhere", "x").revision)
         first = take(events, 1)
         if first == [(LEFT, "a")]:  # its watch was back before the compaction: then it saw everything

@@ -99,7 +99,7 @@ def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
                 assert (change.kind, change.instance.zone) == (UPDATED, "b")
             assert (await anext(changes)).kind is LEFT
             assert await other.instances("orders") == ()
-            kept = await client.register("orders", "b:1")
+            kept = await client.register("orders", "b:1").open()
             assert addresses(await other.instances()) == ["b:1"]
             await kept.close()
             assert await other.instances() == ()
@@ -130,7 +130,7 @@ def test_the_default_clients(server: ServerProcess, prefix: bytes) -> None:
 def test_services_with_a_common_prefix_are_separate(client: coord.Client) -> None:
     services = ("a", "a/b", "ab", "a%2Fb", "a b")
     for service in services:
-        client.register(service, f"at {service}")
+        client.register(service, f"at {service}").open()
     for service in services:
         assert addresses(client.instances(service)) == [f"at {service}"]
     assert [each.service for each in client.instances()] == list(services)
@@ -150,7 +150,7 @@ def test_an_invalid_key_is_logged_once_and_ignored(
 
 
 def test_many_instances_in_one_service(client: coord.Client, other: coord.Client) -> None:
-    made = [client.register("orders", f"a:{number}", metadata={"padding": "x" * 2000}) for number in range(60)]
+    made = [client.register("orders", f"a:{number}", metadata={"padding": "x" * 2000}).open() for number in range(60)]
     with other.discover("orders") as view:
         assert len(view.instances) == 60
         for each in made:
@@ -188,7 +188,7 @@ def test_registrations_survive_the_loss_of_all_data(
 def test_a_view_reads_again_after_a_compaction(fresh_server: Callable[..., ServerProcess]) -> None:
     server = fresh_server()
     with coord.connect(server.endpoint) as client, coord.connect(server.endpoint) as other:
-        made = client.register("orders", "a:1")
+        made = client.register("orders", "a:1").open()
         with other.discover("orders") as view:
             changes = view.changes()
             assert next(changes).kind is JOINED
@@ -197,7 +197,7 @@ def test_a_view_reads_again_after_a_compaction(fresh_server: Callable[..., Serve
             # While the follower is away: everything it would need is compacted.
             server.start()
             made.close()
-            client.register("orders", "b:1")
+            client.register("orders", "b:1").open()
             newest = client.put("elsewhere", "x").revision
             client.compact(newest)
             until(lambda: addresses(view.instances) == ["b:1"], "the view is the present")
@@ -247,7 +247,7 @@ def test_a_cancelled_registration_leaves_nothing(server: ServerProcess, prefix: 
 HOLDER = """
 import sys, coord
 client = coord.connect(sys.argv[1], namespace=sys.argv[2])
-client.register("orders", "a:1", ttl=2)
+client.register("orders", "a:1", ttl=2).open()
 print("registered", flush=True)
 sys.stdin.read()
 """
@@ -290,7 +290,7 @@ def test_closing_the_client_deregisters_its_instances(
     client: coord.Client, server: ServerProcess, prefix: bytes
 ) -> None:
     with coord.connect(server.endpoint, namespace=prefix) as short:
-        kept = short.register("orders", "a:1")
+        kept = short.register("orders", "a:1").open()
         assert len(client.instances("orders")) == 1
     assert client.instances("orders") == ()
     with pytest.raises(coord.ClosedError):
@@ -321,7 +321,7 @@ def test_a_client_can_be_closed_while_a_view_is_open(
 def test_no_server_answers(server: ServerProcess) -> None:
     with coord.connect("http://127.0.0.1:1", timeout=0.3) as client:
         for attempt in (
-            lambda: client.register("orders", "a:1"),
+            lambda: client.register("orders", "a:1").open(),
             lambda: client.instances("orders"),
             lambda: client.discover("orders").__enter__(),
         ):

@@ -107,10 +107,10 @@ def test_gos_layout_both_ways(client: coord.Client, other: coord.Client) -> None
 def test_a_view_starts_without_a_server(fresh_server: Callable[..., ServerProcess], tmp_path: Path) -> None:
     server, file = fresh_server(), tmp_path / "orders.json"
     with coord.connect(server.endpoint) as client:
-        client.register("orders", "a:1")
+        client.register("orders", "a:1").open()
         with client.discover("orders", cache=file) as view:
             until(file.exists, "it is saved")
-            client.register("orders", "b:1")
+            client.register("orders", "b:1").open()
             until(lambda: len(view.instances) == 2, "both are there")
         assert len(json.loads(file.read_text())["state"]) == 2, "saved at the end"
     server.kill()
@@ -164,8 +164,8 @@ def test_the_command_shows_unhealthy_instances(
         assert not end.value.code
         return capfd.readouterr().out
 
-    client.register("orders", "a:1", id="a", zone="z", metadata={"v": "3"})
-    client.register("orders", "b:1", id="b", check=lambda: False)
+    client.register("orders", "a:1", id="a", zone="z", metadata={"v": "3"}).open()
+    client.register("orders", "b:1", id="b", check=lambda: False).open()
     assert [line.split() for line in services("orders").splitlines()] == [
         ["SERVICE", "ID", "ADDRESS", "STATE", "ZONE", "WEIGHT", "METADATA"],
         ["orders", "a", "a:1", "up", "z", "1", "v=3"],

@@ -49,12 +49,12 @@ def test_calls_in_progress_end_when_the_instances_change(coord_client: coord.Cli
         return not first or answer.wait(20)
 
     with serving(ready=ready) as old, serving(ready=lambda: False) as new:
-        registration = coord_client.register("orders", old)
+        registration = coord_client.register("orders", old).open()
         with channel("orders") as orders:
             check = orders.unary_unary(CHECK)
             slow = check.future(b"")
             assert asked.wait(20)
-            coord_client.register("orders", new)
+            coord_client.register("orders", new).open()
             registration.close()
             until(lambda: check(b"") == NOT_SERVING, "the new instance gets the calls")
             answer.set()
@@ -85,8 +85,8 @@ def test_every_kind_of_address_gets_calls_despite_a_proxy(
     with ExitStack() as stack:
         for host in hosts:
             address = stack.enter_context(serving(host=host, ready=partial(called.add, host)))
-            coord_client.register("orders", address)
-        coord_client.register("orders", "localhost:not-a-port")
+            coord_client.register("orders", address).open()
+        coord_client.register("orders", "localhost:not-a-port").open()
         check = stack.enter_context(channel("orders")).unary_unary(CHECK)
         until(lambda: check(b"") and called == hosts, "every instance has had a call")
 
@@ -95,15 +95,15 @@ def test_an_instance_that_hangs_is_ejected(coord_client: coord.Client) -> None:
     end = threading.Event()
     with serving() as good, serving(ready=end.wait) as hanging, ExitStack() as stack:
         stack.callback(end.set)
-        coord_client.register("orders", good)
-        coord_client.register("orders", hanging)
+        coord_client.register("orders", good).open()
+        coord_client.register("orders", hanging).open()
         check = stack.enter_context(channel("orders")).unary_unary(CHECK)
         until(lambda: status_of(check, timeout=0.2) is DEADLINE_EXCEEDED, "the hanging instance gets a call")
         until(lambda: all(status_of(check, timeout=0.2) == SERVING for _ in range(6)), "it gets no more calls")
 
 
 def test_waiting_for_ready_follows_the_service(coord_client: coord.Client) -> None:
-    coord_client.register("orders", NOT_LISTENING)
+    coord_client.register("orders", NOT_LISTENING).open()
     with serving() as address, channel("orders") as orders:
         check = orders.unary_unary(CHECK)
         ready, waiting = (
@@ -112,7 +112,7 @@ def test_waiting_for_ready_follows_the_service(coord_client: coord.Client) -> No
         )
         assert status_of(check, wait_for_ready=True, timeout=0.2) is DEADLINE_EXCEEDED
         assert not ready.done()
-        coord_client.register("orders", address)
+        coord_client.register("orders", address).open()
         assert (waiting(), ready.result(20)) == (SERVING, None)
 
 
@@ -134,7 +134,7 @@ def test_waiting_for_ready_follows_the_service_in_asyncio(coord_client: coord.Cl
 
 def test_options_reach_grpc(coord_client: coord.Client) -> None:
     with serving() as address:
-        coord_client.register("orders", address)
+        coord_client.register("orders", address).open()
         with channel("orders", options=[("grpc.max_receive_message_length", 1)]) as orders:
             assert status_of(orders.unary_unary(CHECK)) is grpc.StatusCode.RESOURCE_EXHAUSTED
 
@@ -149,8 +149,8 @@ def test_an_instance_has_the_certificate_of_its_service(coord_client: coord.Clie
     certificate, key = authority.issue("orders", "subjectAltName=DNS:orders.coord.internal")
     trust = grpc.ssl_channel_credentials(authority.ca.read_bytes())
     with serving(grpc.ssl_server_credentials([(key.read_bytes(), certificate.read_bytes())])) as address:
-        coord_client.register("orders", address)
-        coord_client.register("bills", address)
+        coord_client.register("orders", address).open()
+        coord_client.register("bills", address).open()
         with channel("orders", credentials=trust) as orders:
             assert orders.unary_unary(CHECK)(b"") == SERVING
         with channel("bills", credentials=trust) as bills, pytest.raises(grpc.RpcError, match="Hostname"):

@@ -162,20 +162,20 @@ def send(request: pytest.FixtureRequest, authority: Authority, coord_client: coo
 
 
 def test_requests_arrive_as_they_were_sent(send: Send, coord_client: coord.Client, good: Shop) -> None:
-    coord_client.register("orders", good.address)
+    coord_client.register("orders", good.address).open()
     assert send("PUT") == "ok"
     assert good.received == ["PUT /7?all=yes orders.coord.internal apples"]
 
 
 def test_a_post_is_sent_again_if_there_was_no_connection(send: Send, coord_client: coord.Client, good: Shop) -> None:
-    coord_client.register("orders", NOT_LISTENING)
-    coord_client.register("orders", good.address)
+    coord_client.register("orders", NOT_LISTENING).open()
+    coord_client.register("orders", good.address).open()
     assert [send("POST") for _ in range(4)] == ["ok"] * 4
 
 
 def test_a_post_is_not_sent_twice(send: Send, coord_client: coord.Client, good: Shop, broken: Shop) -> None:
-    coord_client.register("orders", good.address)
-    coord_client.register("orders", broken.address)
+    coord_client.register("orders", good.address).open()
+    coord_client.register("orders", broken.address).open()
     for _ in range(4):
         with suppress(*FAILURES):
             send("POST")
@@ -186,8 +186,8 @@ def test_a_post_is_not_sent_twice(send: Send, coord_client: coord.Client, good: 
 def test_a_put_is_sent_again_if_the_connection_broke(
     send: Send, coord_client: coord.Client, good: Shop, broken: Shop
 ) -> None:
-    coord_client.register("orders", good.address)
-    coord_client.register("orders", broken.address)
+    coord_client.register("orders", good.address).open()
+    coord_client.register("orders", broken.address).open()
     while not broken.received:
         assert send("PUT") == "ok"
     assert good.received[-1] == broken.received[-1]
@@ -195,10 +195,10 @@ def test_a_put_is_sent_again_if_the_connection_broke(
 
 def test_an_instance_that_hangs_is_ejected(send: Send, coord_client: coord.Client, good: Shop) -> None:
     with socket.create_server(("127.0.0.1", 0)) as hanging:  # the kernel accepts connections, and nothing reads them
-        coord_client.register("orders", f"127.0.0.1:{hanging.getsockname()[1]}")
+        coord_client.register("orders", f"127.0.0.1:{hanging.getsockname()[1]}").open()
         with pytest.raises(TIMEOUTS):
             send("POST", timeout=0.2)
-        coord_client.register("orders", good.address)
+        coord_client.register("orders", good.address).open()
         until(lambda: succeeds(send), "the new instance is known")
         assert [send("POST", timeout=3) for _ in range(4)] == ["ok"] * 4
 
@@ -211,7 +211,7 @@ def succeeds(send: Send) -> bool:
 
 @pytest.mark.parametrize("clone", [copy.deepcopy, lambda session: pickle.loads(pickle.dumps(session))])
 def test_a_session_of_requests_can_be_copied(clone: Any, coord_client: coord.Client, good: Shop) -> None:
-    coord_client.register("orders", good.address)
+    coord_client.register("orders", good.address).open()
     with requests.Session() as session:
         session.mount("http://", Adapter())
         assert session.get(URL).text == "ok"
@@ -221,7 +221,7 @@ def test_a_session_of_requests_can_be_copied(clone: Any, coord_client: coord.Cli
 
 
 def test_without_another_instance_the_error_is_raised(send: Send, coord_client: coord.Client) -> None:
-    coord_client.register("orders", NOT_LISTENING)
+    coord_client.register("orders", NOT_LISTENING).open()
     with pytest.raises(FAILURES):
         send("GET")
 
@@ -232,7 +232,7 @@ def test_without_any_instance(send: Send) -> None:
 
 
 def test_first_requests_do_not_wait_for_each_other(coord_client: coord.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    coord_client.register("orders", "a:1")
+    coord_client.register("orders", "a:1").open()
     both, discover, services = threading.Barrier(2, timeout=10), coord.discover, Services()
 
     def discover_together(service: str) -> object:
@@ -251,8 +251,8 @@ def test_an_instance_has_the_certificate_of_its_service(
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*authority.issue("orders", "subjectAltName=DNS:orders.coord.internal"))
     with Shop(tls=tls) as shop:
-        coord_client.register("orders", shop.address)
-        coord_client.register("bills", shop.address)
+        coord_client.register("orders", shop.address).open()
+        coord_client.register("bills", shop.address).open()
         with pytest.raises(FAILURES, match=r"not valid for 'bills\.coord\.internal'"):
             send("POST", SAFE_URL.replace("orders", "bills"))
         assert send("POST", SAFE_URL) == "ok"

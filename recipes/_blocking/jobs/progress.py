@@ -15,7 +15,7 @@ from coord._core.model import DEFAULT
 from coord.errors import CoordError, UsageError
 from coord.ops import Delete, Put, Txn
 from coord.recipes._base.client import RecipeClient, client_deadline
-from coord.recipes._base.ephemeral import KeptEntryBase
+from coord.recipes._base.ephemeral import EphemeralBase
 from coord.recipes._base.retry import Retrier
 from coord.recipes.jobs.progress import (
     END_TIMES,
@@ -33,7 +33,7 @@ from coord.recipes.jobs.progress import (
 )
 
 
-class Reporter(KeptEntryBase[Part]):
+class Reporter(EphemeralBase[Part]):
     """Reports one part of a job, until `finish` or `fail` ends it. `Progress.begin` returns it."""
 
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
@@ -41,6 +41,7 @@ class Reporter(KeptEntryBase[Part]):
     def __init__(self, client: RecipeClient, part: Part, ttl: Duration, wall: Callable[[], float]) -> None:
         super().__init__(client, part, ttl)
         self._wall = wall
+        self._start(scoped=True)
 
     def __repr__(self) -> str:
         part = self._value
@@ -65,9 +66,9 @@ class Reporter(KeptEntryBase[Part]):
             UsageError: If a number or the message is invalid.
             ClosedError: If the part has ended or the client was closed.
         """
-        with self._updating:
+        with self._lock:
             self._check_open()
-            self._say(update_part(self._value, done, message, total))
+            self._store(update_part(self._value, done, message, total))
 
     def finish(self, *, timeout: Timeout = DEFAULT) -> None:
         """End the part as FINISHED. Does nothing if it has ended before.
@@ -95,18 +96,18 @@ class Reporter(KeptEntryBase[Part]):
         return value
 
     def _finish(self, state: PartState, error: str, timeout: Timeout) -> None:
-        with self._updating:
+        with self._lock:
             if self._closed:
                 return
-            self._check_process()  # A forked child that leaves the block must not end the part of its parent.
+            self._check_open()  # A forked child that leaves the block must not end the part of its parent.
             self._closed = True
             part = self._value = end_part(self._value, state, error)
-        last_value: bytes | None = part.encode()
+        last_value: bytes | None = part._encode()
         end_time_key = END_TIMES + b"%016x-%s" % (_milliseconds(self._wall()), part.run.id.encode())
         try:
             # This may be repeated or arrive late, because only this worker uses these keys.
-            ops = (Put(part.ended_key, part.encode()), Put(end_time_key, part.ended_key), Delete(part.key))
-            run_blocking(Retrier(self._backend, client_deadline(self._client, timeout)).txn(Txn(then=ops)))
+            ops = (Put(part.ended_key, part._encode()), Put(end_time_key, part.ended_key), Delete(part.key))
+            run_blocking(Retrier(self._client._backend, client_deadline(self._client, timeout)).txn(Txn(then=ops)))
             last_value = None
         finally:
             assert self._declared is not None  # a part always has one
@@ -179,9 +180,9 @@ class Progress:
         part = run_blocking(prepare_part(self._client, part, time.time(), self._timeout))
         reporter = Reporter(self._client, part, self._ttl, time.time)
         try:
-            run_blocking(reporter._settled(self._timeout))
+            run_blocking(reporter._wait_stored(self._timeout))
         except BaseException:
-            run_blocking(reporter._withdraw())
+            run_blocking(reporter._delete())
             raise
         return reporter
 

@@ -12,7 +12,7 @@ from coord._core.durations import Duration, Timeout, waits
 from coord._core.model import DEFAULT, Default
 from coord.errors import CallTimeout, UsageError
 from coord.recipes._base.client import RecipeClient, call_deadline
-from coord.recipes._base.ephemeral import KeptEntry
+from coord.recipes._blocking._base.ephemeral import Ephemeral
 from coord.recipes._blocking._base.live_view import LiveView
 from coord.recipes.membership.party import (
     NOBODY,
@@ -27,15 +27,15 @@ from coord.recipes.membership.party import (
 )
 
 
-class Membership(KeptEntry[Member]):
+class Membership(Ephemeral[Member]):
     """The own membership of a party: ``with party.join({"role": "x"}) as me: ...``.
 
-    Leaving the block leaves the party. Without a block the membership lasts until `leave` is called or the client is
+    Leaving the block leaves the party. Without a block the membership lasts until `close` is called or the client is
     closed, even if this object is dropped.
     """
 
     def __repr__(self) -> str:
-        state = "left" if self._closed else "kept"
+        state = "closed" if self._closed else "not open" if self._pid is None else "open"
         return f"<{type(self).__name__} {self._value.party!r} {self._value.id} {state}>"
 
     @property
@@ -59,13 +59,6 @@ class Membership(KeptEntry[Member]):
             RequestRefused, ClosedError: If the request fails for good.
         """
         return run_blocking(self._replace(lambda current: new_member(current.party, metadata, current.id), timeout))
-
-    def leave(self) -> None:
-        """Leave the party. Can be called again.
-
-        It takes a limited time: if the server does not answer, the client removes the member later.
-        """
-        self._end()
 
 
 class Party(LiveView[Change, Seen]):
@@ -136,7 +129,7 @@ class Party(LiveView[Change, Seen]):
     ) -> Membership:
         """Join the party: ``with party.join({"role": "x"}) as me: ...``.
 
-        Leaving the block leaves the party. Without a block, use ``me = party.join()`` and ``me.leave()``.
+        Leaving the block leaves the party. Without a block, use ``me = party.join().open()`` and ``me.close()``.
 
         Args:
             metadata: Description of the member, for all to read.

@@ -18,8 +18,8 @@ from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord.errors import ClosedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient
-from coord.recipes._base.ephemeral import KeptEntry
 from coord.recipes._base.names import CallName
+from coord.recipes._blocking._base.ephemeral import Ephemeral
 from coord.recipes.registry.layouts import Layout
 from coord.recipes.registry.register import (
     CHECK_EVERY_SECONDS,
@@ -29,7 +29,6 @@ from coord.recipes.registry.register import (
     UNHEALTHY,
     UP,
     Address,
-    Check,
     HealthChecker,
     HealthCheckerBase,
     Instance,
@@ -43,11 +42,11 @@ from coord.recipes.registry.register import (
 )
 
 
-class Registration(KeptEntry[Instance]):
+class Registration(Ephemeral[Instance]):
     """Register an instance of a service: ``with client.register("orders", "10.0.0.7:8080"): ...``.
 
     The instance stays registered until the end of the block. It also works without a block:
-    ``registration = client.register("orders", "10.0.0.7:8080")``. Then the instance stays registered until
+    ``registration = client.register("orders", "10.0.0.7:8080").open()``. Then the instance stays registered until
     `close`, until the client is closed, or until the program ends.
 
     If the process dies, the instance expires after `ttl` seconds. If its lease is lost, for example in a long network
@@ -108,13 +107,11 @@ class Registration(KeptEntry[Instance]):
         self._check_program: Background | None = None
         if checked is not None:
             instance = replace(instance, state=UNHEALTHY)
-            self._checker = self._make_checker(checked, f"{service!r} at {address}")
+            self._checker = self._checker_type(checked, f"{service!r} at {address}")
         super().__init__(client, instance, ttl, timeout)
-        if self._checker is not None:
-            self._check_program = client._background(self._checker.run, name=f"check {service!r} {instance.id}")
 
     def __repr__(self) -> str:
-        state = "closed" if self._closed else "kept"
+        state = "closed" if self._closed else "not open" if self._pid is None else "open"
         return f"<{type(self).__name__} {self._value.service!r} {self._value.id} {state}>"
 
     @property
@@ -164,31 +161,22 @@ class Registration(KeptEntry[Instance]):
         return run_blocking(self._replace(changed, timeout))
 
     def close(self) -> None:
-        """Deregister the instance. Closing again is harmless.
+        """Deregister the instance. Calling this again has no effect.
 
-        This takes at most a second. If the server does not answer, the client keeps trying in the background.
+        Waits at most one second. If the server is unreachable, the client keeps trying in the background.
         """
-        self._end()
-
-    def _end(self) -> None:
         try:
-            super()._end()
+            super().close()
         finally:
             if self._check_program is not None:
                 self._check_program.stop(timeout=0)
 
-    def _make_checker(self, check: Check, label: str) -> HealthCheckerBase:
-        # The thread of the checker must not keep a registration alive whose key is deleted when it is collected.
-        registration: Callable[[], Registration | None] = weakref.ref(self) if self._owns else lambda: self
-
-        def on_change(healthy: bool) -> None:
-            found = registration()
-            if found is not None:
-                found._set_healthy(healthy)
-
-        checker = self._checker_type(check, label, on_change)
-        checker.wanted = lambda: registration() is not None
-        return checker
+    def _start(self, *, scoped: bool) -> None:
+        super()._start(scoped=scoped)
+        if self._checker is not None and self._check_program is None and not self._closed:
+            # The checker must not keep a scoped registration alive.
+            self._checker.target = weakref.WeakMethod(self._set_healthy) if scoped else lambda: self._set_healthy
+            self._check_program = self._client._background(self._checker.run, name=f"check {self._value.id}")
 
     @property
     def _label(self) -> str:
@@ -203,12 +191,11 @@ class Registration(KeptEntry[Instance]):
         return value.layout == "coord" or value.state == UP
 
     def _set_healthy(self, healthy: bool) -> None:
-        with self._updating:
+        with self._lock:
             if self._closed:
                 return
-            self._value = replace(self._value, state=UP if healthy else UNHEALTHY)
             try:
-                self._store()
+                self._store(replace(self._value, state=UP if healthy else UNHEALTHY))
             except ClosedError:
                 return  # the client was closed, which ends the registration too
             except UsageError as error:  # in other layouts: the id was registered again while the key was deleted

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from contextlib import closing
 from math import inf
-from types import TracebackType
 from typing import Any, Self, Unpack
 
 from coord._core.backend import Backend
@@ -13,9 +12,10 @@ from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, seconds, ttl_seconds
 from coord._core.model import KeyValue
 from coord._core.signals import BeforeSigterm
-from coord.errors import CoordError
+from coord.errors import ClosedError, CoordError
 from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
-from coord.recipes._base.client import RecipeClient
+from coord.recipes._base.client import Background, RecipeClient
+from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.retry import retry_forever
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.listening import Claim, GunicornMaster, before_worker_exit, id_of_address, served_address
@@ -78,41 +78,52 @@ class Serving:
         self._leaving = False
         self._master = GunicornMaster()
         self._before_sigterm = BeforeSigterm(self._leave)
-
-        @as_coroutine
-        def program(backend: Backend) -> None:
-            self._serve(backend)
-
-        self._program = client._background(program, name=f"serve {service}")
-        self._before_sigterm.install()
-        before_worker_exit(self._master, self._program.stop)
+        self._task: Background | None = None
+        self._warning = warn_if_never_opened(self, f"the registration of {service!r}")
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._service!r} {self._program!r}>"
+        return f"<{type(self).__name__} {self._service!r} {self._task!r}>"
 
     @property
     def leaving(self) -> bool:
         """True after SIGTERM or `close`, when the server should get no new clients."""
         return self._leaving
 
-    def close(self) -> None:
-        """Deregister, and return `drain` seconds later. After SIGTERM, or if called again, there is nothing to do."""
-        self._leaving = True
-        self._program.stop(timeout=None)
-        self._before_sigterm.remove()
+    def open(self) -> Self:
+        """Start in the background and return immediately. The server is registered as soon as it listens.
 
-    def __enter__(self) -> Self:
+        Raises:
+            ClosedError: If this object or the client is closed.
+        """
+        if self._leaving:
+            raise ClosedError(f"the registration of {self._service!r} is closed")
+        if self._task is None:
+            self._warning.detach()
+            self._task = self._client._background(self._serve, name=f"serve {self._service}")
+            self._before_sigterm.install()
+            before_worker_exit(self._master, self._task.stop)
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def close(self) -> None:
+        """Deregister, then wait `drain` seconds. Has no effect after SIGTERM or an earlier call."""
+        self._leaving = True
+        self._warning.detach()
+        if self._task is not None:
+            self._task.stop(timeout=None)
+            self._before_sigterm.remove()
+
+    def __enter__(self) -> Self:
+        return self.open()
+
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def _leave(self) -> None:
         self._leaving = True
-        self._program.abandon()
+        if self._task is not None:
+            self._task.abandon()
 
+    @as_coroutine
     def _serve(self, backend: Backend) -> None:
         try:
             address = run_blocking(_eventually(backend, lambda: served_address(self._address)))

@@ -448,7 +448,7 @@ with coord.connect(url) as client:
         "lock": lambda: lock.acquire(timeout=5),
         "session": lambda: client.session(5, timeout=5),
         "watch": lambda: client.watch("a").__enter__(),
-        "register": lambda: client.register("s", "here", timeout=5),
+        "register": lambda: client.register("s", "here", timeout=5).open(),
         "discover": lambda: client.discover("s").__enter__(),
         "instances": lambda: client.instances("s"),
         "background": lambda: client._background(print, name="x"),

@@ -28,7 +28,7 @@ import os
 import coord
 
 client = coord.connect(timeout=20)
-registration = client.register("web", "127.0.0.1:80")
+registration = client.register("web", "127.0.0.1:80").open()
 held = client.lock("master").acquire()
 
 def application(environ, start_response):

@@ -35,7 +35,7 @@ REGISTRATION = """
 import coord
 
 def post_worker_init(worker):
-    coord.serving("shop", drain=0.1, metadata={"worker": str(worker.pid)})
+    coord.serving("shop", drain=0.1, metadata={"worker": str(worker.pid)}).open()
 """
 
 

@@ -31,7 +31,7 @@ async def put(client: Any, instances: list[Instance], lease: int) -> None:
     """Store them as other processes of the same lease would."""
     for at in range(0, len(instances), AT_ONCE):
         await (
-            client.txn().then(*(Put(each.key, each.encode(), lease) for each in instances[at : at + AT_ONCE])).commit()
+            client.txn().then(*(Put(each.key, each._encode(), lease) for each in instances[at : at + AT_ONCE])).commit()
         )
 
 
@@ -39,7 +39,7 @@ async def registered(client: Any, number: int) -> Any:
     instance = made(number)
     return await client.register(
         "orders", instance.address, metadata=instance.metadata, id=instance.id, ttl=60, timeout=60
-    )
+    ).open()
 
 
 class Told:

@@ -95,14 +95,14 @@ async def once(stage: Stage) -> Guard:
 
 @holds
 async def registration(stage: Stage) -> Guard:
-    made = await stage.do(stage.client.register("service", "here:1"))
+    made = await stage.do(stage.client.register("service", "here:1").open())
     return Guard(lambda: made.settle(timeout=None), made.close)
 
 
 @holds
 async def membership(stage: Stage) -> Guard:
-    made = await stage.do(stage.client.party("party").join())
-    return Guard(lambda: made.settle(timeout=None), made.leave)
+    made = await stage.do(stage.client.party("party").join().open())
+    return Guard(lambda: made.settle(timeout=None), made.close)
 
 
 @holds

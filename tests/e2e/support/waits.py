@@ -187,7 +187,7 @@ async def cyclic_barrier(stage: Stage) -> None:
 # --- what is followed
 
 
-@waits(lambda other: other.register("x", "a:1"))
+@waits(lambda other: other.register("x", "a:1").open())
 async def discover(stage: Stage) -> None:
     await _all_of(stage, (await stage.enter(stage.client.discover("x"))).changes())
 
@@ -208,12 +208,12 @@ async def cache(stage: Stage) -> None:
     await _all_of(stage, (await stage.enter(stage.client.cache("x/"))).changes())
 
 
-@waits(lambda other: other.party("x").join())
+@waits(lambda other: other.party("x").join().open())
 async def party(stage: Stage) -> None:
     await stage.do(stage.client.party("x").wait(2, timeout=None))
 
 
-@waits(lambda other: other.party("x").join())
+@waits(lambda other: other.party("x").join().open())
 async def monitor(stage: Stage) -> None:
     await _all_of(stage, stage.iter(stage.client.monitor("x")))
 

@@ -191,7 +191,7 @@ class AsyncClient(DirectBackend, AsyncRecipes):  # pyright: ignore[reportIncompa
 
 async def awaits(client: AsyncClient) -> None:
     """Without a block: who is cancelled has nothing that could be closed."""
-    registration = await client.register("orders", "a:1")
+    registration = await client.register("orders", "a:1").open()
     await registration.close()
 
 

@@ -22,7 +22,7 @@ JOINED, UPDATED, LEFT = ChangeKind.JOINED, ChangeKind.UPDATED, ChangeKind.LEFT
 
 
 def stored(instance: Instance, revision: int, value: bytes | None = None) -> KeyValue:
-    data = instance.encode() if value is None else value
+    data = instance._encode() if value is None else value
     return KeyValue(instance.key, data, create_revision=revision, mod_revision=revision)
 
 
@@ -57,7 +57,7 @@ B = new_instance("s", "b:1", id="b")
     ],
 )
 def test_encoding_round_trip(made: Instance) -> None:
-    found = parse_instance(KeyValue(made.key, made.encode(), create_revision=7))
+    found = parse_instance(KeyValue(made.key, made._encode(), create_revision=7))
     assert found is not None
     assert found == Instance(made.service, made.id, made.address, made.metadata, made.weight, made.zone, 7)
     assert pickle.loads(pickle.dumps(found)) == found
@@ -67,7 +67,7 @@ def test_encoding_round_trip(made: Instance) -> None:
 def test_stored_format() -> None:
     made = new_instance("orders/eu", "10.0.0.7:80", metadata={"v": "3"}, weight=2, zone="a", id="7")
     assert made.key == b"coord/services/orders%2Feu/7"
-    assert made.encode() == b'{"address":"10.0.0.7:80","metadata":{"v":"3"},"weight":2,"zone":"a"}'
+    assert made._encode() == b'{"address":"10.0.0.7:80","metadata":{"v":"3"},"weight":2,"zone":"a"}'
 
 
 def test_no_service_prefix_contains_another() -> None:
@@ -119,16 +119,16 @@ def test_metadata_is_copied() -> None:
 @pytest.mark.parametrize(
     ("key", "value"),
     [
-        (b"elsewhere/s/a", A.encode()),
-        (b"coord/services/s", A.encode()),
-        (b"coord/services/s/", A.encode()),
-        (b"coord/services//a", A.encode()),
-        (b"coord/services/s/a/b", A.encode()),
-        (b"coord/services/s/a b", A.encode()),
-        (b"coord/services/s/\xff", A.encode()),
-        (b"coord/services/\xff/a", A.encode()),
-        (b"coord/services/%FF/a", A.encode()),
-        (b"coord/services/%73/a", A.encode()),  # another way to write "s"
+        (b"elsewhere/s/a", A._encode()),
+        (b"coord/services/s", A._encode()),
+        (b"coord/services/s/", A._encode()),
+        (b"coord/services//a", A._encode()),
+        (b"coord/services/s/a/b", A._encode()),
+        (b"coord/services/s/a b", A._encode()),
+        (b"coord/services/s/\xff", A._encode()),
+        (b"coord/services/\xff/a", A._encode()),
+        (b"coord/services/%FF/a", A._encode()),
+        (b"coord/services/%73/a", A._encode()),  # another way to write "s"
         (A.key, b""),
         (A.key, b"hello"),
         (A.key, b"7"),
@@ -227,7 +227,7 @@ def test_differences_of_states() -> None:
 
 def register(place: Place, *instances: Instance) -> None:
     for each in instances:
-        place.server.txn(Txn(then=(Put(each.key, each.encode()),)))
+        place.server.txn(Txn(then=(Put(each.key, each._encode()),)))
 
 
 def leave(place: Place, instance: Instance) -> None:

@@ -23,7 +23,7 @@ NAMES = "abcd"
 
 def item(name: str, says: int, revision: int) -> KeyValue:
     made = new_instance("s", f"{name}:{says}", id=name)
-    return KeyValue(made.key, made.encode(), create_revision=revision, mod_revision=revision)
+    return KeyValue(made.key, made._encode(), create_revision=revision, mod_revision=revision)
 
 
 def event(name: str, says: int | None, revision: int) -> WatchEvent:

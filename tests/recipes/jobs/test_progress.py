@@ -50,11 +50,11 @@ def part_of(name: str, done: float = 0, total: float | None = 10, since: int = 1
 
 
 def live(part: Part, revision: int = 1) -> KeyValue:
-    return KeyValue(part.key, part.encode(), create_revision=revision)
+    return KeyValue(part.key, part._encode(), create_revision=revision)
 
 
 def end(part: Part, state: PartState = FINISHED, revision: int = 1) -> KeyValue:
-    return KeyValue(part.ended_key, end_part(part, state).encode(), create_revision=revision)
+    return KeyValue(part.ended_key, end_part(part, state)._encode(), create_revision=revision)
 
 
 def put(item: KeyValue) -> WatchEvent:
@@ -83,7 +83,7 @@ def states(mirror: StatusMirror) -> dict[str, PartState]:
 def test_parts_are_parsed_as_they_were_encoded(made: Part) -> None:
     made = start_part(made, 12)
     for key in (made.key, made.ended_key):
-        found = parse_part(ProgressKeys(made.job), KeyValue(key, made.encode()))
+        found = parse_part(ProgressKeys(made.job), KeyValue(key, made._encode()))
         assert found is not None
         assert (found, found.run) == (made, made.run)
 
@@ -111,7 +111,7 @@ def test_invalid_values_are_not_parts(value: bytes) -> None:
     "tail", [b"live/p", b"live//0123456789abcdef", b"other/p/0123456789abcdef", b"live/%ff/" + b"0" * 16]
 )
 def test_other_keys_are_not_parts(tail: bytes) -> None:
-    assert parse_part(KEYS, KeyValue(KEYS.start + tail, part_of("p").encode())) is None
+    assert parse_part(KEYS, KeyValue(KEYS.start + tail, part_of("p")._encode())) is None
 
 
 def test_long_and_invalid_messages_are_changed() -> None:
@@ -283,7 +283,7 @@ def test_an_end_that_cannot_be_written(place: Place, client: Any) -> None:
 
 def test_a_part_that_cannot_begin_leaves_no_keys(place: Place, client: Any) -> None:
     client.reachable = False
-    with pytest.raises(CallTimeout, match="was not stored in time"):
+    with pytest.raises(CallTimeout, match="timed out storing"):
         Progress(client, "j", timeout=1).begin()
     client.reachable = True
     client.keep()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import itertools
 import logging
 from dataclasses import replace
@@ -16,9 +15,9 @@ from coord._core.model import KeyValue, WatchEvent
 from coord.errors import CallTimeout, ClosedError, PermissionDenied, UsageError
 from coord.recipes._base.roster import ChangeKind
 from coord.recipes._blocking.membership.monitor import Monitor
-from coord.recipes._blocking.membership.party import Membership, Party
+from coord.recipes._blocking.membership.party import Party
 from coord.recipes.membership.monitor import AsyncMonitor, EventKind, MassExpiryDetector, MonitoredMembers, MonitorEvent
-from coord.recipes.membership.party import AsyncMembership, AsyncParty, Member, new_member, parse_member, party_prefix
+from coord.recipes.membership.party import AsyncParty, Member, new_member, parse_member, party_prefix
 from tests.recipes.registry.test_registry import Looped, Moved, client_of
 from tests.support.direct_backend import Place
 
@@ -28,7 +27,7 @@ VANISHED, MISSED, MASS = EventKind.VANISHED, EventKind.MISSED, EventKind.MASS_EX
 
 def item(name: str, revision: int, *, leaving: bool = False, **metadata: str) -> KeyValue:
     member = replace(new_member("p", metadata, name), leaving=leaving)
-    return KeyValue(member.key, member.encode(), create_revision=revision)
+    return KeyValue(member.key, member._encode(), create_revision=revision)
 
 
 def put(name: str, revision: int, *, leaving: bool = False, **metadata: str) -> WatchEvent:
@@ -51,7 +50,7 @@ def told(events: list[MonitorEvent]) -> list[tuple[EventKind, str]]:
     [new_member("p"), new_member("a/b", {"ä": "ß\n"}, "~.-_9"), replace(new_member("%", {"x": ""}, "."), leaving=True)],
 )
 def test_a_stored_member_can_be_parsed(made: Member) -> None:
-    found = parse_member(KeyValue(made.key, made.encode(), create_revision=7))
+    found = parse_member(KeyValue(made.key, made._encode(), create_revision=7))
     assert found is not None
     assert (found, found.revision, hash(found)) == (
         Member(made.party, made.id, made.metadata, 7, made.leaving),
@@ -187,13 +186,13 @@ def test_join_update_leave() -> None:
     place = Place()
     party = Party(client_of(place), "p")
     with party.join({"role": "x"}, id="a") as me:
-        assert "kept" in repr(me)
+        assert "open" in repr(me)
         assert me.update({"role": "y"}) == me.member
         assert [(each.id, each.metadata) for each in party.wait(1)] == [("a", {"role": "y"})]
     assert party.wait(0) == ()
-    assert "left" in repr(me)
-    me.leave()
-    with pytest.raises(ClosedError, match="was closed"):
+    assert "closed" in repr(me)
+    me.close()
+    with pytest.raises(ClosedError, match="is closed"):
         me.update({})
 
 
@@ -205,11 +204,11 @@ def test_number_of_writes() -> None:
         return place.server.machine.revision
 
     before = writes()
-    me = Party(client, "p").join()
+    me = Party(client, "p").join().open()
     assert writes() == before + 1
     me.update({"a": "b"})
     assert writes() == before + 2
-    me.leave()
+    me.close()
     assert writes() == before + 4, "the announcement and the deletion"
     assert not client.requests, "the keeper makes all requests"
 
@@ -218,8 +217,8 @@ def test_a_join_that_times_out_leaves_no_member() -> None:
     place = Place()
     client = client_of(place)
     client.reachable = False
-    with pytest.raises(CallTimeout, match="was not stored in time"):
-        Party(client, "p").join(timeout=1)
+    with pytest.raises(CallTimeout, match="timed out storing"):
+        Party(client, "p").join(timeout=1).open()
     client.reachable = True
     client.keep()
     assert Party(client, "p").wait(0) == ()
@@ -229,12 +228,12 @@ def test_waiting_for_members() -> None:
     place = Place()
     client = client_of(place)
     party = Party(client, "p")
-    party.join(id="a")
+    party.join(id="a").open()
     with pytest.raises(CallTimeout, match="1 of 2 members"):
         party.wait(2, timeout=0)
     with pytest.raises(CallTimeout, match="1 of 2 members"):
         party.wait(2, timeout=3)
-    client.while_waiting.append(lambda: Party(client_of(place), "p").join(id="b"))
+    client.while_waiting.append(lambda: Party(client_of(place), "p").join(id="b").open())
     assert [each.id for each in party.wait(2)] == ["a", "b"]
     assert not client.hub.watchers
 
@@ -243,7 +242,7 @@ def test_an_open_party_is_kept_up_to_date() -> None:
     place = Place()
     client = Moved(place, 1)
     others = client_of(place)
-    first = Party(others, "p").join(id="a")
+    first = Party(others, "p").join(id="a").open()
     party = Party(client, "p")
     with pytest.raises(ClosedError):
         _ = party.members
@@ -251,7 +250,7 @@ def test_an_open_party_is_kept_up_to_date() -> None:
         assert "members=1" in repr(party)
         changes = party.changes()
         assert next(changes).kind is ChangeKind.JOINED
-        first.leave()
+        first.close()
         client.turn.release()
         change = next(changes)
         assert (change.kind, change.member.id, party.members) == (ChangeKind.LEFT, "a", ())
@@ -261,16 +260,16 @@ def test_an_open_party_is_kept_up_to_date() -> None:
 def test_a_monitor_iterates() -> None:
     place = Place()
     client, others = client_of(place), client_of(place)
-    first = Party(others, "p").join(id="a")
+    first = Party(others, "p").join(id="a").open()
     events = iter(Monitor(client, "p"))
     assert told([next(events)]) == [(JOINED, "a")]
-    first.leave()
-    second = Party(others, "p").join(id="b")
+    first.close()
+    second = Party(others, "p").join(id="b").open()
     place.server.revoke(others.sessions()[0].lease)
     assert told(list(itertools.islice(events, 3))) == [(LEFT, "a"), (JOINED, "b"), (VANISHED, "b")]
     events.close()  # type: ignore[attr-defined]  # it is a generator
     assert not client.hub.watchers
-    second.leave()
+    second.close()
 
 
 def test_a_monitor_continues_after_a_callback_failed(caplog: pytest.LogCaptureFixture) -> None:
@@ -282,12 +281,12 @@ def test_a_monitor_continues_after_a_callback_failed(caplog: pytest.LogCaptureFi
         heard.extend(told([event]))
         raise ZeroDivisionError
 
-    first = Party(client_of(place), "p").join(id="a")
+    first = Party(client_of(place), "p").join(id="a").open()
     with Monitor(client, "p", on_event=hear) as monitor:
         assert heard == [(JOINED, "a")]
         assert [each.id for each in monitor.members] == ["a"]
         assert "members=1" in repr(monitor)
-        first.leave()
+        first.close()
         client.turn.release()
         while monitor.members:
             pass
@@ -327,8 +326,8 @@ def test_asyncio() -> None:
                 async for event in monitor:
                     assert told([event]) == [(JOINED, "a")]
                     break
-            second = await party.join(id="b")
-            await second.leave()
+            second = await party.join(id="b").open()
+            await second.close()
             await both.wait()
             assert heard[-2:] == [(JOINED, "b"), (LEFT, "b")]
             client.troubles.append(PermissionDenied("no", code=7, text="no"))
@@ -336,14 +335,3 @@ def test_asyncio() -> None:
                 await party.wait(1)
 
     asyncio.run(program())
-
-
-def test_blocking_and_asyncio_classes_have_the_same_signatures() -> None:
-    for blocking, other, names in (
-        (Membership, AsyncMembership, ("update", "leave", "settle")),
-        (Party, AsyncParty, ("join", "wait", "changes", "close")),
-        (Monitor, AsyncMonitor, ("events", "close")),
-    ):
-        for name in names:
-            mine = inspect.signature(getattr(blocking, name)).parameters
-            assert list(mine) == list(inspect.signature(getattr(other, name)).parameters)

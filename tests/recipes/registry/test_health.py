@@ -30,7 +30,7 @@ from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 def checked(limit: int, *errors: Exception | None) -> HealthChecker:
     """A checker after checks that ended with these errors; None for one that passed."""
-    checker = HealthChecker(Check(bool, 10.0, 4.0, limit), "s", bool)
+    checker = HealthChecker(Check(bool, 10.0, 4.0, limit), "s")
     for error in errors:
         checker._ended(CheckRun(), error)
     return checker
@@ -142,7 +142,8 @@ def nothing() -> None:
 
 
 def blocking(told: Told, *moments: Callable[[], object]) -> tuple[HealthChecker, Moments]:
-    checking, backend = HealthChecker(told.check, "'s' at a:1", told.append), Moments(*moments)
+    checking, backend = HealthChecker(told.check, "'s' at a:1"), Moments(*moments)
+    checking.target = lambda: told.append
     with pytest.raises(ClosedError, match="the end"):
         run_blocking(checking.run(backend))  # type: ignore[arg-type]  # as much of a backend as it needs
     return checking, backend
@@ -225,7 +226,7 @@ async def _check() -> None: ...
 @pytest.mark.parametrize("call", [_check, functools.partial(_check), Called()])
 def test_coroutine_functions_need_asyncio(call: Any) -> None:
     with pytest.raises(UsageError, match=r"coord\.aio"):
-        HealthChecker(Check(call, 1.0, 1.0, 1), "s", bool)
+        HealthChecker(Check(call, 1.0, 1.0, 1), "s")
 
 
 # --- on asyncio
@@ -242,7 +243,8 @@ class Turns(Moments):
 
 def on_asyncio(call: Callable[[], Any], told: list[bool], *moments: Callable[[], object]) -> AsyncHealthChecker:
     async def program() -> AsyncHealthChecker:
-        checking = AsyncHealthChecker(Check(call, 10.0, 4.0, 1), "s", told.append)
+        checking = AsyncHealthChecker(Check(call, 10.0, 4.0, 1), "s")
+        checking.target = lambda: told.append
         with pytest.raises(ClosedError, match="the end"):
             await checking.run(Turns(*moments))  # type: ignore[arg-type]  # as much of a backend as it needs
         for _ in range(5):

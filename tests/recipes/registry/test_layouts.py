@@ -28,19 +28,19 @@ def parsed(value: bytes | str, key: bytes = b"orders/a:1") -> Instance | None:
 
 def test_the_stored_value_equals_gos() -> None:
     """By json.Marshal of ``struct { Op uint8; Addr string; Metadata interface{} }``."""
-    assert (go().key, go().encode()) == (b"orders/a:1", b'{"Op":0,"Addr":"a:1","Metadata":null}')
-    assert go(metadata={"z": "ü", "a": "1"}).encode() == '{"Op":0,"Addr":"a:1","Metadata":{"a":"1","z":"ü"}}'.encode()
+    assert (go().key, go()._encode()) == (b"orders/a:1", b'{"Op":0,"Addr":"a:1","Metadata":null}')
+    assert go(metadata={"z": "ü", "a": "1"})._encode() == '{"Op":0,"Addr":"a:1","Metadata":{"a":"1","z":"ü"}}'.encode()
     assert go(id="x/y").key == b"orders/x/y"
 
 
 def test_encoding_round_trip() -> None:
     made = go(metadata={"v": "3"})
-    found = parsed(made.encode())
+    found = parsed(made._encode())
     assert found is not None
     assert (found.address, found.id, found.metadata, found.revision) == ("a:1", "a:1", {"v": "3"}, 7)
     assert (found.layout, found.state, found.weight, found.available) == ("go", "up", 1, True)
     assert found.key == b"orders/a:1"
-    assert parsed(made.encode()) is found, "each is held once"
+    assert parsed(made._encode()) is found, "each is held once"
     assert pickle.loads(pickle.dumps(found)) == found
 
 
@@ -130,8 +130,8 @@ def test_invalid_services_and_layouts(service: str, layout: Any) -> None:
 )
 def test_what_traefik_and_coredns_read(layout: Any, name: str, address: str, key: str, value: str) -> None:
     made = new_instance("orders", address, layout=layout, id=name)
-    assert (made.key.decode(), made.encode().decode()) == (key, value)
-    assert parse_instance(KeyValue(made.key, made.encode(), 0, 0, 1, 0), "orders", layout) == made
+    assert (made.key.decode(), made._encode().decode()) == (key, value)
+    assert parse_instance(KeyValue(made.key, made._encode(), 0, 0, 1, 0), "orders", layout) == made
 
 
 @pytest.mark.parametrize("layout", ["traefik", "skydns"])
@@ -189,7 +189,7 @@ def test_closing_stores_no_leaving_state() -> None:
         made.update(address="b:1")
         assert client.stored == ["b:1"]
     assert client.stored == []
-    assert seen == [go().encode(), go("b:1").encode(), b""]
+    assert seen == [go()._encode(), go("b:1")._encode(), b""]
 
 
 def test_an_unhealthy_instance_is_not_stored() -> None:

@@ -33,7 +33,7 @@ class Service:
     def joins(self, number: int, state: str = "up") -> None:
         self.revision += 1
         made = self._instance(number, state)
-        item = KeyValue(made.key, made.encode(), create_revision=self.revision)
+        item = KeyValue(made.key, made._encode(), create_revision=self.revision)
         self.roster.apply([WatchEvent(EventKind.PUT, item)], self.revision)
 
     def vanishes(self, *numbers: int) -> None:
@@ -155,4 +155,4 @@ def test_closing_stores_a_leaving_state_before_the_deletion() -> None:
     registration.close()
     alive = registration.instance
     leaves = replace(alive, state=LEAVING)
-    assert told == [(EventKind.PUT, alive.encode()), (EventKind.PUT, leaves.encode()), (EventKind.DELETE, b"")]
+    assert told == [(EventKind.PUT, alive._encode()), (EventKind.PUT, leaves._encode()), (EventKind.DELETE, b"")]

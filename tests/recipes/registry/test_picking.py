@@ -33,7 +33,7 @@ def client(place: Place) -> Moved:
 
 def register(place: Place, name: str, **facts: Any) -> None:
     made = new_instance("s", f"{name}:1", id=name, **facts)
-    place.server.txn(Txn(then=(Put(made.key, made.encode()),)))
+    place.server.txn(Txn(then=(Put(made.key, made._encode()),)))
 
 
 def picks(view: View, count: int = 40) -> Counter[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
-import inspect
 import itertools
 import threading
 from collections.abc import Coroutine, Iterator
@@ -22,6 +21,7 @@ from coord.errors import CallTimeout, ClosedError, PermissionDenied, Unavailable
 from coord.ops import Delete, Put, Txn
 from coord.recipes._base.live_view import FollowTask
 from coord.recipes._base.roster import ChangeKind
+from coord.recipes._blocking.membership.party import Party
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.discover import AsyncView, Change, InstanceFollower, async_instances
@@ -71,19 +71,33 @@ def stored(place: Place) -> list[Instance]:
 def test_a_registration_is_stored_until_it_is_closed() -> None:
     place = Place()
     client = client_of(place)
-    with registered(client, metadata={"v": "1"}, weight=3, zone="z", id="i").settle() as made:
+    with registered(client, metadata={"v": "1"}, weight=3, zone="z", id="i") as made:
         (found,) = stored(place)
         assert (found.id, found.address, found.metadata, found.weight, found.zone) == ("i", "a:1", {"v": "1"}, 3, "z")
-        assert "kept" in repr(made)
+        assert "open" in repr(made)
     assert stored(place) == []
     assert "closed" in repr(made)
     made.close()
 
 
+@pytest.mark.parametrize(
+    "create", [lambda client: Registration(client, "s", "a:1", check=bool), lambda client: Party(client, "p").join()]
+)
+def test_nothing_happens_before_opening(create: Any) -> None:
+    client = client_of(Place())
+    created = create(client)
+    assert not client.keeper.declarations
+    with pytest.raises(UsageError, match="call open"):
+        created.settle()
+    gc.collect()  # the traceback refers to it
+    with pytest.warns(RuntimeWarning, match="never opened"):
+        del created
+
+
 def test_every_way_to_enter_a_registration() -> None:
     place = Place()
     with contextlib.ExitStack() as stack:
-        made = registered(client_of(place)).settle()
+        made = registered(client_of(place))
         assert stack.enter_context(made) is made
         with made as again:
             assert again.instance.address == "a:1"
@@ -93,11 +107,11 @@ def test_every_way_to_enter_a_registration() -> None:
 def test_an_unreferenced_registration_stays_until_its_client_is_closed() -> None:
     place = Place()
     client = client_of(place)
-    registered(client).settle()
+    registered(client)
     gc.collect()
     client.keep()
     assert len(stored(place)) == 1
-    with registered(client, id="i").settle():
+    with registered(client, id="i"):
         gc.collect()
         assert len(stored(place)) == 2
     assert len(stored(place)) == 1
@@ -105,7 +119,7 @@ def test_an_unreferenced_registration_stays_until_its_client_is_closed() -> None
 
 def test_an_exception_in_the_block_ends_the_registration() -> None:
     place = Place()
-    with pytest.raises(ZeroDivisionError), registered(client_of(place)).settle():
+    with pytest.raises(ZeroDivisionError), registered(client_of(place)):
         raise ZeroDivisionError
     assert stored(place) == []
 
@@ -113,7 +127,7 @@ def test_an_exception_in_the_block_ends_the_registration() -> None:
 def test_registrations_use_the_lease_of_the_client() -> None:
     place = Place()
     client = client_of(place)
-    registered(client).settle()
+    registered(client)
     place.clock.advance(TTL + 1)
     place.server.expire()
     assert stored(place) == [], "its process did nothing any more"
@@ -122,7 +136,7 @@ def test_registrations_use_the_lease_of_the_client() -> None:
 def test_an_instance_is_registered_again_after_a_lost_lease() -> None:
     place = Place()
     client = client_of(place)
-    made = registered(client).settle()
+    made = registered(client)
     place.server.revoke(client.sessions()[0].lease)
     assert stored(place) == []
     client.lose()
@@ -132,7 +146,7 @@ def test_an_instance_is_registered_again_after_a_lost_lease() -> None:
 
 def test_update() -> None:
     place = Place()
-    made = registered(client_of(place), metadata={"v": "1"}, zone="z", id="i").settle()
+    made = registered(client_of(place), metadata={"v": "1"}, zone="z", id="i")
     assert made.update(weight=0).weight == 0
     assert made.update(address="b:2", metadata={}, zone="").address == "b:2"
     (found,) = stored(place)
@@ -142,7 +156,7 @@ def test_update() -> None:
 
 def test_an_invalid_update_changes_nothing() -> None:
     place = Place()
-    made = registered(client_of(place)).settle()
+    made = registered(client_of(place))
     wrongs: tuple[dict[str, Any], ...] = ({"weight": -1}, {"address": ""}, {"metadata": {"a": 1}}, {"zone": 7})
     for wrong in wrongs:
         with pytest.raises(UsageError):
@@ -152,9 +166,9 @@ def test_an_invalid_update_changes_nothing() -> None:
 
 
 def test_update_after_close_is_an_error() -> None:
-    made = registered(client_of(Place())).settle()
+    made = registered(client_of(Place()))
     made.close()
-    with pytest.raises(ClosedError, match="registration of 's' was closed"):
+    with pytest.raises(ClosedError, match="registration of 's' is closed"):
         made.update(weight=2)
     with pytest.raises(ClosedError):
         made.settle()
@@ -171,18 +185,18 @@ def test_invalid_ttl(ttl: Any) -> None:
 def test_a_client_can_register_an_id_only_once() -> None:
     place = Place()
     client = client_of(place)
-    first = registered(client, id="i").settle()
+    first = registered(client, id="i")
     with pytest.raises(UsageError, match="already"):
         registered(client, id="i")
     first.close()
-    registered(client, id="i", address="b:2").settle()
+    registered(client, id="i", address="b:2")
     assert [each.address for each in stored(place)] == ["b:2"]
 
 
 def test_another_client_can_take_over_an_id() -> None:
     place = Place()
-    first = registered(client_of(place), id="i").settle()
-    registered(client_of(place), id="i", address="b:2").settle()
+    first = registered(client_of(place), id="i")
+    registered(client_of(place), id="i", address="b:2")
     first.close()
     assert [each.address for each in stored(place)] == ["b:2"]
 
@@ -197,7 +211,7 @@ def test_registration_timeout() -> None:
     client.timeout = 7.0
     before = client.now()
     with pytest.raises(CallTimeout):
-        registered(client).settle()
+        registered(client)
     assert client.now() - before == pytest.approx(7), "the client's own limit"
 
 
@@ -209,7 +223,7 @@ def test_asyncio_registrations() -> None:
             assert len(await async_instances(client, "s", timeout=5.0)) == 1
             assert (await made.update(weight=4)).weight == 4
         assert await async_instances(client, "s", timeout=5.0) == ()
-        made = await registration_of(client, new_instance("s", "b:1"), TTL, kind=AsyncRegistration, timeout=5.0)
+        made = await registration_of(client, new_instance("s", "b:1"), TTL, kind=AsyncRegistration, timeout=5.0).open()
         assert len(await async_instances(client, "s", timeout=5.0)) == 1
         await made.close()
         await made.close()
@@ -236,9 +250,9 @@ def test_instances_are_sorted_by_age() -> None:
     place = Place()
     client = client_of(place)
     for name in ("c", "a", "b"):
-        registered(client, id=name).settle()
+        registered(client, id=name)
     assert [each.id for each in stored(place)] == ["c", "a", "b"]
-    registration_of(client, new_instance("t", "x", id="d"), TTL).settle()
+    registration_of(client, new_instance("t", "x", id="d"), TTL)
     assert [each.id for each in run_blocking(async_instances(client, "", timeout=5.0))] == ["c", "a", "b", "d"]
 
 
@@ -306,7 +320,7 @@ def client(place: Place) -> Moved:
 
 def register(place: Place, name: str, address: str = "x") -> None:
     made = new_instance("s", address, id=name)
-    place.server.txn(Txn(then=(Put(made.key, made.encode()),)))
+    place.server.txn(Txn(then=(Put(made.key, made._encode()),)))
 
 
 def leave(place: Place, name: str) -> None:
@@ -514,11 +528,3 @@ def test_opening_an_asyncio_view_can_be_cancelled() -> None:
         assert view._running is None
 
     asyncio.run(program())
-
-
-def test_blocking_and_asyncio_signatures_are_equal() -> None:
-    for blocking, other in ((Registration, AsyncRegistration), (View, AsyncView)):
-        for name in ("update", "settle", "close", "changes"):
-            if hasattr(blocking, name):
-                mine = inspect.signature(getattr(blocking, name)).parameters
-                assert list(mine) == list(inspect.signature(getattr(other, name)).parameters)

@@ -76,7 +76,7 @@ def test_sigterm_reaches_the_server_after_the_instance_was_deregistered(coord_cl
     try:
         with socket.create_server(("127.0.0.1", 0)) as server:
             address = f"127.0.0.1:{server.getsockname()[1]}"
-            serving = coord.serving("orders", address, drain=0.2)
+            serving = coord.serving("orders", address, drain=0.2).open()
             until(lambda: [each.address for each in coord_client.instances("orders")] == [address], "it is registered")
             os.kill(os.getpid(), signal.SIGTERM)
             assert not ended.is_set()

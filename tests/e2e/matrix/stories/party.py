@@ -8,12 +8,12 @@ from tests.e2e.support.actors import Actor
 
 async def join(stage: Stage) -> None:
     """Take part, and leave when told."""
-    me = await stage.do(stage.client.party(stage.name).join({"role": "x"}, ttl=TTL, id="a"))
+    me = await stage.do(stage.client.party(stage.name).join({"role": "x"}, ttl=TTL, id="a").open())
     try:
         stage.say("joined")  # the interrupt may come from here on
         await stage.told()
     finally:
-        await stage.do(me.leave())
+        await stage.do(me.close())
 
 
 async def watch(stage: Stage) -> None:

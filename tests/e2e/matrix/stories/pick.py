@@ -10,7 +10,7 @@ from tests.support.waiting import until
 
 async def serve(stage: Stage) -> None:
     """Register, and take it out when told."""
-    registration = await stage.do(stage.client.register(stage.name, f"here:{os.getpid()}", ttl=TTL))
+    registration = await stage.do(stage.client.register(stage.name, f"here:{os.getpid()}", ttl=TTL).open())
     stage.say("serves")
     await stage.told()
     await stage.do(registration.close())

@@ -8,7 +8,7 @@ from tests.e2e.support.actors import Actor
 
 async def serve(stage: Stage) -> None:
     """Register, and take it out when told."""
-    registration = await stage.do(stage.client.register(stage.name, "10.0.0.1:80", ttl=TTL))
+    registration = await stage.do(stage.client.register(stage.name, "10.0.0.1:80", ttl=TTL).open())
     stage.say("registered")
     await stage.told()
     await stage.do(registration.close())

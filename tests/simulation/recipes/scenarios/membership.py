@@ -140,10 +140,11 @@ class MembershipScenario(KeptScenario):
         for cycle in range(shape.cycles):
             member = new_member(PARTY, {"cycle": str(cycle)}, name)
             membership = AsyncMembership(SimOwner(client), member, self.world.ttl, None)
+            membership._start(scoped=True)
             self._kept[member.key] = (client, membership)
             staying = False
             try:
-                await membership._settled(None)
+                await membership._wait_stored(None)
                 self._is_there(membership)
                 for update in range(shape.updates):
                     await backend.sleep(until=backend.now() + shape.hold)
@@ -154,7 +155,7 @@ class MembershipScenario(KeptScenario):
             finally:
                 if not staying:
                     self._left.add((member.key, str(cycle)))
-                    await membership._withdraw()
+                    await membership._delete()
 
     async def _follow(self, client: SimClient) -> None:
         follower = MembersFollower(client.backend, PARTY, Members())
@@ -194,7 +195,7 @@ class MembershipScenario(KeptScenario):
 
     async def _wait(self, client: SimClient, count: int) -> None:
         found = await AsyncParty(SimOwner(client), PARTY).wait(count, timeout=None)
-        values = {member.key: member.encode() for member in found}
+        values = {member.key: member._encode() for member in found}
         if len(values) < count or values not in [state for _, state in self._past]:
             raise Violation(f"who waited for {count} got {found}, which was never so")
 
@@ -337,7 +338,7 @@ class MembershipScenario(KeptScenario):
 
     def _expected(self) -> State:
         return {
-            key: membership.member.encode()
+            key: membership.member._encode()
             for key, (client, membership) in self._kept.items()
             if not membership._closed and not client.crashed and not client.closing
         }
@@ -369,7 +370,7 @@ def _place(entry: tuple[int, EventKind, bytes]) -> tuple[int, bytes]:
 
 
 def _values(known: Any) -> State:
-    return {key: member.encode() for key, member in known.items()}
+    return {key: member._encode() for key, member in known.items()}
 
 
 def build(seed: int) -> MembershipScenario:

@@ -98,7 +98,7 @@ class ProgressScenario(KeptScenario):
             self._workers.append((client, worker))
             state, staying = PartState.FAILED, False
             try:
-                await worker._settled(None)
+                await worker._wait_stored(None)
                 for report in range(self.shape.reports):
                     worker.report(report + 1, f"turn {turn}")
                     await client.backend.sleep(until=client.backend.now() + self.shape.pause)

@@ -95,8 +95,8 @@ class CountingFollower(InstanceFollower):
 class SimHealthChecker(HealthCheckerBase):
     """Checks that pass, fail or hang at random, and always have the same result in the end."""
 
-    def __init__(self, check: Check, label: str, on_change: Callable[[bool], object]) -> None:
-        super().__init__(check, label, on_change)
+    def __init__(self, check: Check, label: str) -> None:
+        super().__init__(check, label)
         self._choices: Choices = check.call()
         self._ends_well = self._choices.number(2) == 0
         self.results: list[bool] = []  # those that count
@@ -131,7 +131,6 @@ class SimRegistration(AsyncRegistration):
     """A registration in the simulator."""
 
     _checker_type = SimHealthChecker
-    _owns = True  # as in blocking code
 
 
 class RegistryScenario(KeptScenario):
@@ -194,6 +193,7 @@ class RegistryScenario(KeptScenario):
                 check_failures=FAILURES,
                 layout=shape.layout,
             )
+            registration._start(scoped=True)
             self._kept[registration.instance.key] = (client, registration)
             staying = False
             try:
@@ -368,7 +368,7 @@ class RegistryScenario(KeptScenario):
 
     def _expected(self) -> State:
         return {
-            key: registration.instance.encode()
+            key: registration.instance._encode()
             for key, (client, registration) in self._kept.items()
             if not registration._closed and not client.crashed and not client.closing
             if self.shape.layout == "coord" or registration.instance.state == UP
@@ -399,7 +399,7 @@ def _is_leaving(value: bytes) -> bool:
 
 
 def _values(known: Any) -> State:
-    return {key: instance.encode() for key, instance in known.items()}
+    return {key: instance._encode() for key, instance in known.items()}
 
 
 def build(seed: int, **changes: Any) -> RegistryScenario:
