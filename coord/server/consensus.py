@@ -155,6 +155,10 @@ class Consensus(Protocol):
         """Return the context of an encoded configuration change; empty if it has none."""
         ...
 
+    def defer_changes(self, deferred: bool) -> None:
+        """Report whether committed membership changes wait for `apply_change`."""
+        ...
+
     def apply_change(self, data: bytes) -> None:
         """Apply a committed configuration change, before `advance`. Do not call it for a change that was refused."""
         ...

@@ -15,6 +15,7 @@ import pytest
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import Refused
 from coord.server.machine import txn as validate
+from coord.server.runtime.steps import finish
 from tests.conformance.random_requests import METHODS, Requests
 from tests.conformance.wire import Wire
 from tests.conftest import make_server
@@ -32,7 +33,7 @@ def by_machine(machine: Machine, kind: str, request: Any) -> Any:
         case "time_to_live":
             return machine.sm.lease_time_to_live(request)
         case "hash_kv":
-            return machine.sm.hash_kv(request.revision)
+            return finish(machine.sm.hash_kv_steps(request.revision))
         case "put":
             validate.check_put(request)
         case "delete_range":
@@ -40,7 +41,7 @@ def by_machine(machine: Machine, kind: str, request: Any) -> Any:
         case "txn":
             validate.check_txn(request, 128)
             if validate.is_readonly(request):
-                return machine.sm.read_txn(request)
+                return finish(machine.sm.read_txn_steps(request))
         case _:
             pass
     return machine.apply(**{kind: request})
@@ -125,8 +126,7 @@ def compare_histories(machine: Machine, wire: Wire) -> None:
     )
     stream = machine.sm.watch_hub.open(lambda: None)
     stream.create(create)
-    while machine.sm.watch_hub.catch_up():
-        pass
+    finish(machine.sm.watch_hub.catch_up())
     ours: list[Any] = []
     while (response := stream.pop()) is not None:
         ours += rpc_pb2.WatchResponse.FromString(response).events

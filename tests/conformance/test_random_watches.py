@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from coord._wire import rpc_pb2
+from coord.server.runtime.steps import finish
 from tests.conformance.random_requests import Requests
 from tests.conformance.test_random_histories import answer_of_machine, answer_of_server
 from tests.conformance.wire import WatchStream, Wire
@@ -76,8 +77,7 @@ class Streams:
 
     def hear(self) -> tuple[Told, Told]:
         """What both say now: all that the machine has to say, and as much of the server."""
-        while self._hub.catch_up():
-            pass
+        finish(self._hub.catch_up())
         ours: Told = {}
         while (response := self._ours.pop()) is not None:
             note(rpc_pb2.WatchResponse.FromString(response), ours)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -12,9 +11,8 @@ from coord._wire.statuses import Refused, Status
 from coord.server.entry_pb2 import Envelope
 from coord.server.machine import txn as validate
 from coord.server.machine.apply import StateMachine
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import MemoryBackend
-
-T = TypeVar("T")
 
 CLUSTER, MEMBER, TERM = 0xC000000000000001, 0xA, 4
 
@@ -83,18 +81,14 @@ class Machine:
         assert b"".join(finish(self.sm.range_steps(request))) == at_once
         return pb.RangeResponse.FromString(at_once)
 
+    def read_txn(self, request: pb.TxnRequest) -> pb.TxnResponse:
+        return finish(self.sm.read_txn_steps(request))
+
+    def hash_kv(self, revision: int = 0) -> pb.HashKVResponse:
+        return finish(self.sm.hash_kv_steps(revision))
+
     def keys(self, key: bytes = b"\0", range_end: bytes = b"\0", **options: Any) -> list[bytes]:
         return [kv.key for kv in self.range(key, range_end, **options).kvs]
-
-
-def finish(work: Generator[None, None, T]) -> T:
-    """Run a generator to its end and return its result."""
-    while True:
-        try:
-            next(work)
-        except StopIteration as done:
-            result: T = done.value
-            return result
 
 
 def refusal(status: Status) -> Any:

@@ -72,4 +72,4 @@ def test_corrupt_refuses_only_writes(machine):
         with refusal(CORRUPT):
             request()
     assert machine.keys() == [b"k"]
-    assert machine.sm.read_txn(pb.TxnRequest(success=[op_range(b"k")])).succeeded
+    assert machine.read_txn(pb.TxnRequest(success=[op_range(b"k")])).succeeded

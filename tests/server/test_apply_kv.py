@@ -151,23 +151,23 @@ def test_a_restart_restores_everything(machine):
     assert again.range(b"\0", b"\0", revision=4) == machine.range(b"\0", b"\0", revision=4)
     assert again.sm.lessor.keys_of(7) == [b"k"]
     assert again.sm.alarms.is_set(pb.NOSPACE)
-    assert again.sm.hash_kv() == machine.sm.hash_kv()
+    assert again.hash_kv() == machine.hash_kv()
 
 
 def test_hash_kv_returns_revision_and_compacted_revision(machine):
-    assert machine.sm.hash_kv().hash == 1084519789
-    assert machine.sm.hash_kv().compact_revision == -1
+    assert machine.hash_kv().hash == 1084519789
+    assert machine.hash_kv().compact_revision == -1
     machine.put(b"k")
     machine.put(b"k")
-    assert machine.sm.hash_kv(2).hash_revision == 2
-    assert machine.sm.hash_kv(0) == machine.sm.hash_kv(3)
+    assert machine.hash_kv(2).hash_revision == 2
+    assert machine.hash_kv(0) == machine.hash_kv(3)
     machine.compact(3)
-    assert machine.sm.hash_kv(3).compact_revision == 3
+    assert machine.hash_kv(3).compact_revision == 3
     with refusal(COMPACTED):
-        machine.sm.hash_kv(2)
+        machine.hash_kv(2)
     with refusal(FUTURE_REVISION):
-        machine.sm.hash_kv(4)
-    assert machine.sm.hash_kv(-1).hash == 1084519789
+        machine.hash_kv(4)
+    assert machine.hash_kv(-1).hash == 1084519789
 
 
 def test_member_attributes_are_kept_and_cluster_responses_have_no_revision(machine):

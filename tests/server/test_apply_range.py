@@ -10,7 +10,9 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire.mvcc_pb2 import KeyValue
 from coord._wire.statuses import Refused
 from coord.server.machine import ranges
-from tests.server.machine import Machine, finish
+from coord.server.runtime.steps import finish
+from tests.server.machine import Machine
+from tests.server.mvcc.reference import read
 
 Range = pb.RangeRequest
 
@@ -172,9 +174,7 @@ def test_random_ranges_agree_with_a_simple_implementation(seed, monkeypatch):
         )
         if rng.random() < 0.3:
             request.min_mod_revision, request.max_create_revision = rng.randint(0, 40), rng.randint(0, 90)
-        everything = machine.sm.store.get_many_at(
-            machine.sm.store.index.select_with_deleted(b"", None), revision or machine.sm.revision
-        )
+        everything = read(machine.sm.store, b"", None, revision or machine.sm.revision)
         kvs = [KeyValue.FromString(one) for one in everything]
         kvs = [kv for kv in kvs if start <= kv.key and (end == b"\0" or kv.key < end)]
         request.revision = revision
@@ -203,7 +203,6 @@ def big():
 def test_writes_between_the_slices_are_not_visible(big, order):
     request = pb.RangeRequest(key=b"\0", range_end=b"\0", sort_order=order)
     before = pb.RangeResponse.FromString(big.sm.range(request))
-    assert big.sm.range_is_large(request)
     work = big.sm.range_steps(request)
     for number in (3400, 10, 2000):
         next(work)
@@ -241,7 +240,7 @@ def test_a_transaction_of_large_reads_sees_one_revision(big):
         pb.RangeRequest(key=start, range_end=end, limit=1500, sort_order=Range.DESCEND, sort_target=Range.MOD),
         pb.RangeRequest(key=start, range_end=end, revision=now - 1, count_only=True),
     )
-    before = big.sm.read_txn(request)
+    before = big.read_txn(request)
     work = big.sm.read_txn_steps(request)
     for number, compacted in ((3400, now), (10, now + 3), (2000, now + 6)):
         next(work)
@@ -260,7 +259,9 @@ def test_a_transaction_of_large_reads_sees_one_revision(big):
 def test_a_range_stream_reads_one_revision_until_that_is_compacted(big):
     request = Range(key=b"0", range_end=b"9")
     before = pb.RangeResponse.FromString(big.sm.range(request))
-    fast, slow = (ranges.stream_parts(big.sm.store, request, big.sm.header_field) for _ in range(2))
+    fast, slow = (
+        (part for _, part in ranges.stream_parts(big.sm.store, request, big.sm.header_field)) for _ in range(2)
+    )
     first, _ = next(fast), next(slow)
     big.delete(b"0002", b"\0")
     assert pb.RangeResponse.FromString(b"".join((first, *fast))) == before
@@ -268,13 +269,6 @@ def test_a_range_stream_reads_one_revision_until_that_is_compacted(big):
     assert not big.sm.store.is_pinned_below(big.sm.revision)
     with pytest.raises(Refused, match="compacted"):
         next(slow)
-
-
-def test_read_txn_is_large(big):
-    small = pb.RangeRequest(key=b"0000", range_end=b"0010")
-    assert not big.sm.read_txn_is_large(reading(pb.RangeRequest(key=b"0000"), small))
-    assert big.sm.read_txn_is_large(reading(*[small] * 20))
-    assert big.sm.read_txn_is_large(reading(pb.RangeRequest(key=b"0", range_end=b"9")))
 
 
 def test_a_cancelled_read_does_not_block_compaction(big):
@@ -286,24 +280,6 @@ def test_a_cancelled_read_does_not_block_compaction(big):
     for _ in big.sm.compaction_steps():
         pass
     assert not big.sm.compaction_pending
-
-
-@pytest.mark.parametrize(
-    ("options", "large"),
-    [
-        ({}, True),
-        ({"limit": 10}, False),
-        ({"limit": 2000}, True),
-        ({"count_only": True}, False),
-        ({"count_only": True, "revision": 2}, True),
-        ({"limit": 10, "sort_order": Range.DESCEND}, True),
-        ({"limit": 10, "min_mod_revision": 1}, True),
-    ],
-)
-def test_range_is_large(big, options, large):
-    assert big.sm.range_is_large(pb.RangeRequest(key=b"0", range_end=b"9", **options)) == large
-    assert not big.sm.range_is_large(pb.RangeRequest(key=b"0000", **options))
-    assert not big.sm.range_is_large(pb.RangeRequest(key=b"0000", range_end=b"0010", **options))
 
 
 def test_a_sorted_read_of_the_current_revision_skips_deleted_keys(machine, monkeypatch):

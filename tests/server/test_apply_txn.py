@@ -20,7 +20,7 @@ def machine():
 
 
 def holds(machine: Machine, **fields) -> bool:
-    return bool(machine.sm.read_txn(pb.TxnRequest(compare=[Compare(**fields)])).succeeded)
+    return bool(machine.read_txn(pb.TxnRequest(compare=[Compare(**fields)])).succeeded)
 
 
 def test_an_empty_transaction_succeeds_and_creates_no_revision(machine):
@@ -217,7 +217,7 @@ def test_previous_values_include_earlier_operations(machine):
 
 def test_a_read_only_transaction_needs_no_log_entry(machine):
     machine.put(b"k", b"v")
-    response = machine.sm.read_txn(pb.TxnRequest(success=[op_range(b"k")]))
+    response = machine.read_txn(pb.TxnRequest(success=[op_range(b"k")]))
     assert response.succeeded
     assert response.responses[0].response_range.kvs[0].value == b"v"
     assert response.header.revision == 2

@@ -115,7 +115,7 @@ def test_a_restart_without_a_stop_replays_the_log(tmp_path: Path) -> None:
         shutil.copytree(tmp_path / "data", tmp_path / "crashed" / "data")
         copied = await started(config(tmp_path / "crashed"))
         assert [value(copied, b"k%d" % n) for n in range(20)] == [b"v%d" % n for n in range(20)]
-        assert copied.state.hash_kv().hash == member.state.hash_kv().hash
+        assert finish(copied.state.hash_kv_steps(0)).hash == finish(member.state.hash_kv_steps(0)).hash
         await copied.stop()
         await member.stop()
 
@@ -190,7 +190,7 @@ def test_half_of_an_entry_never_reaches_the_database(tmp_path: Path) -> None:
         member = await started(config(tmp_path))
         for text in (b"x", b"y"):
             await put(member, b"k", text)
-        with member.state.store.pinned(1):  # the compaction waits for a read, slice after slice
+        with member.state.store.pinned():  # the compaction waits for a read, slice after slice
             await member.replica.propose(compaction=CompactionRequest(revision=member.state.revision))
             await break_between_two_writes(member)
         await member.stop()

@@ -14,6 +14,7 @@ from coord.server.consensus import NORMAL, Consensus, Entry
 from coord.server.entry_pb2 import Envelope
 from coord.server.member import commands
 from coord.server.member.replica import EntryApplier
+from coord.server.runtime.steps import finish
 from tests.server.machine import TERM, Machine, exists, op_delete, op_put, op_range, op_txn
 from tests.server.test_replica import IDENTITY, Bench, run, turn
 
@@ -33,7 +34,8 @@ class Member:
         self._applier = EntryApplier(self.machine.sm, cast(Consensus, None), pending_ids)
 
     def do(self, user: str = "", **body: Any) -> tuple[Any, Status | None]:
-        _, result, failure = self._applier.apply(Entry(TERM, 9, NORMAL, commands.encode(REQUEST, 1, body, user)))
+        outcome = self._applier.begin(Entry(TERM, 9, NORMAL, commands.encode(REQUEST, 1, body, user)))
+        _, result, failure = outcome if isinstance(outcome, tuple) else finish(outcome)
         self.machine.check()
         return result, None if failure is None else failure.status
 
@@ -107,7 +109,7 @@ def test_a_replica_reads_only_for_its_own_pending_requests(monkeypatch: pytest.M
             read.append(answered)
 
         bench = Bench(unapplied=[command(7, IDENTITY.member_id), command(8, IDENTITY.member_id + 1)])
-        monkeypatch.setattr(bench.machine, "apply", apply)
+        monkeypatch.setattr(bench.machine, "begin", apply)
         replica = await bench.start()
         assert read == [False, False], "after a restart, no request waits for the recovered entries"
         pending = replica.propose(put=pb.PutRequest(key=b"k", prev_kv=True))

@@ -20,7 +20,6 @@ from coord.server.api.lease import LeaseApi
 from coord.server.api.maintenance import MaintenanceApi
 from coord.server.api.watch import WatchApi
 from coord.server.invariant import InvariantBroken
-from coord.server.machine.txn import LONG_DELETION
 from coord.server.member.boot import open_member
 from coord.server.member.member import Member
 from coord.server.member.pending import Pending
@@ -206,31 +205,6 @@ def test_a_large_range_is_read_in_slices_with_others_between() -> None:
         response = pb.RangeResponse.FromString(b"".join(await answer))
         assert (response.count, len(response.kvs)) == (30_000, 30_000)
         assert response.header.revision == written.header.revision - 1, "the read does not see what came after it"
-
-    run(scenario)
-
-
-def test_a_range_of_few_large_values_is_read_in_slices_as_well() -> None:
-    async def scenario(bench: Bench) -> None:
-        for number in range(40):
-            await bench.put(b"k%06d" % number, b"v" * 500_000)
-        fetched: list[int] = []
-        fetch_many = bench.state.store.fetch_many
-
-        def counted(rev_keys: list[bytes]) -> list[bytes]:
-            fetched.append(len(rev_keys))
-            return fetch_many(rev_keys)
-
-        bench.state.store.fetch_many = counted  # type: ignore[method-assign]  # to count
-        row = bench.table.rows[methods.KV_RANGE.path]
-        for order in (pb.RangeRequest.KEY, pb.RangeRequest.MOD):
-            request = pb.RangeRequest(key=b"k", range_end=b"l", sort_target=order)
-            answer = bench.table.unary(row)(FakeCall(), request.SerializeToString())
-            assert isinstance(answer, Pending)
-            assert len(pb.RangeResponse.FromString(b"".join(await answer)).kvs) == 40
-        assert fetched == [4] * 20
-        few = pb.RangeRequest(key=b"k", range_end=b"l", limit=4)
-        assert isinstance(bench.table.unary(row)(FakeCall(), few.SerializeToString()), bytes)
 
     run(scenario)
 
@@ -465,11 +439,13 @@ def test_a_transaction_that_reads_much_leaves_the_loop_to_others() -> None:
 
 def test_a_snapshot_contains_the_whole_of_a_long_deletion() -> None:
     async def scenario(bench: Bench) -> None:
-        for number in range(LONG_DELETION):
+        for number in range(2000):
             bench.replica.propose(put=pb.PutRequest(key=b"%04d" % number))
-        await bench.call(methods.KV_DELETE_RANGE, pb.DeleteRangeRequest(key=b"0", range_end=b"\0"))
+        bench.replica.propose(delete_range=pb.DeleteRangeRequest(key=b"0", range_end=b"\0"))
+        while not bench.state.store.changed:  # noqa: ASYNC110 - nothing announces the first step
+            await asyncio.sleep(0)
         async with bench.member.open_state() as state:
-            assert len(list(state.scan(Bucket.KEY))) == 2 * LONG_DELETION
+            assert len(list(state.scan(Bucket.KEY))) == 4000
 
     run(scenario)
 

@@ -18,8 +18,8 @@ from coord._wire.statuses import (
     Refused,
     Status,
 )
-from coord.server.consensus import NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
-from coord.server.entry_pb2 import Envelope
+from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
+from coord.server.entry_pb2 import Envelope, MembershipChange
 from coord.server.invariant import InvariantBroken
 from coord.server.machine.apply import StateMachine
 from coord.server.member import commands
@@ -29,6 +29,7 @@ from coord.server.member.pending import Pending
 from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import make_raft_driver
 from coord.server.member.replica import Replica
+from coord.server.runtime.steps import STEP, Steps
 from coord.server.storage.wal import Metadata, Recovered
 
 IDENTITY = Identity(0x11, 0x22)
@@ -37,26 +38,21 @@ IDENTITY = Identity(0x11, 0x22)
 class Recorder:
     """A state machine that records keys. It refuses a put of b"refuse" and raises an error for b"break".
 
-    After a put of b"long" there are 5 steps of a long deletion to do.
+    A put of b"long" takes 5 steps.
     """
 
     def __init__(self) -> None:
         self.seen: list[bytes] = []
-        self.store = self
-        self.steps = 0
 
-    @property
-    def deleting(self) -> bool:
-        return self.steps > 0
+    def _long(self) -> Steps[bytes]:
+        yield from [STEP] * 5
+        return b"did long"
 
-    def continue_deletion(self) -> None:
-        self.steps -= 1
-
-    def apply(self, envelope: Envelope, *, answered: bool) -> Any:
+    def begin(self, envelope: Envelope, *, answered: bool) -> Any:
         key = envelope.put.key
         self.seen.append(key)
         if key == b"long":
-            self.steps = 5
+            return self._long()
         if key == b"refuse":
             raise Refused(KEY_NOT_FOUND)
         if key == b"break":
@@ -98,7 +94,7 @@ class HeldJournal:
 class Bench:
     """A replica of a single-member cluster, on a `HeldJournal`."""
 
-    def __init__(self, limits: Limits | None = None, unapplied: Iterable[bytes] = ()) -> None:
+    def __init__(self, limits: Limits | None = None, unapplied: Iterable[bytes] = (), budget: int = STEP) -> None:
         self.machine = Recorder()
         self.journal = HeldJournal()
         self.fatal: list[BaseException] = []
@@ -121,6 +117,7 @@ class Bench:
             metrics=Metrics(),
             on_fatal=self.fatal.append,
         )
+        self.replica.scheduler.budget = budget
 
     async def start(self) -> Replica:
         self.consensus.campaign()
@@ -129,6 +126,7 @@ class Bench:
             await turn()
             self.journal.sync()
         await starting
+        await turn()
         return self.replica
 
 
@@ -174,7 +172,7 @@ def test_recovery_applies_the_rest_of_the_log_first() -> None:
 def test_a_start_waits_until_the_whole_log_is_applied() -> None:
     async def check() -> None:
         rest = [commands.encode(n, 7, {"put": put(b"k%d" % n)}) for n in range(1, 21)]
-        bench = Bench(Limits(apply_slice=0.0), unapplied=rest)
+        bench = Bench(unapplied=rest, budget=1)
         await bench.start()
         assert bench.machine.seen == [b"k%d" % n for n in range(1, 21)]
         assert len(bench.sealed) > 1, "one slice was enough, so this test proves nothing"
@@ -211,20 +209,38 @@ def test_all_proposals_of_one_loop_turn_share_one_write() -> None:
     run(check)
 
 
-def test_others_are_answered_during_a_long_deletion_but_nothing_is_sealed() -> None:
+def test_a_long_entry_is_neither_sealed_nor_counted_as_applied_before_its_end() -> None:
     async def check() -> None:
         bench = Bench()
         replica = await bench.start()
-        answers = [replica.propose(put=put(key)) for key in (b"long", b"a")]
+        answers = [replica.propose(put=put(key)) for key in (b"a", b"long", b"long")]
         await turn()
-        sealed = list(bench.sealed)
         bench.journal.sync()
-        assert [answer.result() for answer in answers] == [b"did long", b"did a"]
-        assert bench.machine.deleting
-        assert bench.sealed == sealed, "a flush would include half of the deletion"
-        while bench.machine.deleting:
-            await turn()
-        assert bench.sealed[-1] == replica.applied
+        assert [answer.done for answer in answers] == [True, False, False]
+        replica.seal()
+        assert (replica.applied, bench.sealed) == (3, [2])
+        assert await answers[2] == b"did long"
+        assert bench.sealed == [2, 4, 5]
+
+    run(check)
+
+
+def test_a_membership_change_waits_its_turn_and_no_other_is_accepted_meanwhile() -> None:
+    def add_learner(member: int) -> MembershipChange:
+        return MembershipChange(kind=MembershipChange.ADD, member={"ID": member, "isLearner": True})
+
+    async def check() -> None:
+        bench = Bench()
+        replica = await bench.start()
+        replica.propose(put=put(b"long"))
+        changed = replica.propose_change(add_learner(7))
+        await turn()
+        bench.journal.sync()
+        assert not changed.done
+        assert not bench.consensus.propose(bench.consensus.encode_change("add learner", 8, b""), CONF_CHANGE)
+        await changed
+        assert bench.consensus.status().conf.learners == (7,)
+        assert bench.consensus.propose(bench.consensus.encode_change("add learner", 8, b""), CONF_CHANGE)
 
     run(check)
 
@@ -304,7 +320,6 @@ def test_background_work_and_reads_stop_after_an_error_in_the_state_machine() ->
         await turn()
         bench.journal.sync()
         assert stopped == [0], "background work is stopped before anything else"
-        assert replica.applied == replica.commit
         with pytest.raises(Refused):
             replica.read_barrier()
 
@@ -376,7 +391,7 @@ def test_requests_are_refused_while_flushes_lag_behind() -> None:
 
 def test_unapplied_entries_are_limited_with_a_higher_limit_for_revocations() -> None:
     async def check() -> None:
-        bench = Bench(Limits(unapplied=10, apply_slice=0.0))
+        bench = Bench(Limits(unapplied=10), budget=1)
         replica = await bench.start()
         for n in range(15):
             replica.propose(put=put(b"%d" % n))
@@ -393,7 +408,7 @@ def test_unapplied_entries_are_limited_with_a_higher_limit_for_revocations() -> 
 
 def test_a_long_batch_is_applied_in_slices() -> None:
     async def check() -> None:
-        bench = Bench(Limits(apply_slice=0.0))
+        bench = Bench(budget=1)
         replica = await bench.start()
         answers = [replica.propose(put=put(b"%d" % n)) for n in range(4)]
         await turn()
@@ -490,25 +505,8 @@ def test_entries_of_other_members_do_not_answer_local_requests() -> None:
         replica = await bench.start()
         mine = replica.propose(put=put(b"a"))
         foreign = Envelope(version=1, member_id=99, request_id=next(iter(replica._pending)), put=put(b"x"))
-        replica._apply(Entry(2, 2, 0, foreign.SerializeToString()))
-        replica._deliver_results()
+        replica._committed.append(Entry(2, 2, 0, foreign.SerializeToString()))
+        replica._apply_slice()
         assert not mine.done
 
     run(check)
-
-
-def test_slices_end_in_time_on_uvloop() -> None:
-    """The clock of uvloop does not advance during a callback."""
-    uvloop = pytest.importorskip("uvloop")
-
-    async def check() -> None:
-        bench = Bench(Limits(apply_slice=0.0))
-        replica = await bench.start()
-        answers = [replica.propose(put=put(b"%d" % n)) for n in range(4)]
-        await turn()
-        bench.journal.sync()
-        assert [answer.done for answer in answers] == [True, False, False, False]
-        await answers[-1]
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(asyncio.wait_for(check(), 20))

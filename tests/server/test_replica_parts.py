@@ -16,6 +16,7 @@ from coord.server.member.housekeeping import MAX_REVOCATIONS, TICK_SECONDS, Comp
 from coord.server.member.metrics import Metrics
 from coord.server.member.pending import Pending
 from coord.server.member.proposals import NoSpaceAlarm, Quota, cost, max_cost
+from coord.server.runtime.scheduler import Scheduler
 from coord.server.runtime.steps import finish
 from coord.server.storage.backend import MemoryBackend
 
@@ -233,62 +234,26 @@ def test_an_alarm_whose_proposal_was_refused_is_proposed_again() -> None:
     assert len(log.bodies) == 1
 
 
-def test_a_compaction_that_waits_for_a_read_does_not_block_the_loop() -> None:
+def test_a_compaction_waits_for_a_read_and_a_stop_fails_requests_that_wait_for_it() -> None:
     async def check() -> None:
         machine = StateMachine(MemoryBackend(), cluster_id=1, member_id=1, term=lambda: 1, now=lambda: 0.0)
         for _ in range(3):
             machine.store.put(b"k", b"v", 0)
             machine.store.commit()
+        scheduler, fatal = Scheduler(asyncio.get_running_loop()), list[BaseException]()
+        runner = CompactionRunner(scheduler, machine, lambda: None, fatal.append)
+        with machine.store.pinned():
+            machine.store.schedule_compaction(3)
+            finished = runner.finished(3)
+            await asyncio.sleep(0)
+            assert machine.compaction_pending
+        await finished
         machine.store.schedule_compaction(4)
-        seals: list[int] = []
-        fatal: list[BaseException] = []
-        three = asyncio.Event()
-
-        def seal() -> None:
-            seals.append(1)
-            if len(seals) == 3:
-                three.set()
-
-        runner = CompactionRunner(asyncio.get_running_loop(), machine, seal, fatal.append)
-        checks = 0
-        pinned = machine.store.is_pinned_below
-
-        def count_check(revision: int) -> bool:
-            nonlocal checks
-            checks += 1
-            return pinned(revision)
-
-        machine.store.is_pinned_below = count_check  # type: ignore[method-assign]  # to count
-        with machine.store.pinned(2):
-            runner.check()
-            await three.wait()
-            assert checks <= len(seals) + 1
-        await runner.finished(4)
-        assert fatal == []
-        assert not machine.compaction_pending
-
-    run(check)
-
-
-def test_a_stop_fails_requests_that_wait_for_a_compaction() -> None:
-    """Otherwise they would wait until the connection is closed, and fail with CANCELLED."""
-
-    async def check() -> None:
-        machine = StateMachine(MemoryBackend(), cluster_id=1, member_id=1, term=lambda: 1, now=lambda: 0.0)
-        machine.store.put(b"k", b"v", 0)
-        machine.store.commit()
-        machine.store.schedule_compaction(2)
-        fatal: list[BaseException] = []
-        runner = CompactionRunner(asyncio.get_running_loop(), machine, lambda: None, fatal.append)
-        before = runner.finished(2)
-        runner.stop()
-        after = runner.finished(2)
-        runner.check()
-        for pending in (before, after):
-            with pytest.raises(Refused) as refused:
+        before = runner.finished(4)
+        scheduler.stop()
+        for pending in (before, runner.finished(4)):
+            with pytest.raises(Refused, check=lambda refused: refused.status == STOPPED):
                 await pending
-            assert refused.value.status == STOPPED
-        assert machine.compaction_pending
-        assert fatal == []
+        assert (machine.scrubbed_revision, fatal) == (3, [])
 
     run(check)

@@ -6,7 +6,7 @@ Source: etcd server/etcdserver/api/v3rpc/key.go, server/etcdserver/v3_server.go.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 from coord._wire import methods, rpc_pb2
@@ -14,11 +14,12 @@ from coord._wire.statuses import NO_SPACE, Refused
 from coord.server.api.auth import when_permitted
 from coord.server.machine import txn as validate
 from coord.server.machine.auth import Caller
-from coord.server.machine.ranges import check_streamable, stream_parts
+from coord.server.machine.ranges import Parts, check_streamable, is_large, stream_parts
 from coord.server.member.pending import Chained, Pending
 from coord.server.member.replica import Replica
 from coord.server.mvcc.store import varint
-from coord.server.runtime.steps import STEP, WAIT, Steps
+from coord.server.runtime.scheduler import Job
+from coord.server.runtime.steps import UNIT_BYTES, WAIT, Steps
 from coord.server.transport.grpc_server import after, is_congested, per_connection
 from coord.server.transport.handler_table import Context, Row, Rule, Stream
 
@@ -28,6 +29,14 @@ T = TypeVar("T")
 def _range_stream_slots() -> asyncio.Semaphore:
     """Limit the range streams that one connection runs at a time. Each holds a part until the client reads it."""
     return asyncio.Semaphore(32)
+
+
+def _lanes() -> tuple[object, object]:
+    """The scheduler's lanes for the small and the large reads of one connection.
+
+    Reads run one after the other, or a few kilobytes of requests could put hundreds of copies of the store into memory.
+    """
+    return object(), object()
 
 
 class KvApi:
@@ -66,12 +75,16 @@ class KvApi:
     def _read(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Any:
         if self._auth.enabled:
             self._auth.check_keys(ctx.identity, request.key, request.range_end)
-        # Thousands of reads may pass one barrier together, so even small ones must wait for a congested client.
-        if self._state.range_is_large(request) or is_congested(ctx.call):
-            return self._scheduler.start(
-                _paced(ctx, self._state.range_steps(request)), per_connection(ctx.call, object)
-            )
-        return self._state.range(request)
+        if request.range_end or self._scheduler.exhausted or is_congested(ctx.call):
+            found = self._run(ctx, self._state.range_steps(request), large=is_large(self._state.store, request))
+            return b"".join(found) if isinstance(found, list) else found
+        response = self._state.range(request)
+        if len(response) > UNIT_BYTES:
+            self._scheduler.charge(len(response) // UNIT_BYTES)
+        return response
+
+    def _run(self, ctx: Context, read: Steps[T], *, large: bool) -> T | Job[T]:
+        return self._scheduler.run(_paced(ctx, read), per_connection(ctx.call, _lanes)[large])
 
     async def range_stream(self, ctx: Context, stream: Stream) -> None:
         """Read keys, and send the response in parts of which each is small. The last one has the header and the count.
@@ -89,7 +102,7 @@ class KvApi:
             if self._auth.enabled:
                 self._auth.check_keys(ctx.identity, request.key, request.range_end)
             parts = stream_parts(self._state.store, request, self._state.header_field)
-            lane = per_connection(ctx.call, object)
+            lane = per_connection(ctx.call, _lanes)[True]
             while part := await self._scheduler.start(_paced(ctx, _next_part(parts)), lane).wait():
                 await stream.send(b"\n%b%b" % (varint(len(part)), part))
 
@@ -139,11 +152,11 @@ class KvApi:
     def _read_txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
         if self._auth.enabled:
             self._auth.check_txn(ctx.identity, request)
-        if self._state.read_txn_is_large(request) or is_congested(ctx.call):
-            return self._scheduler.start(
-                _paced(ctx, self._state.read_txn_steps(request)), per_connection(ctx.call, object)
-            )
-        return self._state.read_txn(request)
+        reads = [operation.request_range for branch in (request.success, request.failure) for operation in branch]
+        large = any(each.range_end for each in request.compare) or any(
+            is_large(self._state.store, each) for each in reads
+        )
+        return self._run(ctx, self._state.read_txn_steps(request), large=large)
 
     def compact(self, ctx: Context, request: rpc_pb2.CompactionRequest) -> Pending[Any]:
         """Drop old revisions. With `physical`, the response comes when their records are deleted.
@@ -173,16 +186,16 @@ class KvApi:
 
 
 def _paced(ctx: Context, read: Steps[T]) -> Steps[T]:
-    """Begin a read when the client has taken earlier responses. Otherwise small requests could fill the memory."""
+    """Begin a read when the client has taken earlier responses: thousands of reads may pass one barrier together."""
     while is_congested(ctx.call):
         yield WAIT
     return (yield from read)
 
 
-def _next_part(parts: Iterator[bytes]) -> Steps[bytes]:
+def _next_part(parts: Parts) -> Steps[bytes]:
     """Steps that return the next part that is not empty, or b"" at the end."""
-    for part in parts:
+    for units, part in parts:
         if part:
             return part
-        yield STEP
+        yield units
     return b""

@@ -10,29 +10,26 @@ Source: etcd server/etcdserver/apply/apply.go.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
+from types import GeneratorType
 from typing import Any, Final
 
-from coord._wire import mvcc_pb2
 from coord._wire import rpc_pb2 as pb
 from coord._wire.rpc_pb2 import HashKVResponse
-from coord._wire.statuses import COMPACTED, CORRUPT, FUTURE_REVISION, LEASE_NOT_FOUND, NO_SPACE, Refused, Status
+from coord._wire.statuses import COMPACTED, CORRUPT, FUTURE_REVISION, NO_SPACE, Refused, Status
 from coord.server.entry_pb2 import Envelope, Login
 from coord.server.invariant import invariant
 from coord.server.machine import ranges
 from coord.server.machine.auth import AuthStore, Logins
 from coord.server.machine.lessor import Lessor
 from coord.server.machine.members import Members
-from coord.server.machine.txn import RESPONSE_TOO_LARGE, Transactions, Writer, txn_cost
+from coord.server.machine.txn import RESPONSE_TOO_LARGE, Transaction, Writer, txn_cost
 from coord.server.mvcc.store import Store, compact_steps, hash_steps, is_compaction_pending, varint
 from coord.server.mvcc.watchers import WatchHub
-from coord.server.runtime.steps import STEP
+from coord.server.runtime.steps import Steps, finish
 from coord.server.storage.backend import Backend, Bucket
 from coord.server.v2.store import V2Store, v2_cost
-
-_MAX_RANGES_AT_ONCE: Final = 4
-"""Ranges that a read-only transaction may read without yielding. Each of them is small; see `ranges.is_large`."""
 
 Response = Any  # one of the response messages of rpc.proto
 Handler = Callable[[Any], Response]
@@ -41,8 +38,8 @@ Handler = Callable[[Any], Response]
 class StateMachine:
     """The replicated state: keys, leases, alarms, members and users. It also feeds the watchers.
 
-    Methods that end in `_steps` are generators for work that may take long. They yield every few milliseconds, so that
-    the event loop can do other work in between.
+    Methods that end in `_steps` are for work that may take long; see `coord.server.runtime.steps`. Reads may run
+    between the steps of a command. They see the keys as they were before it, or with all of its changes.
     """
 
     def __init__(
@@ -72,7 +69,6 @@ class StateMachine:
         self._header = b""
         self.watch_hub = WatchHub(self.store, self.encode_header, max_response_bytes=max_request_bytes + 512 * 1024)
         self.writer = Writer(self.store, self.lessor)
-        self._transactions = Transactions(self.store, self.lessor, self.writer)
         self._handlers: dict[str, Handler] = {
             "put": self._put,
             "delete_range": self._delete_range,
@@ -85,15 +81,26 @@ class StateMachine:
             "member_attributes": self._member_attributes,
             "membership_change": self._membership_change,
             "login": self._login,
-            "v2": self.v2.apply,
+            "v2": self.v2.apply_steps,
         }
         for kind, (change, response) in self.auth.commands.items():
             self._handlers[kind] = partial(self._change_auth, change, response)
 
     # --- commands
 
-    def apply(self, envelope: Envelope, *, answered: bool = True) -> Response:
-        """Apply one command and return its response. If nobody waits for the response, `answered` is False.
+    def apply(self, envelope: Envelope) -> Response:
+        """Apply one command without a break.
+
+        Raises:
+            Refused: See `begin`.
+        """
+        response = self.begin(envelope)
+        return finish(response) if isinstance(response, GeneratorType) else response
+
+    def begin(self, envelope: Envelope, *, answered: bool = True) -> Response | Steps[Response]:
+        """Apply one command and return its response, or steps that must end before the next command begins.
+
+        If no request waits for the response, `answered` is False.
 
         Raises:
             Refused: If the command is refused. Every member refuses it and nothing has changed. The exception is
@@ -108,13 +115,9 @@ class StateMachine:
         if not answered:
             # Only now: every member must have checked the permission to read the same keys.
             drop_reads(envelope)
-        try:
-            return handler(getattr(envelope, kind, kind))
-        except Refused:
-            invariant(not self.store.changed, "a command was refused after it had written", kind=kind)
-            raise
+        return handler(getattr(envelope, kind, kind))
 
-    def _put(self, request: pb.PutRequest) -> pb.PutResponse:
+    def _put(self, request: pb.PutRequest) -> pb.PutResponse | Steps[pb.PutResponse]:
         writer = self.writer
         writer.check_lease(request)
         writer.check_existing(request)
@@ -123,29 +126,31 @@ class StateMachine:
         response = pb.PutResponse.FromString(self.header_field())
         if previous is not None:
             response.prev_kv.MergeFromString(previous)
+        return self._publish_steps(response) if self.watch_hub.unpublished else response
+
+    def _publish_steps(self, response: Response) -> Steps[Response]:
+        yield from self.watch_hub.publish()
         return response
 
-    def _delete_range(self, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
-        deleted = self.writer.delete_long(request)
-        previous: list[bytes] = []
-        if not deleted:
-            deleted, previous = self.writer.delete_range(request)
-            self.store.commit()
-        response = pb.DeleteRangeResponse.FromString(self.header_field())
-        response.deleted = deleted
-        response.prev_kvs.extend(mvcc_pb2.KeyValue.FromString(record) for record in previous)
-        return response
+    def _delete_range(self, request: pb.DeleteRangeRequest) -> Steps[Response]:
+        return self._commit_steps(Transaction(self.store, self.writer).delete(request, pb.DeleteRangeResponse()))
 
-    def _txn(self, request: pb.TxnRequest) -> pb.TxnResponse:
-        response = self._transactions.run(request)
+    def _txn(self, request: pb.TxnRequest) -> Steps[Response]:
+        return self._commit_steps(Transaction(self.store, self.writer).run(request))
+
+    def _lease_revoke(self, request: pb.LeaseRevokeRequest) -> Steps[Response]:
+        return self._commit_steps(self.writer.revoke(request.ID))
+
+    def _commit_steps(self, writes: Steps[Response]) -> Steps[Response]:
+        try:
+            response = yield from writes
+        except Refused:
+            invariant(not self.store.changed, "a command was refused after it had written")
+            raise
         self.store.commit()
-        return self._with_header(response)
-
-    def _with_header(self, response: pb.TxnResponse | None) -> pb.TxnResponse:
-        if response is None:
-            raise Refused(RESPONSE_TOO_LARGE)
-        response.MergeFromString(self.header_field())
-        return response
+        if self.watch_hub.unpublished:
+            yield from self.watch_hub.publish()
+        return _with_header(response, self.header_field())
 
     def _compaction(self, request: pb.CompactionRequest) -> pb.CompactionResponse:
         self.store.schedule_compaction(request.revision)
@@ -157,14 +162,6 @@ class StateMachine:
         response.ID = request.ID
         response.TTL = ttl
         return response
-
-    def _lease_revoke(self, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
-        if request.ID not in self.lessor:
-            raise Refused(LEASE_NOT_FOUND)
-        self.writer.delete(self.lessor.keys_of(request.ID))
-        self.lessor.forget(request.ID)
-        self.store.commit()
-        return pb.LeaseRevokeResponse.FromString(self.header_field())
 
     def _lease_checkpoint(self, request: pb.LeaseCheckpointRequest) -> pb.LeaseCheckpointResponse:
         for checkpoint in request.checkpoints:
@@ -197,58 +194,43 @@ class StateMachine:
     # --- reads
 
     def range(self, request: pb.RangeRequest) -> bytes:
-        """Return the encoded RangeResponse. If `range_is_large`, use `range_steps` instead.
+        """Return the encoded RangeResponse without a break. Meant for single keys; see `range_steps`.
 
         Raises:
             Refused: If the revision is compacted or in the future.
         """
-        if request.revision > 0:
-            self.store.check_readable(request.revision)
-        return ranges.response(self.store, request, self.header_field())
+        if request.revision > 0 or request.range_end or self.store.changed:
+            return b"".join(finish(self.range_steps(request)))
+        return self.header_field() + ranges.single_key(self.store, request)
 
-    def range_is_large(self, request: pb.RangeRequest) -> bool:
-        """Return whether `range` could block the event loop."""
-        return ranges.is_large(self.store, request)
+    def range_steps(self, request: pb.RangeRequest) -> Steps[list[bytes]]:
+        """Read at the revision of the first step, and return the parts of the encoded RangeResponse.
 
-    def range_steps(self, request: pb.RangeRequest) -> ranges.Steps:
-        """Like `range`, but as a generator that returns the response in parts.
-
-        It reads the revision that was current at the first step, and the header contains this revision. Close the
-        generator to cancel the read.
+        The parts of a large response are never joined: copying 300 MB would block the server for half a second.
 
         Raises:
             Refused: If the revision is compacted or in the future.
         """
+        store, parts = self.store, [self.header_field()]
         if request.revision > 0:
-            self.store.check_readable(request.revision)
-        parts = yield from ranges.response_steps(self.store, request, self.header_field())
+            store.check_readable(request.revision)
+        with store.pinned():
+            for units, part in ranges.read(store, request, store.revision):
+                if part:
+                    parts.append(part)
+                yield units
         return parts
 
-    def read_txn(self, request: pb.TxnRequest) -> pb.TxnResponse:
-        """Run a read-only transaction, see `txn.is_readonly`. It needs no log entry.
+    def read_txn_steps(self, request: pb.TxnRequest) -> Steps[pb.TxnResponse]:
+        """Run a read-only transaction at the revision of the first step; see `txn.is_readonly`.
 
         Raises:
             Refused: If a requested revision is compacted or in the future, or the response would be too large.
         """
-        response = self._transactions.run(request)
-        invariant(not self.store.changed, "a read-only transaction has written")
-        return self._with_header(response)
-
-    def read_txn_is_large(self, request: pb.TxnRequest) -> bool:
-        """Return whether `read_txn` could block the event loop, so that `read_txn_steps` should be used."""
-        reads = [operation.request_range for branch in (request.success, request.failure) for operation in branch]
-        with_range = [read for read in reads if read.range_end]
-        return len(with_range) > _MAX_RANGES_AT_ONCE or any(self.range_is_large(read) for read in with_range)
-
-    def read_txn_steps(self, request: pb.TxnRequest) -> Generator[int, None, pb.TxnResponse]:
-        """Like `read_txn`, but as a generator.
-
-        Raises:
-            Refused: If a requested revision is compacted or in the future.
-        """
         header = self.header_field()
-        response = yield from self._transactions.read_steps(request)
-        response.MergeFromString(header)
+        with self.store.pinned():
+            found = yield from Transaction(self.store, self.writer).run(request)
+        response: pb.TxnResponse = _with_header(found, header)
         return response
 
     def lease_time_to_live(self, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
@@ -261,7 +243,7 @@ class StateMachine:
         response.TTL = int(self.lessor.remaining(request.ID, self._now()))
         response.grantedTTL = self.lessor.granted_ttl(request.ID)
         if request.keys:
-            response.keys.extend(self.lessor.keys_of(request.ID))
+            response.keys.extend(sorted(self.lessor.keys_of(request.ID)))
         return response
 
     def lease_leases(self) -> pb.LeaseLeasesResponse:
@@ -275,14 +257,12 @@ class StateMachine:
         """Renew a lease. The TTL is 0 if it does not exist or has expired. The lessor must be primary."""
         return self.lessor.renew(lease_id, self._now())
 
-    def hash_kv_steps(self, revision: int) -> Generator[int, None, pb.HashKVResponse]:
+    def hash_kv_steps(self, revision: int) -> Steps[pb.HashKVResponse]:
         """Compute the hash of all keys at `revision`, 0 for the current one.
 
         Raises:
             Refused: If the revision is compacted or in the future.
         """
-        while self.store.deleting:  # tombstones are hashed, too
-            yield STEP
         if revision > 0:
             self.store.check_readable(revision)
         at = revision or self.store.revision
@@ -294,20 +274,6 @@ class StateMachine:
         response.compact_revision = compacted
         response.hash_revision = at
         return response
-
-    def hash_kv(self, revision: int = 0) -> pb.HashKVResponse:
-        """Like `hash_kv_steps`, but without yielding.
-
-        Raises:
-            Refused: If the revision is compacted or in the future.
-        """
-        work = self.hash_kv_steps(revision)
-        while True:
-            try:
-                next(work)
-            except StopIteration as done:
-                response: pb.HashKVResponse = done.value
-                return response
 
     @property
     def revision(self) -> int:
@@ -331,13 +297,13 @@ class StateMachine:
         """Whether data of a compacted revision remains to be removed."""
         return is_compaction_pending(self.store)
 
-    def compaction_steps(self) -> Iterator[bool]:
+    def compaction_steps(self) -> Steps[None]:
         """Remove the data of compacted revisions; see `compact_steps`. To be run while `compaction_pending`."""
         return compact_steps(self.store)
 
     # --- restoring
 
-    def restore_steps(self) -> Generator[int, None, None]:
+    def restore_steps(self) -> Steps[None]:
         """Load the state from the backend. Leases do not expire before the lessor is promoted."""
         self.alarms.load()
         self.members.load()
@@ -349,8 +315,7 @@ class StateMachine:
 
     def restore(self) -> None:
         """Like `restore_steps`, but without yielding."""
-        for _ in self.restore_steps():
-            pass
+        finish(self.restore_steps())
 
     # --- response headers
 
@@ -380,6 +345,13 @@ class StateMachine:
             b"\x20" + varint(term) if term else b"",
         )
         return b"\n%b%b" % (varint(len(header)), header)
+
+
+def _with_header(response: Response | None, header: bytes) -> Response:
+    if response is None:
+        raise Refused(RESPONSE_TOO_LARGE)
+    response.MergeFromString(header)
+    return response
 
 
 def _unknown(kind: object) -> Response:

@@ -121,11 +121,6 @@ class Lessor:
         if old is not None:
             self._leases[old].keys.discard(key)
 
-    def detach_all(self, keys: Iterable[bytes]) -> None:
-        """Detach each of `keys` from its lease, if it has one."""
-        for key in self._of_key.keys() & keys:
-            self.detach(key)
-
     def checkpoint(self, lease_id: int, remaining_ttl: int) -> None:
         """Store the remaining TTL that the leader reported, 0 for the full TTL. It is used when leadership changes."""
         lease = self._leases.get(lease_id)
@@ -237,13 +232,9 @@ class Lessor:
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._leases
 
-    def lease_of(self, key: bytes) -> int:
-        """Return the lease that `key` is attached to, 0 for none."""
-        return self._of_key.get(key, 0)
-
     def keys_of(self, lease_id: int) -> list[bytes]:
-        """Return the keys that are attached to a lease, sorted."""
-        return sorted(self._leases[lease_id].keys)
+        """Return the keys that are attached to a lease, in no particular order."""
+        return list(self._leases[lease_id].keys)
 
     def first_key(self, lease_id: int, start: bytes) -> bytes | None:
         """Return the lowest key of a lease from `start` on; None if there is none, or no such lease."""

@@ -1,6 +1,6 @@
 """Transactions and the write operations, and checks of requests that need no store.
 
-A transaction runs in three steps. First all comparisons are evaluated, including those of nested transactions on the
+A transaction runs in three phases. First all comparisons are evaluated, including those of nested transactions on the
 chosen path. Then every operation on this path is checked. Only then are the operations executed, and none of them can
 fail.
 
@@ -10,10 +10,12 @@ Source: etcd server/etcdserver/txn/txn.go.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
-from coord._wire import mvcc_pb2
+from google.protobuf.message import Message
+
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import (
     COMPACTED,
@@ -32,186 +34,169 @@ from coord._wire.statuses import (
 from coord.server.machine import ranges
 from coord.server.machine.lessor import Lessor
 from coord.server.machine.ranges import bounds
-from coord.server.mvcc.store import REVISION_KEY_LEN, Store, record_lease, record_value
-from coord.server.runtime.steps import STEP
+from coord.server.mvcc.store import REVISION_KEY_LEN, Store, record_lease, record_value, varint
+from coord.server.runtime.steps import UNIT_BYTES, Steps, sorted_steps
 
 Compare = pb.Compare
 
 MAX_RESPONSE_BYTES: Final = 128 << 20
-"""Limit for the results of all ranges of one transaction. Each of a hundred ranges can read the whole database. A
-response of this size already blocks the event loop for half a second, and an election starts after one second."""
+"""Limit for the records in a response to a transaction or delete. Each of a hundred ranges can read the whole database.
+A response of this size already blocks the event loop for half a second, and an election starts after one second."""
 
 RESPONSE_TOO_LARGE: Final = Status(UNKNOWN, "the transaction was applied, but its response would be too large")
 """The code is UNKNOWN, because clients take other codes to mean that the transaction was not applied."""
 
 
-class Transactions:
-    """Runs transactions on a store. The caller commits the store afterwards."""
+_COMPARED: Final = {
+    Compare.CREATE: (1, "create_revision"),
+    Compare.MOD: (2, "mod_revision"),
+    Compare.VERSION: (3, "version"),
+    Compare.VALUE: (4, "value"),
+    Compare.LEASE: (5, "lease"),
+}
+"""For each target of a comparison, its position in a `Record` and the field that holds the operand."""
 
-    def __init__(self, store: Store, lessor: Lessor, writer: Writer) -> None:
+_OPERATION_UNITS: Final = 4
+_DELETED_PER_STEP: Final = 64
+
+
+class Transaction:
+    """One transaction, or one delete. The caller commits the store afterwards.
+
+    Nothing else may write between the steps, unless the transaction is read-only and its revisions are pinned.
+    """
+
+    __slots__ = ("_bytes_left", "_compact_revision", "_revision", "_store", "_writer")
+
+    def __init__(self, store: Store, writer: Writer) -> None:
         self._store = store
-        self._lessor = lessor
         self._writer = writer
-        self._bytes_left = 0  # for the reads of the current transaction; negative if its response is too large
+        self._revision = store.revision  # at which it reads
+        self._compact_revision = store.compact_revision
+        self._bytes_left = MAX_RESPONSE_BYTES  # negative if the response is too large
 
-    def run(self, request: pb.TxnRequest) -> pb.TxnResponse | None:
+    def run(self, request: pb.TxnRequest) -> Steps[pb.TxnResponse | None]:
         """Run a transaction. Returns the response without its header, or None if it would be too large.
 
         Raises:
             Refused: If an operation on the chosen path is not possible. Nothing was written.
         """
-        path = self._choose_path(request)
-        self._check(path)
+        path = yield from self._choose_path(request)
+        for operation in _flatten(path) if path.nested else path.operations:
+            self._check(operation)
+            yield 1
         response = pb.TxnResponse()
-        self._bytes_left = MAX_RESPONSE_BYTES
-        self._execute(path, response)
+        yield from self._execute(path, response)
         return response if self._bytes_left >= 0 else None
 
-    def read_steps(self, request: pb.TxnRequest) -> Generator[int, None, pb.TxnResponse]:
-        """Like `run`, for a read-only transaction. Yields between slices; all reads see the state of the first step.
+    def delete(
+        self, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse
+    ) -> Steps[pb.DeleteRangeResponse | None]:
+        """Delete a range. Returns `response` without its header, or None if it would be too large."""
+        store, index = self._store, self._store.index
+        start, end = bounds(request.key, request.range_end)
+        keys = index.select(start, end, _DELETED_PER_STEP) if request.range_end else [start] * (start in index.live)
+        while keys:
+            if request.prev_kv and self._bytes_left >= 0:
+                for units, records in store.fetch_batches([index.live[key][:REVISION_KEY_LEN] for key in keys]):
+                    self._add(response, b"".join([b"\x1a%b%b" % (varint(len(each)), each) for each in records]))
+                    yield units
+            response.deleted += len(keys)
+            yield self._writer.delete(keys)
+            keys = index.select(start, end, _DELETED_PER_STEP) if len(keys) == _DELETED_PER_STEP else []
+        return response if self._bytes_left >= 0 else None
 
-        Raises:
-            Refused: See `run`.
-        """
-        path = self._choose_path(request)
-        self._check(path)
-        now = self._store.revision
-        reads = [operation.request_range for operation in path.operations]
-        response = pb.TxnResponse(succeeded=path.succeeded)
-        with self._store.pinned(min((read.revision for read in reads if read.revision > 0), default=now)):
-            for read in reads:
-                answer = response.responses.add().response_range
-                pinned = pb.RangeRequest()
-                pinned.CopyFrom(read)
-                pinned.revision = read.revision if read.revision > 0 else now
-                found = yield from ranges.response_steps(self._store, pinned, b"")
-                answer.MergeFromString(b"".join(found))
-                answer.header.revision = now
-                yield STEP
-        return response
+    # --- phase 1: comparisons
 
-    # --- step 1: comparisons
+    def _choose_path(self, request: pb.TxnRequest) -> Steps[_Path]:
+        succeeded = True
+        for compare in request.compare:
+            succeeded = succeeded and (yield from self._holds(compare))
+        path = _Path(succeeded, request.success if succeeded else request.failure, [])
+        for operation in path.operations:
+            if operation.HasField("request_txn"):
+                path.nested.append((yield from self._choose_path(operation.request_txn)))
+                yield 1
+        return path
 
-    def _choose_path(self, request: pb.TxnRequest) -> _Path:
-        succeeded = all(self._holds(compare) for compare in request.compare)
-        operations = request.success if succeeded else request.failure
-        nested = [
-            self._choose_path(operation.request_txn)
-            for operation in operations
-            if operation.WhichOneof("request") == "request_txn"
-        ]
-        return _Path(succeeded, operations, nested)
-
-    def _holds(self, compare: pb.Compare) -> bool:
+    def _holds(self, compare: pb.Compare) -> Steps[bool]:
         """Return whether every key in the compared range satisfies the comparison.
 
         A range without keys is treated as one key whose revisions, version and lease are 0. It has no value, so a
-        comparison of values is false whatever the operator.
+        comparison of values is false whatever the operator. An unknown target compares 0 with 0.
         """
-        index = self._store.index
-        if compare.range_end:
-            keys = index.select(*bounds(compare.key, compare.range_end))
-        else:
-            keys = [compare.key] if index.is_live(compare.key) else []
-        operand = self._operand(compare)
-        if not keys:
-            return compare.target != Compare.VALUE and _satisfies(compare.result, 0, operand)
-        return all(_satisfies(compare.result, stored, operand) for stored in self._stored(compare.target, keys))
+        if compare.target not in _COMPARED:
+            return _satisfies(compare.result, 0, 0)
+        position, field = _COMPARED[compare.target]
+        operand, result, complete = getattr(compare, field), compare.result, field in ("value", "lease")
+        any_key = False
+        for units, found in ranges.scan(self._store, compare.key, compare.range_end, self._revision):
+            yield units
+            for key, stored in found:
+                cost, record = ranges.describe(self._store, key, stored, complete=complete)
+                yield cost
+                if not _satisfies(result, record[position], operand):
+                    return False
+                any_key = True
+        return any_key or (compare.target != Compare.VALUE and _satisfies(result, 0, operand))
 
-    def _operand(self, compare: pb.Compare) -> int | bytes:
-        """Return the value to compare with. It is 0 if the target is unknown or another field is set instead."""
-        match compare.target:
-            case Compare.VERSION:
-                return compare.version
-            case Compare.CREATE:
-                return compare.create_revision
-            case Compare.MOD:
-                return compare.mod_revision
-            case Compare.VALUE:
-                return compare.value
-            case Compare.LEASE:
-                return compare.lease
-            case _:
-                return 0
+    # --- phase 2: checks
 
-    def _stored(self, target: int, keys: list[bytes]) -> Iterator[int | bytes]:
-        store = self._store
-        for key in keys:
-            match target:
-                case Compare.VERSION:
-                    yield store.index.metadata(key)[2]
-                case Compare.CREATE:
-                    yield store.index.metadata(key)[0]
-                case Compare.MOD:
-                    yield store.index.metadata(key)[1]
-                case Compare.VALUE:
-                    yield record_value(store.fetch(store.index.live[key][:REVISION_KEY_LEN]))
-                case Compare.LEASE:
-                    yield self._lessor.lease_of(key)
-                case _:
-                    yield 0
-
-    # --- step 2: checks
-
-    def _check(self, path: _Path) -> None:
+    def _check(self, operation: pb.RequestOp) -> None:
         """Refuse the transaction if an operation on the path is not possible, as etcd does since version 3.6."""
-        for operation in _flatten(path) if path.nested else path.operations:
-            if operation.WhichOneof("request") == "request_put":
-                # As in etcd, the order differs from that of a single put.
-                self._writer.check_existing(operation.request_put)
-                self._writer.check_lease(operation.request_put)
-            elif operation.WhichOneof("request") == "request_range":
-                self._check_revision(operation.request_range.revision)
+        kind = operation.WhichOneof("request")
+        if kind == "request_put":
+            # As in etcd, the order differs from that of a single put.
+            self._writer.check_existing(operation.request_put)
+            self._writer.check_lease(operation.request_put)
+        elif kind == "request_range":
+            self._check_revision(operation.request_range.revision)
 
     def _check_revision(self, revision: int) -> None:
         """Check a requested revision. Unlike in a single read, a negative one does not mean the current revision."""
         if not revision:
             return
-        if revision > self._store.revision:
+        if revision > self._revision:
             raise Refused(FUTURE_REVISION)
-        if revision < self._store.compact_revision:
+        if revision < self._compact_revision:
             raise Refused(COMPACTED)
 
-    # --- step 3: execution
+    # --- phase 3: execution
 
-    def _execute(self, path: _Path, response: pb.TxnResponse) -> None:
+    def _execute(self, path: _Path, response: pb.TxnResponse) -> Steps[None]:
         response.succeeded = path.succeeded
         nested = iter(path.nested)
         for operation in path.operations:
             answer = response.responses.add()
             match operation.WhichOneof("request"):
-                case "request_range":
-                    self._range(operation.request_range, answer.response_range)
+                case "request_range" if self._bytes_left >= 0:
+                    answer.response_range.header.revision = self._revision
+                    for units, part in ranges.read(self._store, operation.request_range, self._revision):
+                        if part and not self._add(answer.response_range, part):
+                            break
+                        yield units
                 case "request_put":
-                    self._put(operation.request_put, answer.response_put)
+                    previous = self._writer.put(operation.request_put)
+                    self._revision = answer.response_put.header.revision = self._store.read_revision
+                    if previous is not None:
+                        self._add(answer.response_put.prev_kv, previous)
+                        yield len(previous) // UNIT_BYTES
                 case "request_delete_range":
-                    self._delete(operation.request_delete_range, answer.response_delete_range)
+                    yield from self.delete(operation.request_delete_range, answer.response_delete_range)
+                    self._revision = answer.response_delete_range.header.revision = self._store.read_revision
                 case "request_txn":
-                    inner = answer.response_txn
-                    inner.header.SetInParent()  # etcd sends an empty header
-                    self._execute(next(nested), inner)
+                    answer.response_txn.header.SetInParent()  # etcd sends an empty header
+                    yield from self._execute(next(nested), answer.response_txn)
                 case _:
                     pass
+            yield _OPERATION_UNITS
 
-    def _range(self, request: pb.RangeRequest, response: pb.RangeResponse) -> None:
-        if self._bytes_left < 0:
-            return
-        found = ranges.response(self._store, request, b"")
-        self._bytes_left -= len(found)
+    def _add(self, response: Message, fields: bytes) -> bool:
+        """Add encoded fields to a response. Returns False, and adds nothing, if the limit is exceeded."""
+        self._bytes_left -= len(fields)
         if self._bytes_left >= 0:
-            response.MergeFromString(found)
-            response.header.revision = self._store.read_revision
-
-    def _put(self, request: pb.PutRequest, response: pb.PutResponse) -> None:
-        previous = self._writer.put(request)
-        if previous is not None:
-            response.prev_kv.MergeFromString(previous)
-        response.header.revision = self._store.read_revision
-
-    def _delete(self, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse) -> None:
-        response.deleted, previous = self._writer.delete_range(request)
-        response.prev_kvs.extend(mvcc_pb2.KeyValue.FromString(record) for record in previous)
-        response.header.revision = self._store.read_revision
+            response.MergeFromString(fields)
+        return self._bytes_left >= 0
 
 
 class _Path(NamedTuple):
@@ -247,10 +232,6 @@ def _satisfies(result: int, stored: int | bytes, operand: int | bytes) -> bool:
             return True
 
 
-LONG_DELETION: Final = 1000
-"""From this number of keys on, a deletion does most of its work in the background."""
-
-
 class Writer:
     """Puts and deletes, alone or in a transaction. Keys and lease attachments change together.
 
@@ -282,7 +263,7 @@ class Writer:
         Raises:
             Refused: If it does not (KEY_NOT_FOUND).
         """
-        if (request.ignore_value or request.ignore_lease) and not self._store.index.is_live(request.key):
+        if (request.ignore_value or request.ignore_lease) and request.key not in self._store.index.live:
             raise Refused(KEY_NOT_FOUND)
 
     def put(self, request: pb.PutRequest) -> bytes | None:
@@ -312,37 +293,27 @@ class Writer:
         value, lease = (b"", 0) if record is None else (record_value(record), record_lease(record))
         return value if request.ignore_value else request.value, lease if request.ignore_lease else request.lease
 
-    def delete_range(self, request: pb.DeleteRangeRequest) -> tuple[int, list[bytes]]:
-        """Delete a range. Returns the number of deleted keys, and their records if requested."""
-        store = self._store
-        if request.range_end:
-            keys = store.index.select(*bounds(request.key, request.range_end))
-        else:
-            keys = [request.key] if store.index.is_live(request.key) else []
-        previous = store.get_many(keys) if request.prev_kv else []
-        self.delete(keys)
-        return len(keys), previous
-
-    def delete_long(self, request: pb.DeleteRangeRequest) -> int:
-        """Delete a range as a whole transaction, if it is long. Returns the number of deleted keys, otherwise 0."""
-        index = self._store.index
-        if not request.range_end or request.prev_kv:
-            return 0
-        start, end = bounds(request.key, request.range_end)
-        if index.count(start, end) < LONG_DELETION:
-            return 0
-        keys = index.select(start, end)
-        self._store.delete_long(keys)
+    def delete(self, keys: list[bytes]) -> int:
+        """Delete existing keys in the given order. Returns the units of work."""
         self.deletes += len(keys)
-        self._lessor.detach_all(keys)
-        return len(keys)
-
-    def delete(self, keys: list[bytes]) -> None:
-        """Delete existing keys in the given order."""
-        self.deletes += len(keys)
+        delete, detach = self._store.delete, self._lessor.detach
         for key in keys:
-            self._store.delete(key)
-            self._lessor.detach(key)
+            delete(key)
+            detach(key)
+        return 3 * len(keys) + sum(map(len, keys)) // UNIT_BYTES
+
+    def revoke(self, lease_id: int) -> Steps[pb.LeaseRevokeResponse]:
+        """Delete a lease, and its keys in ascending order. Returns the response without its header.
+
+        Raises:
+            Refused: If the lease does not exist (LEASE_NOT_FOUND).
+        """
+        self._lessor.check(lease_id)
+        ordered = yield from sorted_steps(self._lessor.keys_of(lease_id))
+        while keys := list(islice(ordered, _DELETED_PER_STEP)):
+            yield len(keys) + self.delete(keys)
+        self._lessor.forget(lease_id)
+        return pb.LeaseRevokeResponse()
 
 
 # --- Checks of requests

@@ -102,7 +102,9 @@ class CorruptionCheck:
         if len(state.members.list()) == 1:
             return []
         own_hash = await replica.scheduler.start(state.hash_kv_steps(0)).wait()
-        request = HashRequest(revision=own_hash.hash_revision, index=replica.applied)
+        request = HashRequest(
+            revision=own_hash.hash_revision, index=replica.commit
+        )  # `applied` may lag behind the revision
         members = [member.ID for member in state.members.list()]
         others = [member for member in members if member != replica.identity.member_id]
         answers = dict(zip(others, await asyncio.gather(*(self._ask(each, request) for each in others)), strict=True))

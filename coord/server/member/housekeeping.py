@@ -1,6 +1,6 @@
 """Work that the server does beside requests: lease expiry, compaction, slow watchers, garbage collection.
 
-Everything runs on the event loop, most of it from `Periodic` timers. Long work is done in short slices.
+Everything runs on the event loop, most of it from `Periodic` timers. Long work is left to the scheduler.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ import asyncio
 import gc
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from coord._wire.rpc_pb2 import CompactionRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest
-from coord._wire.statuses import COMPACTED, LEASE_NOT_FOUND, NOT_LEADER, STOPPED, Refused
+from coord._wire.statuses import COMPACTED, LEASE_NOT_FOUND, NOT_LEADER, Refused
 from coord.server.entry_pb2 import V2Command
 from coord.server.logs import logger
 from coord.server.machine.apply import StateMachine
@@ -21,15 +21,12 @@ from coord.server.machine.auth import ROOT
 from coord.server.machine.lessor import Lessor
 from coord.server.member.metrics import Metrics
 from coord.server.member.pending import Pending
-from coord.server.mvcc.store import WAITING
 from coord.server.mvcc.watchers import WatchHub
-from coord.server.runtime.steps import STEP, Steps
+from coord.server.runtime.scheduler import Job, Scheduler
+from coord.server.runtime.steps import STEP, WAIT, Steps
 from coord.server.v2.store import V2Store
 
 _log = logger(__name__)
-
-SLICE_SECONDS = 0.004
-"""How long one slice of work may keep the loop."""
 
 
 class Periodic:
@@ -386,134 +383,66 @@ class AutoCompactor:
             _log.warning("failed auto compaction", revision=target, error=str(error))
 
 
-SLICE_GAP_SECONDS = 0.002
-"""Time between two slices of a compaction, so that it uses at most two thirds of the loop."""
-
-
 class CompactionRunner:
-    """Deletes the revisions dropped by compactions, in slices on the loop with requests served between them."""
+    """Deletes the revisions dropped by compactions. What is left at shutdown is deleted after the next start."""
 
     def __init__(
         self,
-        loop: asyncio.AbstractEventLoop,
+        scheduler: Scheduler,
         state: StateMachine,
         seal: Callable[[], None],
         fatal: Callable[[BaseException], None],
     ) -> None:
-        """`seal` is called after each slice, when the store is consistent."""
-        self._loop = loop
+        """`seal` is called after each step, when the store is consistent."""
+        self._scheduler = scheduler
         self._state = state
         self._seal = seal
         self._fatal = fatal
-        self._steps: Iterator[bool] | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._waiting: list[tuple[int, Pending[None]]] = []
-        self._stopped = False
+        self._job: Job[None] | None = None
 
     def check(self) -> None:
         """Start if a compaction is pending. Called after each slice of applied entries."""
-        if self._steps is None and not self._stopped and self._state.compaction_pending:
-            _log.info("started compaction", revision=self._state.compact_revision)
-            self._steps = self._state.compaction_steps()
-            self._timer = self._loop.call_later(0, self._slice)
+        if (self._job is None or self._job.done) and self._state.compaction_pending:
+            self._job = self._scheduler.start_background(self._steps(), self._fatal)
 
     def finished(self, revision: int) -> Pending[None]:
         """A pending that is done when everything dropped by a compaction at `revision` is deleted.
 
         It fails with STOPPED if the server stops before.
         """
-        pending: Pending[None] = Pending()
-        self._waiting.append((revision, pending))
-        self._resolve_finished()
-        if self._stopped:
-            self._fail_waiting()
-        return pending
-
-    def stop(self) -> None:
-        """Stop. The rest is deleted after the next start."""
-        self._stopped = True
-        if self._timer is not None:
-            self._timer.cancel()
-        self._steps = None
-        self._fail_waiting()
-
-    def _fail_waiting(self) -> None:
-        waiting, self._waiting = self._waiting, []
-        for _, pending in waiting:
-            pending.fail(Refused(STOPPED))
-
-    def _slice(self) -> None:
-        steps = self._steps
-        if steps is None:
-            return
-        until = time.monotonic() + SLICE_SECONDS
-        try:
-            while time.monotonic() < until:
-                step = next(steps, None)
-                if step is None:
-                    self._steps = None
-                if step is None or step is WAITING:
-                    break
-            self._seal()
-        except Exception as error:  # noqa: BLE001 - the store in memory may be half compacted and must not be used
-            self._fatal(error)
-            return
-        if self._steps is not None:
-            self._timer = self._loop.call_later(SLICE_GAP_SECONDS, self._slice)
-            return
-        _log.info("finished scheduled compaction", revision=self._state.scrubbed_revision)
-        self._resolve_finished()
         self.check()
+        return self._scheduler.start(self._wait_for(revision))
 
-    def _resolve_finished(self) -> None:
-        done = [item for item in self._waiting if item[0] <= self._state.scrubbed_revision]
-        self._waiting = [item for item in self._waiting if item[0] > self._state.scrubbed_revision]
-        for _, pending in done:
-            pending.resolve(None)
+    def _wait_for(self, revision: int) -> Steps[None]:
+        while self._state.scrubbed_revision < revision:
+            yield WAIT
+
+    def _steps(self) -> Steps[None]:
+        _log.info("started compaction", revision=self._state.compact_revision)
+        for units in self._state.compaction_steps():
+            self._seal()
+            yield units
+        self._seal()
+        _log.info("finished scheduled compaction", revision=self._state.scrubbed_revision)
 
 
 # --- Slow watchers and garbage collection
 
 
 class WatcherCatchUp:
-    """Sends missed events to watchers that lag behind, a slice at a time."""
+    """Sends missed events to watchers that lag behind."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, hub: WatchHub, fatal: Callable[[BaseException], None]) -> None:
-        self._loop = loop
+    def __init__(self, scheduler: Scheduler, hub: WatchHub, fatal: Callable[[BaseException], None]) -> None:
+        self._scheduler = scheduler
         self._hub = hub
         self._fatal = fatal
-        self._scheduled = False
-        self._stopped = False
-        hub.on_work = self._schedule
+        self._job: Job[None] | None = None
+        hub.on_work = self.check
 
     def check(self) -> None:
-        """Continue if a watcher lags behind. Call this regularly: not every stream reports that it has room again."""
-        if self._hub.lagging:
-            self._schedule()
-
-    def stop(self) -> None:
-        """Stop reading from the store."""
-        self._stopped = True
-
-    def _schedule(self) -> None:
-        if not self._scheduled and not self._stopped:
-            self._scheduled = True
-            self._loop.call_soon(self._slice)
-
-    def _slice(self) -> None:
-        self._scheduled = False
-        if self._stopped:
-            return
-        until = time.monotonic() + SLICE_SECONDS
-        try:
-            more = self._hub.catch_up()
-            while more and time.monotonic() < until:
-                more = self._hub.catch_up()
-        except Exception as error:  # noqa: BLE001 - asyncio would only log it, and watchers would miss events
-            self._fatal(error)
-            return
-        if more:
-            self._schedule()
+        """Start if a watcher lags behind."""
+        if self._hub.lagging and (self._job is None or self._job.done):
+            self._job = self._scheduler.start_background(self._hub.catch_up(), self._fatal)
 
 
 GC_CHECK_SECONDS = 1.0

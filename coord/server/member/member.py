@@ -42,7 +42,6 @@ _log = logger(__name__)
 
 _MAINTENANCE_SECONDS = 1.0
 _PUBLISH_RETRY_SECONDS = 0.1
-_DELETION_CHECK_SECONDS = 0.01
 NOT_ADDED_RETRY_SECONDS = 1.0
 _NOT_ADDED = Status(UNAVAILABLE, "the snapshot on this member's disk does not list the requesting member yet")
 _IN_USE = Status(FAILED_PRECONDITION, "a snapshot is being sent or the disk is full; defragment later")
@@ -106,11 +105,11 @@ class Member:
         checkpoints = LeaseCheckpointer(state.lessor, replica.propose, clock.now, lambda: self._leader_term)
         v2_expiry = V2Expiry(state.v2, replica.propose, lambda: replica.is_leader)
         self._corruption = CorruptionCheck(replica, network)
-        self._compaction = CompactionRunner(loop, state, replica.seal, replica.fatal)
+        self._compaction = CompactionRunner(replica.scheduler, state, replica.seal, replica.fatal)
         replica.compaction_finished = self._compaction_finished
         replica.after_apply.append(self._compaction.check)
-        watchers = WatcherCatchUp(loop, state.watch_hub, replica.fatal)
-        replica.on_failure += [watchers.stop, self._compaction.stop, self._stop_timers]
+        WatcherCatchUp(replica.scheduler, state.watch_hub, replica.fatal)
+        replica.on_failure.append(self._stop_timers)
         if disk is not None:
             replica.on_failure.append(disk.flusher.halt)
         replica.admission.on_no_space = self.raise_no_space_alarm
@@ -123,7 +122,6 @@ class Member:
             Periodic(loop, LEASE_SCAN_SECONDS, checkpoints.scan, replica.fatal),
             Periodic(loop, LEASE_SCAN_SECONDS, v2_expiry.scan, replica.fatal),
             Periodic(loop, _MAINTENANCE_SECONDS, self._maintain, replica.fatal),
-            Periodic(loop, TICK_SECONDS, watchers.check, replica.fatal),
         ]
         if config.corrupt_check_s > 0:
             self._timers.append(Periodic(loop, config.corrupt_check_s, self._corruption.check, replica.fatal))
@@ -235,8 +233,7 @@ class Member:
         Raises:
             Refused: If this member stops, or its disk is full and lacks the newest writes.
         """
-        while self.state.store.deleting:  # noqa: ASYNC110 - rare and short; the database lacks a part of the deletion
-            await asyncio.sleep(_DELETION_CHECK_SECONDS)
+        await self.replica.between_entries()
         if self._disk is None:
             assert isinstance(self.backend, MemoryBackend)
             yield self.backend.copy()
@@ -294,7 +291,6 @@ class Member:
         if self._reading:
             await asyncio.wait(self._reading)  # their calls have ended, but not yet the reads in their threads
         self.replica.scheduler.stop()
-        self._compaction.stop()
         async with contextlib.AsyncExitStack() as closing:
             if self._disk is not None:
                 closing.callback(self._disk.directory.close)

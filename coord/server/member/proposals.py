@@ -48,7 +48,6 @@ class Limits:
         request_bytes: Size of the largest request, measured as etcd does.
         unapplied: Committed entries that may wait to be applied.
         queued_bytes: Bytes of proposals that may wait for the disk.
-        apply_slice: Seconds that the loop may apply entries without a break.
         slow_apply: Seconds after which applying one entry is logged as slow.
     """
 
@@ -56,7 +55,6 @@ class Limits:
     request_bytes: int = 1_572_864
     unapplied: int = 5_000
     queued_bytes: int = 128 * 1024 * 1024
-    apply_slice: float = 0.005
     slow_apply: float = 0.1
 
 

@@ -127,7 +127,7 @@ class RaftDriver(RaftNode):
         if done is not None:
             self._store(done)
         super().advance()
-        if done is not None and done.committed and self.sole_member:
+        if done is not None and done.committed and self.sole_member and not self._core.log.deferred_change:
             self._log.compact(done.committed[-1].index)
 
     def _store(self, done: Ready) -> None:

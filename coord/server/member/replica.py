@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from functools import partial
 from itertools import takewhile
+from types import GeneratorType
 from typing import Any, Final, TypeAlias, TypeVar
 
 from coord._wire import statuses
@@ -40,7 +41,8 @@ from coord.server.member.proposals import (
     ProposalTracker,
 )
 from coord.server.runtime.environment import Environment
-from coord.server.runtime.scheduler import Scheduler
+from coord.server.runtime.scheduler import APPLY, Scheduler
+from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps
 
 T = TypeVar("T")
 
@@ -48,8 +50,11 @@ _log = logger(__name__)
 
 _SWEEP_SECONDS = 0.25
 
-_DELETION_GAP_SECONDS = 0.005
-"""Time between two parts of a long deletion, in which other requests are served."""
+_ENTRY_WAIT_SECONDS = 0.01
+
+# Units of work for applying a small entry and for releasing a read, including the response.
+_ENTRY_UNITS = 8
+_READ_UNITS = 5
 
 
 class Replica:
@@ -63,12 +68,12 @@ class Replica:
         limits: The limits of this replica.
         scheduler: Runs all work of this member that may take long.
         started: True once this member can answer reads.
-        applied: Index of the last applied entry.
+        applied: Index of the last entry that is completely applied.
         applier: Applies entries to the state machine.
         admission: Checks each command before it is proposed.
         check_versions: Checks that all members can apply a command; see `VersionGuard.check`.
         send: Takes messages for other members. They may be lost.
-        after_apply: Called after each slice of applied entries, when everything is sealed and answered.
+        after_apply: Called after each slice of applied entries, when they are answered.
         on_leader_ready: Called when this member leads and has applied all entries of earlier leaders.
         on_role_change: Called when the leader changes or is lost.
         on_failure: Called first when the replica fails. An entry may be half applied then, so everything that writes,
@@ -117,7 +122,11 @@ class Replica:
         self.applier = EntryApplier(state, consensus, self._pending)
         self._queue: list[Proposal] = []  # not in the log yet
         self._group_commit = GroupCommit(loop, lambda: self._guarded(self._process))
-        self._committed: deque[Entry] = deque()
+        self._committed: deque[Entry] = deque()  # not completely applied
+        self._steps: Steps[Outcome] | None = None  # of the first of them, if it has begun
+        self._entry_began = 0.0
+        self._last_change = 0  # index of the last committed membership change
+        self._readable: deque[int] = deque()  # reads whose index is applied
         self._results: list[tuple[Pending[Any], Any, Exception | None]] = []
         self._reads = ReadIndexQueue(consensus, self._ids.next)
         self._proposals = ProposalTracker(
@@ -134,7 +143,6 @@ class Replica:
         self._write_began = 0.0
         self._processing_scheduled = False
         self._apply_scheduled = False
-        self._deletion_scheduled = False
         self._stopping = False
         self._stopped = False
         self._drained: Pending[None] = Pending()
@@ -284,11 +292,30 @@ class Replica:
             self._schedule_processing()
         return self._pending.add(request_id, self._loop.time())
 
-    def _release_reads(self) -> None:
-        for request_id in self._reads.pop_ready(self.applied):
-            read = self._pending.pop(request_id, None)
-            if read is not None:
-                read[1].resolve(None)
+    def _release_reads(self, limit: int) -> int:
+        """Release reads for up to `limit` units of work. Returns the units."""
+        readable, units = self._readable, 0
+        readable.extend(self._reads.pop_ready(self.applied))
+        while readable and units < limit:
+            units += _READ_UNITS
+            self._release(readable.popleft())
+        return units
+
+    def _release(self, request_id: int) -> None:
+        read = self._pending.pop(request_id, None)
+        if read is not None:
+            read[1].resolve(None)
+
+    async def between_entries(self) -> None:
+        """Wait until no entry is half applied, for reads that cannot choose a revision.
+
+        Raises:
+            Refused: If the replica stops.
+        """
+        while self._steps is not None:
+            if self._failure is not None or self._stopped:
+                raise Refused(statuses.STOPPED)
+            await asyncio.sleep(_ENTRY_WAIT_SECONDS)
 
     # The main cycle: write a batch to the log, commit, apply
 
@@ -326,8 +353,15 @@ class Replica:
                 self._finish_batch(ready)
         if self._writing and (messages := self._consensus.take_messages()):
             self.send(messages)  # a slow disk must not delay heartbeats
-        if not self._apply_scheduled:
-            self._apply_slice()
+        if self._reads:
+            for request_id in self._reads.pop_ready(0):  # of `confirm_leader`, which does not wait for apply
+                self._release(request_id)
+        if not self._apply_scheduled and (self._committed or self._reads or self._stopping):
+            if not self.scheduler.exhausted:
+                self.scheduler.charge(self._apply_slice())
+            if self.scheduler.exhausted or self._committed or self._readable:
+                self._apply_scheduled = True
+                self.scheduler.start_background(self._apply_steps(), self.fatal, APPLY)
 
     def _submit_queue(self) -> None:
         """Pass the queued proposals to consensus, which makes one batch of them."""
@@ -346,9 +380,10 @@ class Replica:
     def _handle_ready(self, ready: Ready) -> None:
         """Handle those parts of a batch that need not be written first."""
         self._committed.extend(ready.committed)
-        if any(entry.kind == CONF_CHANGE for entry in ready.committed):
-            # Consensus must learn of a membership change before the batch that contains it ends.
-            self._apply_all()
+        for entry in ready.committed:
+            if entry.kind == CONF_CHANGE:
+                self._last_change = entry.index
+                self._consensus.defer_changes(True)
         if ready.read_states:
             self._reads.receive(ready.read_states, self._loop.time())
         if ready.soft_state is not None:
@@ -399,46 +434,68 @@ class Replica:
 
     # Applying
 
-    def _apply_slice(self) -> None:
-        committed = self._committed
+    def _apply_steps(self) -> Steps[None]:
+        more = True
+        while more and not self._stopped:
+            yield self._apply_slice()
+            more = bool(self._committed or self._readable or self._reads.is_ready(self.applied))
+        self._apply_scheduled = False
+
+    def _apply_slice(self) -> int:
+        """Apply entries and release reads for one step. Returns the units of work."""
+        committed, units, limit = self._committed, 0, min(STEP, self.scheduler.budget)
         if committed:
-            clock = self.environment.monotonic
-            started = before = clock()
-            while committed:
-                self._apply(committed.popleft())
-                now = clock()
-                if now - before > self.limits.slow_apply:
-                    self.metrics.slow_applies += 1
-                    _log.warning("apply request took too long", took=now - before, expected=self.limits.slow_apply)
-                before = now
-                if committed and now - started > self.limits.apply_slice:
-                    self._apply_scheduled = True
-                    self._loop.call_soon(self._apply_more)
-                    break
-            self._finish_slice()
-        if self._reads:
-            self._release_reads()
+            if self._steps is not None:
+                units = self._continue_entry(limit)  # alone, or a series of long entries would never be sealed
+            else:
+                while committed and units < limit:
+                    units += self._begin_entry(committed[0], limit)
+            self.seal()
+            self._deliver_results()
+            for call in self.after_apply:
+                call()
+        if self._steps is None and (self._reads or self._readable):
+            units += self._release_reads(limit)
         if self._stopping and not self._pending:
             self._drained.resolve(None)
+        return units
 
-    def _apply_more(self) -> None:
-        self._apply_scheduled = False
-        self._guarded(self._apply_slice)
+    def _begin_entry(self, entry: Entry, limit: int) -> int:
+        self._entry_began = self.environment.monotonic()
+        units = _ENTRY_UNITS + len(entry.data) // UNIT_BYTES
+        outcome = self.applier.begin(entry)
+        if isinstance(outcome, tuple):
+            self._end_entry(*outcome)
+            return units
+        self._steps = outcome
+        return units + self._continue_entry(limit)
 
-    def _apply_all(self) -> None:
-        while self._committed:
-            self._apply(self._committed.popleft())
-        self._finish_slice()
+    def _continue_entry(self, limit: int) -> int:
+        """Each entry gets the whole `limit`, so that only large ones are interrupted."""
+        assert self._steps is not None
+        units = 0
+        try:
+            while units < limit:
+                units += next(self._steps)
+        except StopIteration as done:
+            self._steps = None
+            self._end_entry(*done.value)
+        return units
 
-    def _apply(self, entry: Entry) -> None:
+    def _end_entry(self, envelope: Envelope | None, result: Any, failure: Refused | None) -> None:
+        entry = self._committed.popleft()
         self.applied, self._applied_term = entry.index, entry.term
         self.metrics.applied += 1
-        if not entry.data and entry.kind == NORMAL:  # the first entry of a term
+        if (took := self.environment.monotonic() - self._entry_began) > self.limits.slow_apply:
+            self.metrics.slow_applies += 1
+            _log.warning("apply request took too long", took=took, expected=self.limits.slow_apply)
+        if entry.kind == CONF_CHANGE:
+            self._consensus.defer_changes(entry.index < self._last_change)
+            self._schedule_processing()
+        elif not entry.data:  # the first entry of a term
             if self.is_leader and entry.term == self._consensus.term:
                 self.on_leader_ready()
             self._requeue(self._proposals.take_lost(entry.term))
-            return
-        envelope, result, failure = self.applier.apply(entry)
         if envelope is not None and envelope.member_id == self.identity.member_id:
             request_id = envelope.request_id
             self._proposals.remove(request_id)
@@ -453,24 +510,9 @@ class Replica:
             self._queued_bytes += sum(len(data) for _, _, data in lost)
             self._schedule_processing()
 
-    def _finish_slice(self) -> None:
-        # Only between entries: a flush must never contain half of an entry's effects.
-        self.seal()
-        self._deliver_results()
-        for call in self.after_apply:
-            call()
-        if self.state.store.deleting and not self._deletion_scheduled:
-            self._deletion_scheduled = True
-            self._loop.call_later(_DELETION_GAP_SECONDS, lambda: self._guarded(self._continue_deletion))
-
-    def _continue_deletion(self) -> None:
-        self._deletion_scheduled = False
-        self.state.store.continue_deletion()
-        self._finish_slice()
-
     def seal(self) -> None:
         """Let the next flush include all effects so far. Also called after each step of work outside the log."""
-        if not self.state.store.deleting:
+        if self._steps is None:  # a flush must never contain half of an entry's effects
             self._seal(self.applied, self._applied_term)
 
     def _deliver_results(self) -> None:
@@ -667,6 +709,10 @@ class ReadIndexQueue:
         self._next = [request_id for request_id in self._next if request_id not in expired]
         self._asked = [request_id for request_id in self._asked if request_id not in expired]
 
+    def is_ready(self, applied: int) -> bool:
+        """Return whether `pop_ready` would return a read."""
+        return bool(self._confirmed) and self._confirmed[0][0] <= applied
+
     def pop_ready(self, applied: int) -> list[int]:
         """Remove and return the reads whose read index is applied."""
         ready: list[int] = []
@@ -695,12 +741,13 @@ class EntryApplier:
         self._consensus = consensus
         self._pending = pending
 
-    def apply(self, entry: Entry) -> Outcome:
-        """Apply an entry."""
+    def begin(self, entry: Entry) -> Outcome | Steps[Outcome]:
+        """Apply an entry, or return the steps that do so."""
         changes_members = entry.kind == CONF_CHANGE
         data = self._consensus.change_context(entry.data) if changes_members else entry.data
         if not data:
-            self._consensus.apply_change(entry.data)
+            if changes_members:
+                self._consensus.apply_change(entry.data)
             return _NO_REQUEST
         envelope = commands.decode(data)
         result: Any = None
@@ -708,10 +755,19 @@ class EntryApplier:
         try:
             if envelope.only_in_term and envelope.only_in_term != entry.term:
                 raise Refused(NOT_LEADER)
-            result = self._state.apply(envelope, answered=envelope.request_id in self._pending)
+            result = self._state.begin(envelope, answered=envelope.request_id in self._pending)
+            if isinstance(result, GeneratorType):
+                return _outcome_steps(envelope, result)
             if changes_members:
                 self._consensus.apply_change(entry.data)
                 self.on_members_changed()
         except Refused as refused:
             failure = refused
         return envelope, result, failure
+
+
+def _outcome_steps(envelope: Envelope, steps: Steps[Any]) -> Steps[Outcome]:
+    try:
+        return envelope, (yield from steps), None
+    except Refused as refused:
+        return envelope, None, refused

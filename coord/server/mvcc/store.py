@@ -5,7 +5,8 @@ records in a backend, stored by revision.
 
 Writes are grouped into transactions. `put` and `delete` change the index and the backend immediately, under the next
 revision. `commit` makes that revision the current one and passes the changes to the listeners. A transaction cannot be
-rolled back, so the caller must validate the whole request before its first write.
+rolled back, so the caller must validate the whole request before its first write. A transaction may take many
+steps. Other readers meanwhile read at `revision`; the index shows that revision only if `read_revision` equals it.
 
 The store knows nothing about requests, lease expiry, Raft or time.
 """
@@ -14,10 +15,8 @@ from __future__ import annotations
 
 import contextlib
 import struct
-from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from heapq import merge
 from importlib import import_module
@@ -28,7 +27,7 @@ from sortedcontainers import SortedList
 
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, Refused
 from coord.server.invariant import DEEP, invariant
-from coord.server.runtime.steps import STEP
+from coord.server.runtime.steps import STEP, UNIT_BYTES, WAIT, Steps
 from coord.server.storage.backend import Backend, Bucket
 
 INITIAL_REVISION: Final = 1
@@ -40,7 +39,10 @@ accepted."""
 
 SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"
 FINISHED_COMPACTION: Final = b"finishedCompactRev"
-LOAD_BATCH: Final = 5000
+
+# The size of a record is known only when it is read, and small ones may be followed by large ones.
+_FIRST_BATCH: Final = 4
+_LARGEST_BATCH: Final = 32
 
 Change: TypeAlias = tuple[bytes, bytes, bool]
 """One change of a revision: the key, the stored record, and True for a deletion. Its index in the list is its sub
@@ -57,7 +59,6 @@ class Store:
         compact_revision: Reads below this revision are refused.
         finished_compaction: The compactions up to this revision are finished: index and backend contain nothing of
             them.
-        on_long_deletion: Called with the revision and the keys of each long deletion, instead of the listeners.
     """
 
     def __init__(self, backend: Backend) -> None:
@@ -68,11 +69,10 @@ class Store:
         self._backend = backend
         self._changes: list[Change] = []  # of the transaction in progress
         self._listeners: list[Listener] = []
-        self.on_long_deletion: Callable[[int, list[bytes]], None] = lambda revision, keys: None
         # Revision keys that the index has dropped but the backend still contains, oldest of each key first. They belong
         # to the store and not to the compaction task: if that task is cancelled and restarted, they are still deleted.
         self._pending_deletes: deque[bytes] = deque()
-        self._pins: dict[int, int] = {}  # revision -> number of long reads in progress at it
+        self._pins: dict[int, int] = {}  # compact revision -> number of reads in progress that began at it
 
     def listen(self, listener: Listener) -> None:
         """Call `listener(revision, changes)` after each commit that changed something."""
@@ -96,32 +96,6 @@ class Store:
         record = encode_tombstone(key)
         self._backend.put(Bucket.KEY, tombstone, record)
         changes.append((key, record, True))
-
-    def delete_long(self, keys: list[bytes]) -> None:
-        """Delete all live keys from the first to the last of `keys`, as a whole transaction. They disappear at once.
-
-        `continue_deletion` writes the tombstones in the background, and until then nothing may be sealed. When the work
-        for 300,000 keys was done at once, the leader was silent for so long that it was replaced.
-        """
-        self.revision += 1
-        self.index.delete_long(keys, self.revision)
-        self.on_long_deletion(self.revision, keys)
-
-    @property
-    def deleting(self) -> bool:
-        """True while tombstones of a long deletion are missing."""
-        return bool(self.index.deletions)
-
-    def continue_deletion(self) -> None:
-        """Write the next tombstones of the oldest long deletion."""
-        index, put = self.index, self._backend.put
-        deletion = index.deletions[0]
-        begin, deletion.written = deletion.written, deletion.written + BATCH // 2
-        for sub, key in enumerate(deletion.keys[begin : deletion.written], begin):
-            index.settle(key)
-            put(Bucket.KEY, revision_key(deletion.main, sub) + TOMBSTONE, encode_tombstone(key))
-        if deletion.written >= len(deletion.keys):
-            del index.deletions[0]
 
     @property
     def changed(self) -> bool:
@@ -147,17 +121,10 @@ class Store:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the current record of `key`, including changes of the current transaction."""
-        if self.index.deletions:
-            self.index.settle(key)
         entry = self.index.live.get(key)
         if entry is None:
             return None
         return self.fetch(entry[:REVISION_KEY_LEN])
-
-    def get_many(self, keys: list[bytes]) -> list[bytes]:
-        """Return the current records of live `keys`."""
-        live, length = self.index.live, REVISION_KEY_LEN
-        return self._backend.get_many(Bucket.KEY, [live[key][:length] for key in keys])
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
         """Return the record of `key` at `revision`, or None if it did not exist or the revision is compacted."""
@@ -166,12 +133,6 @@ class Store:
         rev_key = self.index.find(key, revision)
         return None if rev_key is None else self.fetch(rev_key)
 
-    def get_many_at(self, keys: list[bytes], revision: int) -> list[bytes]:
-        """Return the records of those `keys` that existed at `revision`."""
-        find = self.index.find
-        found = [rev_key for key in keys if (rev_key := find(key, revision)) is not None]
-        return self._backend.get_many(Bucket.KEY, found)
-
     def fetch(self, rev_key: bytes) -> bytes:
         """Return the record of a revision key that the index returned."""
         record = self._backend.get(Bucket.KEY, rev_key)
@@ -179,18 +140,24 @@ class Store:
         assert record is not None
         return record
 
-    def fetch_many(self, rev_keys: list[bytes]) -> list[bytes]:
-        """Return the records of revision keys that the index returned."""
-        return self._backend.get_many(Bucket.KEY, rev_keys)
+    def fetch_batches(self, rev_keys: list[bytes]) -> Iterator[tuple[int, list[bytes]]]:
+        """Yield the records of revision keys from the index, a few at a time, each batch with its units of work."""
+        at, count = 0, _FIRST_BATCH
+        while at < len(rev_keys):
+            records = self._backend.get_many(Bucket.KEY, rev_keys[at : at + count])
+            units = len(records) + sum(map(len, records)) // UNIT_BYTES
+            yield units, records
+            at += count
+            count = max(1, min(_LARGEST_BATCH, count * STEP // units))
 
-    def load_changes(self, rev_keys: list[bytes]) -> list[Change]:
-        """Return the changes that belong to revision keys from the index."""
-        found = zip(rev_keys, self.fetch_many(rev_keys), strict=True)
-        return [(record_key(record), record, is_tombstone(at)) for at, record in found]
+    def load_change(self, rev_key: bytes) -> Change:
+        """Return the change that belongs to a revision key from the index."""
+        record = self.fetch(rev_key)
+        return record_key(record), record, is_tombstone(rev_key)
 
-    def changes_in(self, main: int) -> list[Change]:
-        """Return the changes of one revision, which must not be below the compact revision."""
-        return [(record_key(record), record, deleted) for _, record, deleted in self.scan_revision(main)]
+    def changes_in(self, main: int) -> Iterator[Change]:
+        """Yield the changes of one revision, which must not be below the compact revision."""
+        return ((record_key(record), record, deleted) for _, record, deleted in self.scan_revision(main))
 
     def scan_revision(self, main: int) -> Iterator[tuple[bytes, bytes, bool]]:
         """Yield revision key, record and whether it is a deletion, for each change of one revision in order.
@@ -200,9 +167,10 @@ class Store:
         """
         if main <= self.compact_revision:
             start, end = revision_key(main, 0), revision_key(main + 1, 0)
-            for rev_key, record in self._backend.scan(Bucket.KEY, start, end):
-                if record:
-                    yield rev_key, record, is_tombstone(rev_key)
+            # The caller may pause between records, and the bucket must not change during a scan.
+            while found_pairs := list(islice(self._backend.scan(Bucket.KEY, start, end), SLICE)):
+                yield from ((rev_key, record, is_tombstone(rev_key)) for rev_key, record in found_pairs if record)
+                start = found_pairs[-1][0] + b"\0"
             return
         get = self._backend.get
         for sub in count():
@@ -229,11 +197,12 @@ class Store:
             raise Refused(COMPACTED)
 
     @contextlib.contextmanager
-    def pinned(self, revision: int) -> Iterator[None]:
-        """Prevent compaction from removing what a read at `revision` needs. For reads that take many steps."""
+    def pinned(self) -> Iterator[None]:
+        """Prevent later compactions from removing what can be read now. For reads that take many steps."""
+        revision = self.compact_revision
         self._pins[revision] = self._pins.get(revision, 0) + 1
         try:
-            yield STEP
+            yield
         finally:
             self._pins[revision] -= 1
             if not self._pins[revision]:
@@ -293,12 +262,12 @@ class Store:
 
     # --- restore
 
-    def load(self) -> Generator[int, None, dict[bytes, int]]:
-        """Rebuild the index from the backend, one batch for each step. Return the leases of live keys."""
+    def load(self) -> Steps[dict[bytes, int]]:
+        """Rebuild the index from the backend. Return the leases of live keys."""
         index = KeyIndex()
         newest = INITIAL_REVISION
         leases: dict[bytes, int] = {}
-        for loaded, (rev_key, record) in enumerate(self._backend.scan(Bucket.KEY), 1):
+        for rev_key, record in self._backend.scan(Bucket.KEY):
             newest = main_revision(rev_key)
             if not record:  # only raises the revision (etcdutl snapshot restore --bump-revision)
                 continue
@@ -312,8 +281,7 @@ class Store:
                 leases[key] = lease
             elif leases:
                 leases.pop(key, None)
-            if not loaded % LOAD_BATCH:
-                yield STEP
+            yield 2 + len(record) // UNIT_BYTES
         index.finish_load()
         self.index = index
         self.finished_compaction = self._stored_revision(FINISHED_COMPACTION)
@@ -331,7 +299,7 @@ class Store:
 
 # --- Compaction
 
-BATCH: Final = 1000
+BATCH: Final = 250
 """The number of records deleted, or keys examined, in one step."""
 
 
@@ -340,14 +308,8 @@ def is_compaction_pending(store: Store) -> bool:
     return store.finished_compaction < store.compact_revision
 
 
-PROGRESSED: Final = False
-"""Yielded by `compact_steps` after a batch."""
-WAITING: Final = True
-"""Yielded by `compact_steps` while it waits for a reader. Continuing at once would only slow that reader down."""
-
-
-def compact_steps(store: Store) -> Iterator[bool]:
-    """Remove everything below the compact revision, yielding `PROGRESSED` or `WAITING` after each batch.
+def compact_steps(store: Store) -> Steps[None]:
+    """Remove everything below the compact revision.
 
     The compact revision is replicated through the log. Removing the data is up to each member: it may lag behind, and
     it continues after a restart. Only keys that have a history are examined, so a store whose keys are written once is
@@ -360,24 +322,24 @@ def compact_steps(store: Store) -> Iterator[bool]:
     while is_compaction_pending(store):
         target = store.compact_revision
         # Long reads that began before the compaction still need the data. They end by themselves.
-        while store.is_pinned_below(target) or store.deleting:
-            yield WAITING
+        while store.is_pinned_below(target):
+            yield WAIT
         yield from _compact_index(store, target)
         store.finish_compaction(target)
 
 
-def _compact_index(store: Store, target: int) -> Iterator[bool]:
+def _compact_index(store: Store, target: int) -> Steps[None]:
     for looked_at, key in enumerate(list(store.index.history), 1):
         more = True
         while more:  # a single key may have a million revisions
             more = store.compact_key(key, target, BATCH)
             while store.pending_deletes >= BATCH:
                 store.delete_compacted(BATCH)
-                yield PROGRESSED
+                yield BATCH
         if not looked_at % BATCH:
-            yield PROGRESSED
+            yield BATCH
     while store.delete_compacted(BATCH):
-        yield PROGRESSED
+        yield BATCH
 
 
 # --- Key index
@@ -388,15 +350,6 @@ _pack_entry: Final = _ENTRY.pack
 _unpack_create_version: Final = struct.Struct(">QQ").unpack_from
 _pack_create_version: Final = struct.Struct(">QQ").pack
 _pack_tombstone_key: Final = struct.Struct(">QcQc").pack
-
-
-@dataclass(slots=True)
-class LongDeletion:
-    """The deletion of all keys between two keys, which is completed in the background."""
-
-    main: int
-    keys: list[bytes]  # in order; the sub revision of a key is its position
-    written: int = 0  # number of keys whose tombstones are written
 
 
 class KeyIndex:
@@ -417,14 +370,11 @@ class KeyIndex:
         self.keys: SortedList = SortedList()  # exactly the keys of `live`
         self.history: dict[bytes, bytearray] = {}  # never empty; of a deleted key, ends with a tombstone
         self._deleted: SortedList = SortedList()  # exactly the keys of `history` that are not in `live`
-        self.deletions: list[LongDeletion] = []  # `live` and `history` are right for a key only after `settle`
 
     # --- writes
 
     def put(self, key: bytes, main: int, sub: int) -> tuple[int, int, bytes]:
         """Add a put of `key` at (main, sub). Return its create revision, its version and its revision key."""
-        if self.deletions:
-            self.settle(key)
         old = self.live.get(key)
         if old is None:
             create, version = main, 1
@@ -445,7 +395,8 @@ class KeyIndex:
     def delete(self, key: bytes, main: int, sub: int) -> bytes:
         """Add a deletion of the live `key` at (main, sub). Return the revision key of its tombstone."""
         old = self.live.pop(key, None)
-        invariant(old is not None, "deleted a key that is not live", key=key)
+        if old is None:
+            invariant(False, "deleted a key that is not live", key=key)
         assert old is not None
         tombstone = _pack_tombstone_key(main, b"_", sub, TOMBSTONE)
         history = self.history.get(key)
@@ -457,31 +408,10 @@ class KeyIndex:
         self._deleted.add(key)
         return tombstone
 
-    def delete_long(self, keys: list[bytes], main: int) -> None:
-        """Delete all live keys from the first to the last of `keys`. Only the sorted lists are changed now."""
-        first = self.keys.bisect_left(keys[0])
-        del self.keys[first : first + len(keys)]
-        self._deleted.update(keys)
-        self.deletions.append(LongDeletion(main, keys))
-
-    def settle(self, key: bytes) -> None:
-        """Complete the deletion of `key` if it is part of a long one."""
-        for deletion in self.deletions:
-            entry, keys = self.live.get(key), deletion.keys
-            if entry is not None and _main_of(entry)[0] < deletion.main and keys[0] <= key <= keys[-1]:
-                tombstone = _pack_tombstone_key(deletion.main, b"_", bisect_left(keys, key), TOMBSTONE)
-                self._append_history(key, self.live.pop(key)[:HISTORY_ITEM_LEN] + tombstone)
-
     # --- reads
-
-    def is_live(self, key: bytes) -> bool:
-        """Return True if `key` exists now."""
-        self.settle(key)
-        return key in self.live
 
     def find(self, key: bytes, revision: int) -> bytes | None:
         """Return the revision key of the record that `key` had at `revision`, or None if the key did not exist then."""
-        self.settle(key)
         entry = self.live.get(key)
         if entry is not None and _main_of(entry)[0] <= revision:
             return entry[:REVISION_KEY_LEN]
@@ -529,7 +459,6 @@ class KeyIndex:
         Covers at most `limit` main revisions, each of them completely. Revision keys of deletions end with the
         tombstone mark.
         """
-        self.settle(key)
         history = self.history.get(key, b"")
         first = _find_last(history, since - 1) + HISTORY_ITEM_LEN if history else 0
         found: list[bytes] = []
@@ -557,7 +486,6 @@ class KeyIndex:
 
         Source: etcd server/storage/mvcc/key_index.go compact, and the fix of etcd issue 18089.
         """
-        self.settle(key)
         history = self.history.get(key)
         if history is None:
             return []
@@ -615,8 +543,6 @@ class KeyIndex:
         Raises:
             InvariantBroken: If one does not hold.
         """
-        for key in [key for deletion in self.deletions for key in deletion.keys]:
-            self.settle(key)
         invariant(list(self.keys) == sorted(self.live), "sorted keys differ from live keys")
         deleted = sorted(key for key in self.history if key not in self.live)
         invariant(list(self._deleted) == deleted, "deleted keys differ from keys that have only a history")
@@ -667,8 +593,9 @@ def _find_last(history: bytes | bytearray, revision: int) -> int:
 
 # --- HashKV
 
-SLICE: Final = 1000
-"""The number of keys examined in one step of hashing."""
+SLICE: Final = 500
+"""The number of keys or records examined in one step."""
+_HASHED_PER_UNIT: Final = 32
 SLICE_BYTES: Final = 1 << 14
 """The number of bytes hashed in one step. Takes about 1 ms in plain Python."""
 _POLYNOMIAL: Final = 0x82F63B78
@@ -714,8 +641,8 @@ extend_crc32c: Final = _fastest_crc32c()
 """Extends a CRC-32C: `extend_crc32c(crc, data)`."""
 
 
-def hash_steps(store: Store, revision: int) -> Generator[int, None, int]:
-    """Compute HashKV at a readable `revision`, yielding between slices of a few milliseconds.
+def hash_steps(store: Store, revision: int) -> Steps[int]:
+    """Compute HashKV at a readable `revision`.
 
     HashKV is the same on all members with the same data, no matter how far each has finished its compactions. It is the
     CRC-32C of "key" followed by every revision key and record, in order, that a compaction would leave in the store.
@@ -725,21 +652,15 @@ def hash_steps(store: Store, revision: int) -> Generator[int, None, int]:
     """
     crc = extend_crc32c(0, b"key")
     compacted = store.compact_revision
-    # Pin the compact revision, not `revision`: the hash also covers the revisions between them, and a compaction must
-    # not remove those.
-    with store.pinned(max(compacted, 0)):
+    with store.pinned():
         runs = yield from _surviving_keys(store, compacted, revision)
-        hashed = 0
         for rev_key, record in _hashed_records(store, merge(*runs), compacted, revision):
             crc = extend_crc32c(crc, rev_key)
             # A single value may be large, and hashing it in plain Python takes long.
             for at in range(0, len(record), SLICE_BYTES):
                 part = record[at : at + SLICE_BYTES]
                 crc = extend_crc32c(crc, part)
-                hashed += len(part)
-                if hashed >= SLICE_BYTES:
-                    hashed = 0
-                    yield STEP
+                yield 2 + len(part) // _HASHED_PER_UNIT
     return crc
 
 
@@ -747,14 +668,14 @@ def _hashed_records(
     store: Store, kept: Iterator[bytes], compacted: int, revision: int
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield revision keys and records in order: first the survivors of the compaction, then all later revisions."""
-    while part := list(islice(kept, 100)):
-        yield from zip(part, store.fetch_many(part), strict=True)
+    for rev_key in kept:
+        yield rev_key, store.fetch(rev_key)
     for main in range(max(compacted, 0) + 1, revision + 1):
         for rev_key, record, _ in store.scan_revision(main):
             yield rev_key, record
 
 
-def _surviving_keys(store: Store, compacted: int, revision: int) -> Generator[int, None, list[list[bytes]]]:
+def _surviving_keys(store: Store, compacted: int, revision: int) -> Steps[list[list[bytes]]]:
     """Return the revision keys up to `compacted` that a compaction at `revision` would keep, in sorted runs.
 
     This makes members agree whether or not they have removed the other records yet. Tombstones are never kept. If no
@@ -767,11 +688,11 @@ def _surviving_keys(store: Store, compacted: int, revision: int) -> Generator[in
     for found in _live_keys_at(store, revision):
         any_live = any_live or bool(found)
         runs.append(sorted(rev_key for rev_key in found if main_revision(rev_key) <= compacted))
-        yield STEP
+        yield SLICE
     if not any_live:
         for found in _live_keys_at(store, compacted):
             runs.append(sorted(found))
-            yield STEP
+            yield SLICE
     return runs
 
 

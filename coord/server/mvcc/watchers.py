@@ -5,10 +5,10 @@ encoded responses.
 
 A watcher is in one of three states:
 
-- Synced: it has seen every revision. Each commit looks up the synced watchers of the changed keys and queues the events
-  directly.
+- Synced: it has seen every revision. `WatchHub.publish` looks up the synced watchers of the changed keys and queues
+  the events. It is part of applying an entry, so a later compaction cannot overtake it.
 - Lagging: it started at an old revision, or its stream had no room. `WatchHub.catch_up` reads what it missed from the
-  store, in slices that the caller schedules.
+  store.
 - Blocked: it would be lagging, but waits until the queue of its stream has room.
 
 So a slow client delays only its own watchers. A `WatchQuota` limits all streams of one connection together.
@@ -37,21 +37,19 @@ from coord.server.mvcc.store import (
     revision_key,
     varint,
 )
+from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps
 
 W = TypeVar("W")
-
-SLICE: Final = 1000
-"""The number of revisions or records examined in one step of catching up; takes a few milliseconds."""
 
 
 class WatchHub:
     """All watchers of one store.
 
     Attributes:
-        on_work: Called when the first watcher starts lagging. The callback should schedule `catch_up` until that
-            returns False.
+        on_work: Called when the first watcher starts lagging. The callback should schedule `catch_up`.
         fragment_bytes: Responses are split at this size if the client asked for fragments.
         streams: All open streams.
+        unpublished: The changes of the current revision, until `publish` has delivered them.
         lagging: Watchers that have missed events and can be served now, in the order in which they are served.
     """
 
@@ -60,11 +58,11 @@ class WatchHub:
         self.fragment_bytes = max_response_bytes
         self.streams: dict[WatchStream, None] = {}
         self.lagging: dict[Watcher, None] = {}
+        self.unpublished: list[Change] = []
         self._synced: WatcherIndex[Watcher] = WatcherIndex()
         self._store = store
         self._encode_header = encode_header
-        store.listen(self.publish)
-        store.on_long_deletion = self._postpone
+        store.listen(self._committed)
 
     def open(self, wake: Callable[[], None], quota: WatchQuota | None = None) -> WatchStream:
         """Return a new stream, which shares `quota` with others.
@@ -77,75 +75,75 @@ class WatchHub:
 
     # --- commits
 
-    def publish(self, revision: int, changes: list[Change]) -> None:
-        """Deliver a commit to the synced watchers. The cost depends only on the number of matching watchers."""
-        if not self._synced.count:
-            return
-        events = RevisionEvents(self._store, revision, changes)
-        header = self._encode_header(revision)
-        if len(changes) == 1:
-            for watcher in self._synced.matching(changes[0][0]):
-                self._deliver(watcher, revision, header, events, [0])
-            return
-        wanted: dict[Watcher, list[int]] = {}
-        for at, (key, _, _) in enumerate(changes):
-            for watcher in self._synced.matching(key):
-                wanted.setdefault(watcher, []).append(at)
-        for watcher, positions in wanted.items():
-            self._deliver(watcher, revision, header, events, positions)
+    def _committed(self, revision: int, changes: list[Change]) -> None:
+        if self._synced.count and (len(changes) > 1 or self._synced.matching(changes[0][0])):
+            invariant(not self.unpublished, "a revision was committed before the previous one was published")
+            self.unpublished = changes
 
-    def _deliver(
-        self, watcher: Watcher, revision: int, header: bytes, events: RevisionEvents, positions: list[int]
-    ) -> None:
-        if watcher.next_revision > revision:  # the watch starts at a later revision
+    def publish(self) -> Steps[None]:
+        """Deliver the last commit to the synced watchers. This must end before the next commit.
+
+        The cost depends only on the number of matching watchers. Watchers of the same range share their events.
+        """
+        changes, revision = self.unpublished, self._store.revision
+        if not changes:
             return
-        selected = events.select(watcher, positions)
-        if selected and not watcher.stream.enqueue_events(watcher, header, selected):
-            self._fall_behind(watcher, revision)
-            watcher.stream.block(watcher)
+        matches: dict[int, tuple[dict[Watcher, None], list[int]]] = {}  # by identity of the group
+        for at, change in enumerate(changes):
+            groups = self._synced.matching(change[0])
+            for group in groups:
+                matches.setdefault(id(group), (group, []))[1].append(at)
+            yield 1 + len(groups) // 4
+        events, header = RevisionEvents(self._store, revision, changes), self._encode_header(revision)
+        for group, positions in matches.values():
+            by_options: dict[tuple[bool, bool, bool], list[bytes]] = {}
+            for watcher in list(group):
+                options = watcher.prev_kv, watcher.no_put, watcher.no_delete
+                if options not in by_options:
+                    by_options[options] = yield from events.select(watcher, positions)
+                selected = by_options[options]
+                # Between steps a watcher may be cancelled, or join the group after it has passed this revision.
+                due = selected and watcher.synced and watcher.next_revision <= revision
+                if due and not watcher.stream.enqueue_events(watcher, header, selected):
+                    self._fall_behind(watcher, revision)
+                    watcher.stream.block(watcher)
+                yield 2 + len(selected) // _EVENTS_PER_UNIT
+        self.unpublished = []
 
     def _fall_behind(self, watcher: Watcher, revision: int) -> None:
         self._synced.remove(watcher, watcher.start, watcher.end)
         watcher.synced = False
         watcher.next_revision = revision
 
-    def _postpone(self, revision: int, keys: list[bytes]) -> None:
-        """Let the watchers of these keys catch up after a long deletion, when all its tombstones are written."""
-        first, last = keys[0], keys[-1]
-        for watcher in [each for stream in self.streams for each in stream.watchers.values() if each.synced]:
-            end = watcher.end if watcher.end != b"" else watcher.start + b"\0"
-            if watcher.next_revision <= revision and watcher.start <= last and (end is None or first < end):
-                self._fall_behind(watcher, revision)
-                self._mark_lagging(watcher)
-
     # --- catching up
 
-    def catch_up(self, budget: int = SLICE) -> bool:
-        """Serve lagging watchers for one slice. Return True if there is more to do immediately."""
-        if self._store.deleting:
-            return False
-        while budget > 0 and self.lagging:
-            budget -= self._advance(next(iter(self.lagging)), budget)
-        return bool(self.lagging)
+    def catch_up(self, budget: int = STEP) -> Steps[None]:
+        """Serve the lagging watchers until there are none. They take turns after about `budget` units of work."""
+        while self.lagging:
+            yield from self._advance(next(iter(self.lagging)), budget)
+            yield 1
 
-    def _advance(self, watcher: Watcher, budget: int) -> int:
-        """Serve one lagging watcher. Return the cost."""
+    def _advance(self, watcher: Watcher, budget: int) -> Steps[None]:
         stream, store = watcher.stream, self._store
         if not (stream.has_room or watcher.batch):  # or thousands of watchers would each read a batch and discard it
             del self.lagging[watcher]
             stream.block(watcher)
-            return 1
+            return
         is_compacted = watcher.next_revision < store.compact_revision
         size_before = watcher.batch_bytes
-        cost = 1 if is_compacted else read_backlog(store, watcher, budget)
+        if not is_compacted:
+            with store.pinned():
+                yield from read_backlog(store, watcher, budget)
+            if watcher not in self.lagging:  # cancelled meanwhile
+                return
         is_current = watcher.next_revision > store.revision
         has_grown = watcher.batch_bytes > size_before
         if not (is_compacted or is_current or is_batch_full(watcher)):
             if has_grown and not is_batch_small(watcher):
-                return cost  # continue with this watcher until its batch is full
+                return  # continue with this watcher until its batch is full
             if is_batch_small(watcher):
                 self._move_to_end(watcher)
-                return cost
+                return
         del self.lagging[watcher]
         if not send_batch(watcher, self.header):
             stream.block(watcher)
@@ -155,7 +153,6 @@ class WatchHub:
             self._mark_synced(watcher)
         else:
             self.lagging[watcher] = None
-        return cost
 
     def _move_to_end(self, watcher: Watcher) -> None:
         del self.lagging[watcher]
@@ -181,8 +178,8 @@ class WatchHub:
 
     @property
     def revision(self) -> int:
-        """The current revision of the store."""
-        return self._store.revision
+        """The revision that all synced watchers have seen; -1 while some of them are ahead of the others."""
+        return -1 if self.unpublished else self._store.revision
 
     def header(self) -> bytes:
         """Return an encoded response header with the current revision."""
@@ -239,6 +236,7 @@ class WatchHub:
 
 # --- Watch streams
 
+_EVENTS_PER_UNIT: Final = 32
 QUEUE_RESPONSES: Final = 128
 QUEUE_BYTES: Final = 8 << 20
 """The queue is also limited in bytes, because a single response can be large."""
@@ -581,12 +579,10 @@ BYTES_PER_RESPONSE: Final = 1 << 20
 _SMALL_BATCH_BYTES: Final = 1 << 12
 _FEW_KEYS: Final = 16
 _MIN_REVISIONS_PER_KEY: Final = 4
-_BYTES_PER_COST_UNIT: Final = 1 << 12
-"""Reading this many bytes of records costs as much as looking at one more record."""
 
 
-def read_backlog(store: Store, watcher: Watcher, budget: int) -> int:
-    """Read missed events into the batch of `watcher`, until the batch is full or the budget is spent. Return the cost.
+def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
+    """Read missed events into the batch of `watcher`, until the batch is full or the budget is spent.
 
     There are two ways to find the events: the history of the watched keys, or all changes of each revision. This uses
     the first unless the second gets further. It stops after a complete revision and advances `watcher.next_revision`.
@@ -595,16 +591,17 @@ def read_backlog(store: Store, watcher: Watcher, budget: int) -> int:
     """
     behind = store.revision - watcher.next_revision + 1
     keys = 1 if watcher.end == b"" else store.index.count_with_deleted(watcher.start, watcher.end)
-    cost = 0
-    if keys <= max(_FEW_KEYS, min(behind, budget)):
+    # A compaction in progress may still remove records of the compact revision, which the history would list.
+    if keys <= max(_FEW_KEYS, min(behind, budget)) and watcher.next_revision > store.compact_revision:
         found, end = _read_key_history(store, watcher, budget)
-        cost = keys
-        if end > store.revision or end - watcher.next_revision >= budget:
-            history = ((main, store.load_changes(rev_keys)) for main, rev_keys in found)
-            return cost + _add_to_batch(store, watcher, history, end, budget)
+        is_useful = end > store.revision or end - watcher.next_revision >= budget
+        yield keys + len(found) // 4
+        if is_useful:
+            history = ((main, map(store.load_change, rev_keys)) for main, rev_keys in found)
+            return (yield from _add_to_batch(store, watcher, history, end, budget))
     up_to = min(store.revision, watcher.next_revision + budget - 1)
     log = ((main, store.changes_in(main)) for main in range(watcher.next_revision, up_to + 1))
-    return cost + _add_to_batch(store, watcher, log, up_to + 1, budget)
+    return (yield from _add_to_batch(store, watcher, log, up_to + 1, budget))
 
 
 def is_batch_full(watcher: Watcher) -> bool:
@@ -634,20 +631,23 @@ def send_batch(watcher: Watcher, header: Callable[[], bytes]) -> bool:
 
 
 def _add_to_batch(
-    store: Store, watcher: Watcher, found: Iterable[tuple[int, list[Change]]], end: int, budget: int
-) -> int:
-    """Add the events of (revision, changes) pairs to the batch. Return the cost.
+    store: Store, watcher: Watcher, found: Iterable[tuple[int, Iterable[Change]]], end: int, budget: int
+) -> Steps[None]:
+    """Add the events of (revision, changes) pairs to the batch.
 
     After the last pair, `watcher.next_revision` is set to `end`.
     """
     cost = 0
     for main, changes in found:
-        cost += 1 + len(changes) + sum([len(record) for _, record, _ in changes]) // _BYTES_PER_COST_UNIT
-        selected = [
-            encode_change(store, main, change, watcher.prev_kv)
-            for change in changes
-            if watcher.matches(change[0]) and not (watcher.no_delete if change[2] else watcher.no_put)
-        ]
+        selected = []
+        cost += 1
+        for change in changes:
+            size = len(change[1])
+            if watcher.matches(change[0]) and not (watcher.no_delete if change[2] else watcher.no_put):
+                selected.append(encode_change(store, main, change, watcher.prev_kv))
+                size += len(selected[-1])
+            cost += 1 + size // UNIT_BYTES
+            yield 2 + size // UNIT_BYTES
         watcher.next_revision = main + 1
         if selected:
             if not watcher.batch:
@@ -656,9 +656,8 @@ def _add_to_batch(
             watcher.batch_revisions += 1
             watcher.batch_bytes += sum(map(len, selected))
         if is_batch_full(watcher) or cost >= budget:
-            return cost
+            return
     watcher.next_revision = end
-    return cost
 
 
 def _read_key_history(store: Store, watcher: Watcher, budget: int) -> tuple[list[tuple[int, list[bytes]]], int]:
@@ -704,16 +703,19 @@ class RevisionEvents:
         self._plain: dict[int, bytes] = {}
         self._with_previous: dict[int, bytes] = {}
 
-    def select(self, watcher: Watcher, positions: list[int]) -> list[bytes]:
+    def select(self, watcher: Watcher, positions: list[int]) -> Steps[list[bytes]]:
         """Return the events that `watcher` wants, from the changes at `positions`."""
         selected = []
         cache = self._with_previous if watcher.prev_kv else self._plain
         for at in positions:
+            yield 1
             if watcher.no_delete if self._changes[at][2] else watcher.no_put:
                 continue
             event = cache.get(at)
             if event is None:
                 event = cache[at] = encode_change(self._store, self._revision, self._changes[at], watcher.prev_kv)
+                if len(event) > UNIT_BYTES:
+                    yield len(event) // UNIT_BYTES
             selected.append(event)
         return selected
 
@@ -731,8 +733,6 @@ def encode_change(store: Store, revision: int, change: Change, with_previous: bo
 
 
 # --- Index of watchers by key
-
-_NO_WATCHERS: Final = ()
 
 
 class _Node(Generic[W]):
@@ -798,9 +798,9 @@ class WatcherIndex(Generic[W]):
                 self._root = _remove(self._root, node)
         self.count -= 1
 
-    def matching(self, key: bytes) -> list[W]:
-        """Return the watchers of `key`."""
-        found = list(self._single_keys.get(key, _NO_WATCHERS))
+    def matching(self, key: bytes) -> list[dict[W, None]]:
+        """Return the watchers of `key`, in one group for each distinct range."""
+        found = [self._single_keys[key]] if key in self._single_keys else []
         if self._root is None:
             return found
         pending: list[_Node[W]] = [self._root]
@@ -813,7 +813,7 @@ class WatcherIndex(Generic[W]):
                 pending.append(node.left)
             if node.start <= key:
                 if end is None or key < end:
-                    found.extend(node.watchers)
+                    found.append(node.watchers)
                 if node.right is not None:
                     pending.append(node.right)
         return found

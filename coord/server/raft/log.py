@@ -38,15 +38,17 @@ class Log:
     Attributes:
         committed: Index of the last committed entry. Entries up to it never change.
         applied: Index of the last entry that was handed out as committed and acknowledged by `advance`.
+        deferred_change: True while the caller has yet to apply a configuration change at or below `applied`.
     """
 
-    __slots__ = ("applied", "committed", "max_committed_size", "storage", "unstable")
+    __slots__ = ("applied", "committed", "deferred_change", "max_committed_size", "storage", "unstable")
 
     def __init__(self, storage: Storage, max_committed_size: int) -> None:
         self.storage = storage
         self.unstable = Unstable(storage.last_index() + 1)
         self.max_committed_size = max_committed_size
         self.committed = self.applied = storage.first_index() - 1
+        self.deferred_change = False
 
     # --- reading
 
@@ -220,7 +222,7 @@ class Log:
             if any(entry.kind != NORMAL for entry in found):
                 return True
             index += len(found)
-        return False
+        return self.deferred_change
 
 
 class Unstable:

@@ -34,7 +34,7 @@ def propose(core: Core, data: bytes) -> bool:
 
 def can_propose(core: Core) -> bool:
     """Return whether no other change is pending."""
-    return core.pending_change <= core.log.applied
+    return core.pending_change <= core.log.applied and not core.log.deferred_change
 
 
 def apply(core: Core, change: ConfChange) -> ConfState:

@@ -135,7 +135,8 @@ class RaftNode:
         A snapshot is also ignored while committed entries are handed out and not advanced. Configuration changes among
         them must not be applied on top of the snapshot's membership. The leader sends the snapshot again.
         """
-        if message.kind is Kind.SNAP and self._current_ready is not None and self._current_ready.committed:
+        ready = self._current_ready
+        if message.kind is Kind.SNAP and (self._core.log.deferred_change or (ready is not None and ready.committed)):
             return
         receiving.receive(self._core, message)
 
@@ -151,7 +152,7 @@ class RaftNode:
         return receiving.propose(self._core, CONF_CHANGE, change.encode())
 
     def apply_conf_change(self, change: ConfChange) -> ConfState:
-        """Activate a committed change, before the `advance` of the `Ready` that contained it.
+        """Activate a committed change, before the `advance` of the `Ready` that contained it, unless it is deferred.
 
         Do not call this for a change that the state machine refuses.
 
@@ -159,6 +160,13 @@ class RaftNode:
             ChangeRefused: If the change is not possible from the current configuration.
         """
         return membership.apply(self._core, change)
+
+    def defer_changes(self, deferred: bool) -> None:
+        """Report whether committed changes were handed out that are applied only after `advance`.
+
+        Meanwhile this member does not campaign, and accepts neither another change nor a snapshot.
+        """
+        self._core.log.deferred_change = deferred
 
     def read_index(self, token: bytes) -> bool:
         return reading.read(self._core, ReadRequest(self._core.id, token))

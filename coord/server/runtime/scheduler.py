@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from inspect import GEN_RUNNING, getgeneratorstate
 from typing import Any, Final, TypeVar
 
@@ -98,6 +99,19 @@ class Scheduler:
             self._lanes[lane] = deque((job,))
             self._resume(lane)
         return job
+
+    def start_background(
+        self, steps: Steps[None], fatal: Callable[[BaseException], None], lane: object = None
+    ) -> Job[None]:
+        """Like `start`, for the member's own work. An error may leave the state inconsistent, so it goes to `fatal`."""
+
+        def guarded() -> Steps[None]:
+            try:
+                yield from steps
+            except Exception as error:  # noqa: BLE001 - no request waits for this job
+                fatal(error)
+
+        return self.start(guarded(), lane)
 
     def run(self, steps: Steps[T], lane: object = None) -> T | Job[T]:
         """Like `start`, but begin immediately if possible, and return the result itself if one step is enough."""

@@ -6,7 +6,8 @@ machine needs no clock and a simulation on virtual time can detect a step that i
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
+from heapq import merge
 from typing import Final, TypeAlias, TypeVar
 
 T = TypeVar("T")
@@ -30,3 +31,12 @@ def finish(steps: Steps[T]) -> T:
         except StopIteration as done:
             result: T = done.value
             return result
+
+
+def sorted_steps(items: list[bytes]) -> Steps[Iterator[bytes]]:
+    """Sort `items` in runs. The returned iterator merges them, at one unit for each item."""
+    runs = []
+    for at in range(0, len(items), 4 * STEP):
+        runs.append(sorted(items[at : at + 4 * STEP]))
+        yield len(runs[-1]) // 4
+    return merge(*runs)

@@ -327,12 +327,13 @@ class LmdbBackend:
             raise BackendFull(f"the database could not be copied: {error}") from error
 
     def adopt_copy(self) -> bool:
-        """Replace the database with the copy. Returns False if the old file is in use.
+        """Replace the database with the copy. If the old file is in use, remove the copy and return False.
 
         This waits for the sync of a directory. Later flushes would be lost if a crash brought the old file back.
         """
         directory = self._database_files.directory
         if self._readers or self._job is not None:
+            shutil.rmtree(directory / _COPY, ignore_errors=True)
             return False
         map_size = self._environment.info()["map_size"]
         self._read_transaction.abort()
@@ -539,7 +540,8 @@ def _measure(environment: lmdb.Environment, databases: Mapping[Bucket, Any]) -> 
 # --- Reading LMDB
 
 CHUNK = 2048
-"""The number of pairs read in one call; takes about 2 ms."""
+CHUNK_BYTES = 2 << 20
+"""The number of pairs and bytes read in one call; takes about 2 ms."""
 
 APPLIED_INDEX = b"consistent_index"
 APPLIED_TERM = b"term"
@@ -578,7 +580,14 @@ def _read_chunk(transaction: lmdb.Transaction[bytes], database: Any, start: byte
             found = cursor.set_range(after)
             if found and cursor.key() == after:
                 found = cursor.next()
-        return list(islice(cursor.iternext(), CHUNK)) if found else []
+        chunk: list[Pair] = []
+        size = 0
+        for pair in islice(cursor.iternext(), CHUNK if found else 0):
+            chunk.append(pair)
+            size += len(pair[1])
+            if size >= CHUNK_BYTES:
+                break
+        return chunk
 
 
 def _read_many(transaction: lmdb.Transaction[bytes], database: Any, keys: Sequence[bytes]) -> list[bytes]:

@@ -71,6 +71,7 @@ class KeysApi:
     async def _get(self, exchange: Exchange, request: _Request) -> None:
         if request.quorum and (barrier := self._replica.read_barrier()) is not None:
             await barrier
+        await self._replica.between_entries()
         node, listing = self._store.get(request.command.key, recursive=request.command.recursive)
         await _send(exchange, 200, self._headers(self._store.index), _get_json(node, listing, time.time_ns()))
 

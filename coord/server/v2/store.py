@@ -23,6 +23,7 @@ from sortedcontainers import SortedList
 
 from coord._wire.statuses import UNKNOWN, Refused, Status
 from coord.server.entry_pb2 import V2Command, V2Event, V2Node
+from coord.server.runtime.steps import Steps
 from coord.server.storage.backend import Backend, Bucket
 
 INITIAL_INDEX: Final = 3
@@ -97,8 +98,6 @@ class V2Store:
             "create": self._create,
             "update": self._update,
             "compareAndSwap": self._update,
-            "delete": self._delete,
-            "compareAndDelete": self._delete,
         }
 
     def load(self) -> None:
@@ -159,18 +158,20 @@ class V2Store:
 
     # --- commands
 
-    def apply(self, command: V2Command) -> V2Event | None:
-        """Apply a command and return its event; None for ``expire``.
+    def apply_steps(self, command: V2Command) -> Steps[V2Event | None]:
+        """Apply a command and return its event; None for ``expire``. The tree must not be read between the steps.
 
         Raises:
             V2Error: If the command is refused.
         """
         if command.action == "expire":
-            self._expire(command)
+            yield from self._expire(command)
             return None
         try:
             if not (command.key or command.in_order or command.action == "compareAndDelete"):
                 raise self._error(Code.ROOT_READ_ONLY, "/")
+            if command.action in ("delete", "compareAndDelete"):
+                return (yield from self._delete(command))
             return self._actions[command.action](command)
         except V2Error:
             self.counts[command.action, False] += 1
@@ -212,19 +213,19 @@ class V2Store:
         self._save(node)
         return self._publish(command, node, previous)
 
-    def _delete(self, command: V2Command) -> V2Event:
+    def _delete(self, command: V2Command) -> Steps[V2Event]:
         node = self._require_matching(command)
         if node.dir and not command.recursive:
             if not command.dir:
                 raise self._error(Code.NOT_A_FILE, node.key)
             if self._directories[node.key]:
                 raise self._error(Code.DIRECTORY_NOT_EMPTY, node.key)
-        return self._delete_tree(command, node)
+        return (yield from self._delete_tree(command, node))
 
-    def _expire(self, command: V2Command) -> None:
+    def _expire(self, command: V2Command) -> Steps[None]:
         limit = self.index + EXPIRATIONS_AT_ONCE
         while self.index < limit and self.has_expired(command.time):
-            self._delete_tree(command, self._require(self._expirations[0][1]))
+            yield from self._delete_tree(command, self._require(self._expirations[0][1]))
 
     def _require_matching(self, command: V2Command) -> V2Node:
         """Return the node of a command if it meets the conditions of the command."""
@@ -237,14 +238,16 @@ class V2Store:
             raise self._error(Code.COMPARE_FAILED, " ".join(failed))
         return node
 
-    def _delete_tree(self, command: V2Command, top: V2Node) -> V2Event:
-        listing = self._list(top, recursive=True)
-        deleted = [top.key, *(node.key for nodes in listing.values() for node in nodes)]
+    def _delete_tree(self, command: V2Command, top: V2Node) -> Steps[V2Event]:
+        deleted = [top.key]
         for key in deleted:
+            deleted += self._directories.get(key, ())
+            yield 1
+        for key in reversed(deleted):
             self._unlink(key)
+            self._directories.pop(key, None)
             self._backend.delete(Bucket.V2, _node_record(key))
-        for key in listing:
-            del self._directories[key]
+            yield 2
         return self._publish(command, V2Node(key=top.key, dir=top.dir, created_index=top.created_index), top, deleted)
 
     def _publish(
@@ -381,7 +384,8 @@ class History:
         self.last_index = event.node.modified_index
 
     def _watchers_of(self, key: str, deleted: Sequence[str]) -> Iterator[Watcher]:
-        for each in (*deleted, key):  # as in etcd, a stream gets the deletion of its own key twice
+        # As in etcd, a stream gets the deletion of its own key twice.
+        for each in (*filter(self._watchers.__contains__, deleted), key):
             yield from self._watchers.get(each, ())
         for parent in parents_of(key):
             if not is_hidden(key, parent):

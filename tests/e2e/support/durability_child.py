@@ -57,7 +57,7 @@ def digest(backend: Backend) -> str:
 def recovered(state: StateMachine, backend: Backend) -> dict[str, Any]:
     """What the parent checks."""
     everything = RangeResponse.FromString(state.range(RangeRequest(key=b"\0", range_end=b"\0")))
-    attached = state.lessor.keys_of(LEASE) if LEASE in state.lessor else []
+    attached = sorted(state.lessor.keys_of(LEASE)) if LEASE in state.lessor else []
     return {
         "keys": {item.key.decode(): step_of(item.value) for item in everything.kvs},
         "attached": [key.decode() for key in attached],

@@ -80,7 +80,8 @@ def encode(key: bytes, value: Value) -> bytes:
 
 def read(store: Store, start: bytes, end: bytes | None, revision: int) -> list[bytes]:
     """A range of the real store at a revision, the plain way."""
-    return store.get_many_at(store.index.select_with_deleted(start, end), revision)
+    found = (store.index.find(key, revision) for key in store.index.select_with_deleted(start, end))
+    return [store.fetch(rev_key) for rev_key in found if rev_key is not None]
 
 
 def restored(backend: MemoryBackend) -> Store:

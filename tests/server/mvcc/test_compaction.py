@@ -2,9 +2,16 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.mvcc.store import FINISHED_COMPACTION, HISTORY_ITEM_LEN, Store, compact_steps, is_compaction_pending
+from coord.server.mvcc.store import (
+    BATCH,
+    FINISHED_COMPACTION,
+    HISTORY_ITEM_LEN,
+    Store,
+    compact_steps,
+    is_compaction_pending,
+)
 from coord.server.storage.backend import Bucket, MemoryBackend
-from tests.server.mvcc.reference import restored
+from tests.server.mvcc.reference import read, restored
 
 
 @pytest.fixture
@@ -43,7 +50,7 @@ def test_a_key_with_a_long_history_is_compacted_in_batches(store, backend):
     write(store, *[b"k"] * 3500)
     store.schedule_compaction(store.revision)
     left = [(records(backend), len(store.index.history[b"k"]) // HISTORY_ITEM_LEN) for _ in compact_steps(store)]
-    assert left == [(2500, 2499), (1500, 1499), (500, 499)]
+    assert left == [(count, count - 1) for count in range(3500 - BATCH, 1, -BATCH)]
     assert records(backend) == 1
 
 
@@ -97,12 +104,12 @@ def test_writes_between_the_slices_are_kept(store, backend):
 
 def test_a_read_in_progress_delays_the_compaction(store, backend):
     write(store, b"k", b"k", b"k")
-    with store.pinned(2):
+    with store.pinned():
         store.schedule_compaction(4)
         work = compact_steps(store)
         for _ in range(5):
             next(work)
-        assert store.get_many_at([b"k"], 2)
+        assert read(store, b"k", None, 2)
     for _ in work:
         pass
     assert records(backend) == 1
@@ -110,8 +117,8 @@ def test_a_read_in_progress_delays_the_compaction(store, backend):
 
 def test_a_read_at_the_compact_revision_delays_nothing(store):
     write(store, b"k", b"k", b"k")
-    with store.pinned(4):
-        store.schedule_compaction(4)
+    store.schedule_compaction(4)
+    with store.pinned():
         assert list(compact_steps(store)) == []
     assert not is_compaction_pending(store)
 

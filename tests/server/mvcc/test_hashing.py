@@ -1,17 +1,8 @@
 from __future__ import annotations
 
-from collections.abc import Generator
-
 from coord.server.mvcc.store import Store, compact_steps, crc32c, hash_steps
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import Bucket, MemoryBackend
-
-
-def finish(work: Generator[None, None, int]) -> int:
-    while True:
-        try:
-            next(work)
-        except StopIteration as done:
-            return int(done.value)
 
 
 def digest(store: Store, revision: int) -> int:

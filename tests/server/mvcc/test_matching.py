@@ -31,7 +31,9 @@ def test_the_index_finds_the_same_watchers_as_a_linear_search(seed):
             index.add(number, *there[number])
         index.check()
         key = rng.choice(KEYS)
-        assert sorted(index.matching(key)) == [one for one in sorted(there) if wants(key, *there[one])]
+        assert sorted(one for group in index.matching(key) for one in group) == [
+            one for one in sorted(there) if wants(key, *there[one])
+        ]
     assert index.count == len(there)
 
 
@@ -51,7 +53,7 @@ def test_a_thousand_other_watchers_need_few_comparisons():
             Counting.looks += 1
             return bytes.__ge__(self, other)
 
-    assert index.matching(Counting(b"/service/0500/host")) == [500]
+    assert index.matching(Counting(b"/service/0500/host")) == [{500: None}]
     assert Counting.looks < 100
 
 

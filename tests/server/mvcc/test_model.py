@@ -8,6 +8,7 @@ import pytest
 
 from coord._wire.statuses import Refused
 from coord.server.mvcc.store import Store, compact_steps, hash_steps, is_compaction_pending
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import MemoryBackend
 from tests.server.mvcc.reference import Reference, read, restored
 
@@ -27,15 +28,12 @@ class Pair:
 
     def step(self) -> None:
         verb = self.random.choices(
-            [self.write, self.read, self.compact, self.continue_compaction, self.restore, self.delete_long],
-            [60, 25, 3, 8, 2, 4],
+            [self.write, self.read, self.compact, self.continue_compaction, self.restore],
+            [60, 25, 3, 8, 2],
             k=1,
         )[0]
         verb()
-        if not self.store.deleting:
-            self.store.index.check()
-        elif self.random.random() < 0.3:
-            self.store.continue_deletion()
+        self.store.index.check()
         assert self.store.revision == self.reference.revision
 
     def write(self) -> None:
@@ -55,14 +53,6 @@ class Pair:
         self.store.commit()
         self.reference.commit()
 
-    def delete_long(self) -> None:
-        keys = self.store.index.select(self.random.choice(KEYS), None)
-        if keys:
-            self.store.delete_long(keys)
-            for key in keys:
-                self.reference.delete(key)
-            self.reference.commit()
-
     def read(self) -> None:
         revision = self.random.randint(-1, self.reference.revision + 2)
         start = self.random.choice(BOUNDS[:-1]) or b""
@@ -77,10 +67,10 @@ class Pair:
         expected = self.reference.range(start, end, revision)
         assert read(self.store, start, end, revision) == expected
         if revision == self.reference.revision:
-            assert self.store.get_many(self.store.index.select(start, end)) == expected
+            assert list(map(self.store.get, self.store.index.select(start, end))) == expected
             assert self.store.index.count(start, end) == len(expected)
-        if revision > max(self.reference.compacted, 0) and not self.store.deleting:
-            assert self.store.changes_in(revision) == [
+        if revision > max(self.reference.compacted, 0):
+            assert list(self.store.changes_in(revision)) == [
                 (one.key, one.record, one.deleted) for one in self.reference.log if one.main == revision
             ]
 
@@ -95,9 +85,6 @@ class Pair:
         self.compaction = compact_steps(self.store)
 
     def continue_compaction(self) -> None:
-        if self.store.deleting:
-            next(self.compaction, None)
-            return
         before = self.hash(self.reference.revision)
         for _ in range(self.random.randint(1, 4)):
             next(self.compaction, None)
@@ -106,12 +93,7 @@ class Pair:
             self.nothing_superfluous()
 
     def hash(self, revision: int) -> int:
-        work = hash_steps(self.store, revision)
-        while True:
-            try:
-                next(work)
-            except StopIteration as done:
-                return int(done.value)
+        return finish(hash_steps(self.store, revision))
 
     def nothing_superfluous(self) -> None:
         """After compaction, the backend contains what reads can still see, and tombstones at the compact revision."""
@@ -126,8 +108,6 @@ class Pair:
         assert stored == len(above) + alive + tombstones
 
     def restore(self) -> None:
-        while self.store.deleting:  # until then, no flush includes it
-            self.store.continue_deletion()
         self.backend = self.backend.copy()
         self.store = restored(self.backend)
         assert self.store.compact_revision == self.reference.compacted

@@ -5,6 +5,7 @@ import pytest
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, Refused
 from coord.server.invariant import InvariantBroken
 from coord.server.mvcc.store import Store, encode_record, encode_tombstone, record_value, revision_key
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import Bucket, MemoryBackend
 from tests.server.mvcc.reference import restored
 
@@ -154,10 +155,7 @@ def test_a_restored_store_knows_leases_of_live_keys(store, backend):
     put(store, b"gone", lease=5)
     delete(store, b"gone")
     put(store, b"negative", lease=-7)
-    loading = Store(backend).load()
-    with pytest.raises(StopIteration) as done:
-        next(loading)
-    assert done.value.value == {b"kept": 5, b"moved": 6, b"negative": -7}
+    assert finish(Store(backend).load()) == {b"kept": 5, b"moved": 6, b"negative": -7}
 
 
 def test_an_empty_record_only_raises_the_revision(store, backend):

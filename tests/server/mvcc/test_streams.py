@@ -110,7 +110,7 @@ def test_a_large_response_is_split_if_asked(watched):
     stream.create(create(b"a", b"z"))
     for key in (b"a", b"b", b"c", b"d", b"e"):
         watched.store.put(key, b"v" * 800, 0)
-    watched.store.commit()
+    watched.commit()
     lines = summaries(stream)[2:]
     assert lines == [
         "0@2 fragment PUT a@2 PUT b@2",
@@ -126,7 +126,7 @@ def test_every_fragment_is_below_the_limit_unless_one_event_is_not():
     stream.create(create(b"a", b"z", fragment=True))
     for number in range(30):
         watched.store.put(b"k%02d" % number, b"v" * (5000 if number == 7 else number * 20), 0)
-    watched.store.commit()
+    watched.commit()
     stream.pop()
     sizes = []
     while (encoded := stream.pop()) is not None:

@@ -7,12 +7,14 @@ the events it missed were compacted.
 from __future__ import annotations
 
 import random
+from itertools import islice
 
 import pytest
 
 from coord._wire.rpc_pb2 import WatchCreateRequest, WatchResponse
 from coord.server.mvcc.store import compact_steps, is_creation
 from coord.server.mvcc.watchers import NO_DELETE, NO_PUT, WatchQuota, WatchStream
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import Bucket
 from tests.server.mvcc.reference import LoggedChange, Reference
 from tests.server.mvcc.watching import Watched
@@ -76,6 +78,8 @@ class World:
         self.ended: list[Expected] = []
         self.marks: set[int] = set()
         self.compaction = compact_steps(self.watched.store)
+        self.publishing = self.watched.hub.publish()
+        self.catching_up = self.watched.hub.catch_up()
 
     def step(self) -> None:
         verbs = [
@@ -94,12 +98,7 @@ class World:
 
     def write(self) -> None:
         store = self.watched.store
-        if self.random.random() < 0.05 and (keys := store.index.select(self.random.choice(KEYS), None)):
-            store.delete_long(keys)
-            for key in keys:
-                self.reference.delete(key)
-            self.reference.commit()
-            return
+        finish(self.publishing)
         free = list(KEYS)  # no transaction puts a key twice
         for _ in range(self.random.choice([1, 1, 1, 1, 2, 4])):
             live = self.reference.live()
@@ -113,6 +112,8 @@ class World:
                 self.reference.put(key, value)
         store.commit()
         self.reference.commit()
+        self.publishing = self.watched.hub.publish()
+        list(islice(self.publishing, self.random.choice([1, 3, 8, None])))
 
     def open(self) -> None:
         if len(self.clients) < 4:
@@ -169,9 +170,9 @@ class World:
         self.clients[stream][response.watch_id].hear(response)
 
     def catch_up(self) -> None:
-        if self.watched.store.deleting:
-            self.watched.store.continue_deletion()
-        self.watched.hub.catch_up(self.random.choice([1, 3, 20]))
+        for _ in range(self.random.choice([1, 5, 50])):
+            if next(self.catching_up, None) is None:
+                self.catching_up = self.watched.hub.catch_up(self.random.choice([1, 3, 20]))
 
     def progress(self) -> None:
         stream = self.some_stream()
@@ -179,6 +180,7 @@ class World:
             stream.progress()
 
     def compact(self) -> None:
+        finish(self.publishing)
         if self.reference.revision > self.reference.compacted + 1:
             revision = self.random.randint(self.reference.compacted + 1, self.reference.revision)
             self.watched.store.schedule_compaction(revision)
@@ -191,8 +193,8 @@ class World:
 
     def finish(self) -> None:
         """Everybody reads everything."""
-        while self.watched.store.deleting:
-            self.watched.store.continue_deletion()
+        finish(self.publishing)
+        finish(self.catching_up)
         while True:
             self.watched.settle()
             before = sum(len(stream) for stream in self.clients)

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from coord._wire.rpc_pb2 import WatchCreateRequest, WatchResponse
 from coord.server.mvcc.store import Store, varint
 from coord.server.mvcc.watchers import WatchHub, WatchQuota, WatchStream
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import MemoryBackend
 
 CLUSTER = 77
@@ -34,16 +35,21 @@ class Watched:
 
     def put(self, key: bytes, value: bytes = b"v") -> int:
         self.store.put(key, value, 0)
-        return self.store.commit()
+        return self.commit()
 
     def delete(self, *keys: bytes) -> int:
         for key in keys:
             self.store.delete(key)
-        return self.store.commit()
+        return self.commit()
+
+    def commit(self) -> int:
+        revision = self.store.commit()
+        finish(self.hub.publish())
+        return revision
 
     def settle(self) -> None:
         """Catch up as far as possible."""
-        while self.hub.catch_up():
+        for _ in self.hub.catch_up():
             self.hub.check()
         self.hub.check()
 

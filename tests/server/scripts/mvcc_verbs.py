@@ -12,6 +12,7 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import Refused
 from coord.server.machine import txn as validate
 from coord.server.mvcc.store import decode_record, is_tombstone, record_key, split_revision_key
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import Bucket
 from tests.server.machine import Machine
 from tests.server.mvcc.watching import line as watch_line
@@ -68,7 +69,7 @@ class Interpreter:
             case "log", []:  # log: the records on disk
                 return "\n".join(stored(*pair) for pair in self.machine.backend.scan(Bucket.KEY))
             case "hash", _:  # hash [rev=3]
-                response = sm.hash_kv(int(options.get("rev", 0)))
+                response = finish(sm.hash_kv_steps(int(options.get("rev", 0))))
                 return f"hash {response.hash} compacted {response.compact_revision}"
             case "restart", []:  # restart: a new process on the same disk
                 self.machine, self.streams = self.machine.restarted(), {}
@@ -119,7 +120,7 @@ class Interpreter:
                 )
                 return ""
             case "read", [stream]:  # read s: catch up, then show what waits
-                while hub.catch_up():
+                for _ in hub.catch_up():
                     hub.check()
                 return "\n".join(watch_line(response) for response in responses(self.streams[stream]))
             case "cancel", [stream, watch_id]:  # cancel s 0

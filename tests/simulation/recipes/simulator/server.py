@@ -23,6 +23,7 @@ from coord.server.machine.txn import check_txn
 from coord.server.member.commands import VERSION
 from coord.server.mvcc.store import Change, decode_record
 from coord.server.mvcc.watchers import WatchStream
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import MemoryBackend
 
 MAX_TXN_OPS = 128  # etcd's default
@@ -121,8 +122,7 @@ class SimServer:
         hub = self.machine.watch_hub
         stream = hub.open(wake)
         stream.create(request)
-        while hub.catch_up():
-            pass
+        finish(hub.catch_up())
         return stream
 
     # --- what happens to a server

@@ -1,0 +1,126 @@
+"""Large commands and reads take many small steps. Between them, clients see all of a command or none of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import GeneratorType
+from typing import Any
+
+import pytest
+
+from coord._wire import rpc_pb2 as pb
+from coord.server.entry_pb2 import Envelope, V2Command
+from coord.server.machine import txn
+from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps, finish
+from coord.server.storage.backend import Bucket, MemoryBackend
+from tests.server.machine import Machine, op_delete, op_put, op_range, refusal
+from tests.server.mvcc.watching import create, responses
+
+KEYS = 3000
+ALL: dict[str, Any] = {"key": b"k", "range_end": b"l"}
+EXIST = pb.Compare(**ALL, target=pb.Compare.LEASE, result=pb.Compare.EQUAL, lease=1)
+
+
+class CountingBackend(MemoryBackend):
+    """Counts work by itself: code that forgets to yield would also forget to report its work."""
+
+    work = 0
+
+    def get(self, bucket: Bucket, key: bytes) -> bytes | None:
+        self.work += 1
+        return super().get(bucket, key)
+
+    def get_many(self, bucket: Bucket, keys: Any) -> list[bytes]:
+        found = super().get_many(bucket, keys)
+        self.work += len(found) + sum(map(len, found)) // UNIT_BYTES
+        return found
+
+    def put(self, bucket: Bucket, key: bytes, value: bytes) -> None:
+        self.work += 1
+        super().put(bucket, key, value)
+
+    def delete(self, bucket: Bucket, key: bytes) -> None:
+        self.work += 1
+        super().delete(bucket, key)
+
+    def pauses(self, steps: Steps[Any]) -> Iterator[None]:
+        """Run the steps, check that each is small, and yield where the scheduler would pause them."""
+        assert isinstance(steps, GeneratorType)
+        self.work = units = 0
+        for cost in steps:
+            units += cost
+            if units >= STEP:
+                assert self.work <= 2 * STEP
+                yield
+                self.work = units = 0
+        assert self.work <= 2 * STEP
+
+
+def filled(keys: int = KEYS, value: bytes = b"v") -> tuple[Machine, CountingBackend]:
+    backend = CountingBackend()
+    machine = Machine(backend)
+    machine.grant(1)
+    machine.apply(txn=pb.TxnRequest(success=[op_put(b"k%04d" % number, value, lease=1) for number in range(keys)]))
+    return machine, backend
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"lease_revoke": pb.LeaseRevokeRequest(ID=1)},
+        {"delete_range": pb.DeleteRangeRequest(**ALL, prev_kv=True)},
+        {"txn": pb.TxnRequest(compare=[EXIST], success=[op_range(**ALL), op_delete(**ALL)])},
+    ],
+    ids=lambda body: next(iter(body)),
+)
+def test_a_large_deletion_is_atomic_and_reaches_all_watchers(body: dict[str, Any]) -> None:
+    machine, backend = filled()
+    hub = machine.sm.watch_hub
+    current, late = hub.open(lambda: None), hub.open(lambda: None)
+    current.create(create(**ALL, prev_kv=True))
+    seen = []
+    for _ in backend.pauses(machine.sm.begin(Envelope(version=1, **body))):
+        first, count = machine.range(b"k0000"), machine.range(**ALL, count_only=True).count
+        compared = machine.read_txn(pb.TxnRequest(compare=[pb.Compare(key=b"k0000", lease=1, target="LEASE")]))
+        seen.append((first.header.revision, first.count, count, compared.succeeded))
+        current.progress()
+    assert set(seen) == {(2, 1, KEYS, True), (3, 0, 0, False)}
+    late.create(create(**ALL, start_revision=3))
+    catching_up = backend.pauses(hub.catch_up())
+    next(catching_up)
+    machine.compact(machine.put(b"other").header.revision)
+    next(machine.sm.compaction_steps())
+    assert list(catching_up)
+    for stream in (current, late):
+        received = responses(stream)
+        assert [event.kv.key for each in received for event in each.events] == [b"k%04d" % n for n in range(KEYS)]
+        assert all(each.events or each.header.revision == 2 for each in received if not each.created)
+
+
+@pytest.mark.parametrize(("keys", "value"), [(KEYS, b"v"), (40, b"v" * 500_000)], ids=["many", "large"])
+def test_reads_take_small_steps(keys: int, value: bytes) -> None:
+    machine, backend = filled(keys, value)
+    for steps in (
+        machine.sm.range_steps(pb.RangeRequest(**ALL)),
+        machine.sm.range_steps(pb.RangeRequest(**ALL, sort_target="VALUE")),
+        machine.sm.read_txn_steps(pb.TxnRequest(compare=[EXIST], success=[op_range(**ALL)])),
+    ):
+        assert len(list(backend.pauses(steps))) > 2
+
+
+def test_a_v2_directory_is_deleted_in_small_steps() -> None:
+    machine, backend = filled(1)
+    for number in range(KEYS):
+        machine.sm.apply(Envelope(v2=V2Command(action="set", key=f"/d/{number % 2}/{number}")))
+    assert list(backend.pauses(machine.sm.begin(Envelope(v2=V2Command(action="delete", key="/d", recursive=True)))))
+    assert machine.restarted().sm.v2.get("", recursive=True)[1] == {"": []}
+
+
+def test_responses_keep_to_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    machine, _ = filled()
+    monkeypatch.setattr(txn, "MAX_RESPONSE_BYTES", 10_000)
+    with refusal(txn.RESPONSE_TOO_LARGE):
+        finish(machine.sm.read_txn_steps(pb.TxnRequest(success=[op_range(**ALL)])))
+    with refusal(txn.RESPONSE_TOO_LARGE):
+        machine.delete(**ALL, prev_kv=True)
+    assert machine.keys() == []
