@@ -29,6 +29,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         f" is here), {CLUSTER} (three bundled ones, killed and restarted all the time); default bundled,{ETCD}",
     )
     parser.addoption("--recipes", default="", help="recipes of tests/e2e/matrix, by commas or blanks (default: all)")
+    parser.addoption("--keys", type=int, default=30_000, help="size of the requests in test_large_requests.py")
 
 
 def pytest_configure(config: pytest.Config) -> None:

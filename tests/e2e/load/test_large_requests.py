@@ -1,0 +1,159 @@
+"""On three members, no request costs the leader its term, ends a lock with a TTL of 2 s, or fails another client.
+
+``--keys=300000`` is the full size; it needs an idle machine.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from typing import Any
+
+import pytest
+
+import coord
+from coord._wire import methods
+from coord._wire import rpc_pb2 as pb
+from tests.conformance.wire import Wire, compare, op_delete, op_put, op_range
+from tests.support import v2_client
+from tests.support.servers import leader_of, running_cluster
+
+pytestmark = [pytest.mark.process, pytest.mark.slow]
+
+ALL = (b"k/", b"k0")
+PATIENCE = 120.0
+
+
+class Cluster:
+    """Connections to the leader and a follower."""
+
+    def __init__(self, leader: Wire, follower: Wire, keys: int) -> None:
+        self.leader, self.follower, self.keys = leader, follower, keys
+
+    def count(self) -> int:
+        return self.leader.range(*ALL, count_only=True, serializable=True).count
+
+    def fill(self, lease: int = 0, keys: int = 0) -> None:
+        numbers = range(self.count(), keys or self.keys)
+        for at in range(0, len(numbers), 500):
+            self.leader.txn(success=[op_put(b"k/%07d" % n, b"v" * 20, lease=lease) for n in numbers[at : at + 500]])
+
+    def together(self, method: methods.Method, requests: list[Any]) -> None:
+        call = self.leader.channel.unary_unary(method.path)
+        for future in [call.future(request.SerializeToString(), timeout=PATIENCE) for request in requests]:
+            future.result()
+
+    @contextmanager
+    def undisturbed(self, elections: int = 0) -> Iterator[None]:
+        """Check that other clients of both members notice nothing but a delay."""
+        done, term = threading.Event(), self.leader.status().raftTerm
+
+        def keep_asking(wire: Wire) -> float:
+            slowest = 0.0
+            with closing(Wire(wire.server)) as own:
+                while not done.wait(0.01):
+                    began = time.monotonic()
+                    own.put(b"other")
+                    own.get(b"other")
+                    slowest = max(slowest, time.monotonic() - began)
+            return slowest
+
+        with (
+            coord.connect(self.follower.server.endpoint) as client,
+            client.lock("lock", ttl=2) as guard,
+            ThreadPoolExecutor() as threads,
+        ):
+            others = [threads.submit(keep_asking, wire) for wire in (self.leader, self.follower)]
+            try:
+                yield
+                self.follower.get(b"other")
+            finally:
+                done.set()
+            print(f"slowest put and get: {max(other.result() for other in others):.2f} s")
+            assert self.leader.time_to_live(guard.lease).TTL >= 0
+        assert self.leader.status().raftTerm == term + elections
+
+
+@pytest.fixture(scope="module")
+def cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    with running_cluster("bundled", flags=["--max-txn-ops=500", "--enable-v2"]) as members, ExitStack() as stack:
+        leader = leader_of(members)
+        follower = next(member for member in members if member is not leader)
+        wires = [stack.enter_context(closing(Wire(member))) for member in (leader, follower)]
+        wires[0].put(b"other")
+        yield Cluster(wires[0], wires[1], request.config.getoption("--keys"))
+
+
+@pytest.mark.parametrize("end", ["revoke", "expiry"])
+def test_the_end_of_a_lease(cluster: Cluster, end: str) -> None:
+    lease = cluster.leader.grant(3).ID
+    with ThreadPoolExecutor(1) as thread, closing(cluster.leader.stream(methods.LEASE_KEEP_ALIVE)) as renewals:
+        filling = thread.submit(cluster.fill, lease)
+        while not filling.done():
+            renewals.send(pb.LeaseKeepAliveRequest(ID=lease))
+            assert renewals.receive().TTL
+            time.sleep(0.2)
+        filling.result()
+    with cluster.undisturbed():
+        if end == "revoke":
+            cluster.leader.revoke(lease)
+        while count := cluster.count():
+            assert count == cluster.keys
+            time.sleep(0.05)
+
+
+def test_reads_and_compares(cluster: Cluster) -> None:
+    cluster.fill()
+    oldest = pb.RangeRequest(key=b"k/", range_end=b"k/0001000", limit=1, sort_target="CREATE", sort_order="ASCEND")
+    exist = compare(ALL[0], "MOD", "GREATER", 0, ALL[1])
+    with cluster.undisturbed():
+        assert cluster.leader.call(methods.KV_TXN, pb.TxnRequest(compare=[exist] * 10), timeout=PATIENCE).succeeded
+        cluster.together(methods.KV_RANGE, [oldest] * 1500)
+        assert cluster.leader.txn([exist], [op_put(b"other"), op_range(*ALL)]).succeeded
+
+
+DELETES: dict[str, Callable[[Wire], int]] = {
+    "plain": lambda wire: wire.delete(*ALL).deleted,
+    "prev_kv": lambda wire: len(wire.delete(*ALL, prev_kv=True).prev_kvs),
+    "txn": lambda wire: wire.txn(success=[op_delete(*ALL)]).responses[0].response_delete_range.deleted,
+}
+
+
+@pytest.mark.parametrize(("kind", "watched"), [("plain", True), ("prev_kv", False), ("txn", False)])
+def test_a_delete(cluster: Cluster, kind: str, watched: bool) -> None:
+    cluster.fill()
+    with closing(cluster.leader.watch()) as watch:
+        watch.create(*ALL if watched else (b"nothing",))
+        with cluster.undisturbed():
+            assert DELETES[kind](cluster.leader) == cluster.keys
+            cluster.leader.compact(cluster.leader.put(b"other").header.revision)
+            assert not watched or len(watch.receive(PATIENCE).events) == cluster.keys
+
+
+def test_a_recursive_delete_in_v2(cluster: Cluster) -> None:
+    for number in range(cluster.keys // 150):
+        assert v2_client.keys(cluster.leader.server, "PUT", f"/top/{number}" + "/d" * 98).status == 201
+    with cluster.undisturbed():
+        assert v2_client.keys(cluster.leader.server, "DELETE", "/top", recursive="true").status == 200
+
+
+def test_a_transaction_with_many_watchers(cluster: Cluster) -> None:
+    with closing(cluster.leader.watch()) as watch:
+        for _ in range(watchers := cluster.keys // 60):
+            watch.create(*ALL)
+        with cluster.undisturbed():
+            cluster.fill(keys=128)
+            assert all(len(watch.receive(PATIENCE).events) == 128 for _ in range(watchers))
+
+
+def test_a_new_leader_with_many_leases(cluster: Cluster) -> None:
+    for _ in range(cluster.keys // 1500):
+        cluster.together(methods.LEASE_GRANT, [pb.LeaseGrantRequest(TTL=3600)] * 1000)
+    with cluster.undisturbed(elections=1):
+        cluster.leader.call(
+            methods.MOVE_LEADER, pb.MoveLeaderRequest(targetID=cluster.follower.status().header.member_id)
+        )
+    cluster.leader, cluster.follower = cluster.follower, cluster.leader
