@@ -118,7 +118,8 @@ async def renewing(server: Server, leases: Sequence[int]) -> AsyncIterator[async
     async def responses(call: Any) -> list[tuple[int, int]]:
         return [(each.ID, each.TTL) async for each in call]
 
-    async with grpc.aio.insecure_channel(server.urls[0].removeprefix("http://")) as channel:
+    small_window = [("grpc.http2.lookahead_bytes", 1024), ("grpc.http2.bdp_probe", 0)]
+    async with grpc.aio.insecure_channel(server.urls[0].removeprefix("http://"), small_window) as channel:
         call = channel.stream_stream(methods.LEASE_KEEP_ALIVE.path, None, pb.LeaseKeepAliveResponse.FromString)
         yield asyncio.create_task(responses(call(pb.LeaseKeepAliveRequest(ID=n).SerializeToString() for n in leases)))
 
