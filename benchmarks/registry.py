@@ -24,8 +24,8 @@ from benchmarks.million_keys import resident
 from benchmarks.report import Line, ratios
 from coord._wire import rpc_pb2
 from coord.ops import Put
-from coord.recipes._base.roster import ChangeKind
-from coord.recipes.registry.register import Instance, new_instance, service_prefix
+from coord.recipes._base.members import ChangeKind
+from coord.recipes.registry.instance import Instance, new_instance, service_prefix
 from tests.support import servers
 
 NAME = "registry"

@@ -151,16 +151,15 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.sequence import Sequence
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Subscription, Topic
-    from coord.recipes.config.sources import Change as ConfigChange
+    from coord.recipes.config.state import ConfigChange
     from coord.recipes.election import Candidate, Leader
     from coord.recipes.jobs.once import Run
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.lock import Contender
     from coord.recipes.membership.monitor import MonitorEvent
-    from coord.recipes.membership.party import Change as MemberChange
-    from coord.recipes.membership.party import Member
-    from coord.recipes.registry.discover import Change as InstanceChange
-    from coord.recipes.registry.register import Instance
+    from coord.recipes.membership.party import PartyChange, PartyMember
+    from coord.recipes.registry.discover import InstanceChange
+    from coord.recipes.registry.instance import Instance
     from coord.recipes.topic import Message
 
     __all__ = [
@@ -216,8 +215,6 @@ if TYPE_CHECKING:
         "LockLost",
         "LockTimeout",
         "Locks",
-        "Member",
-        "MemberChange",
         "Membership",
         "Message",
         "MessagesMissed",
@@ -232,6 +229,8 @@ if TYPE_CHECKING:
         "OutcomeUnknown",
         "Partitioner",
         "Party",
+        "PartyChange",
+        "PartyMember",
         "PermissionDenied",
         "PriorityQueue",
         "Progress",

@@ -109,7 +109,7 @@ if TYPE_CHECKING:
     from coord.recipes.barriers.latch import AsyncLatch as Latch
     from coord.recipes.cache import AsyncKeyCache as KeyCache
     from coord.recipes.config.config import AsyncConfig as Config
-    from coord.recipes.config.sources import Change as ConfigChange
+    from coord.recipes.config.state import ConfigChange
     from coord.recipes.counter import AsyncCounter as Counter
     from coord.recipes.election import AsyncElection as Election
     from coord.recipes.election import AsyncLeadership as Leadership
@@ -134,8 +134,7 @@ if TYPE_CHECKING:
     from coord.recipes.membership.monitor import MonitorEvent
     from coord.recipes.membership.party import AsyncMembership as Membership
     from coord.recipes.membership.party import AsyncParty as Party
-    from coord.recipes.membership.party import Change as MemberChange
-    from coord.recipes.membership.party import Member
+    from coord.recipes.membership.party import PartyChange, PartyMember
     from coord.recipes.queue.queue import AsyncDelayQueue as DelayQueue
     from coord.recipes.queue.queue import AsyncGatedQueue as GatedQueue
     from coord.recipes.queue.queue import AsyncJob as Job
@@ -143,10 +142,10 @@ if TYPE_CHECKING:
     from coord.recipes.queue.queue import AsyncQueue as Queue
     from coord.recipes.rate_limit import AsyncRateLimit as RateLimit
     from coord.recipes.registry.discover import AsyncView as View
-    from coord.recipes.registry.discover import Change as InstanceChange
+    from coord.recipes.registry.discover import InstanceChange
+    from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.register import AsyncRegistration as Registration
     from coord.recipes.registry.register import AsyncService as Service
-    from coord.recipes.registry.register import Instance
     from coord.recipes.registry.serving import AsyncServing as Serving
     from coord.recipes.sequence import AsyncSequence as Sequence
     from coord.recipes.stm import AsyncTransaction as Transaction
@@ -207,8 +206,6 @@ if TYPE_CHECKING:
         "LockLost",
         "LockTimeout",
         "Locks",
-        "Member",
-        "MemberChange",
         "Membership",
         "Message",
         "MessagesMissed",
@@ -223,6 +220,8 @@ if TYPE_CHECKING:
         "OutcomeUnknown",
         "Partitioner",
         "Party",
+        "PartyChange",
+        "PartyMember",
         "PermissionDenied",
         "PriorityQueue",
         "Progress",

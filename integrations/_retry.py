@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import coord
 from coord import aio
-from coord.recipes.registry.register import Instance
+from coord.recipes.registry.instance import Instance
 
 DOMAIN: Final = ".coord.internal"
 

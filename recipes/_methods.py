@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from coord.recipes.barriers.latch import AsyncLatch
     from coord.recipes.cache import AsyncKeyCache
     from coord.recipes.config.config import AsyncConfig, T
-    from coord.recipes.config.sources import Change
+    from coord.recipes.config.state import ConfigChange
     from coord.recipes.counter import AsyncCounter
     from coord.recipes.election import AsyncElection, AsyncLeadership
     from coord.recipes.jobs.every import AsyncEvery
@@ -44,9 +44,11 @@ if TYPE_CHECKING:
     from coord.recipes.membership.party import AsyncParty
     from coord.recipes.queue.queue import AsyncDelayQueue, AsyncGatedQueue, AsyncJob, AsyncPriorityQueue, AsyncQueue
     from coord.recipes.rate_limit import AsyncRateLimit
-    from coord.recipes.registry.discover import AsyncView, BalanceName
+    from coord.recipes.registry.balance import BalanceName
+    from coord.recipes.registry.discover import AsyncView
+    from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
-    from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, Instance, RegisterOptions
+    from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
     from coord.recipes.sequence import AsyncSequence
     from coord.recipes.stm import AsyncTransaction, Isolation
@@ -336,7 +338,6 @@ class AsyncRecipes:
         layout: Layout = "coord",
         cache: str | os.PathLike[str] | None = None,
         timeout: Timeout = DEFAULT,
-        brake: float | None = None,
     ) -> AsyncView:
         """A live view of the instances of a service: ``async with client.discover("orders") as view: view.instances``.
 
@@ -354,7 +355,6 @@ class AsyncRecipes:
             layout=layout,
             cache=cache,
             timeout=timeout,
-            brake=brake,
         )
 
     async def instances(
@@ -385,7 +385,7 @@ class AsyncRecipes:
         mass: float = 0.5,
         timeout: Timeout = DEFAULT,
     ) -> AsyncMonitor:
-        """Reports who joins, leaves and vanishes in a party: ``async for event in client.monitor("workers"): ...``.
+        """Report membership events of a party: ``async for event in client.monitor("workers").changes(): ...``.
 
         See `coord.aio.monitor`.
         """
@@ -406,7 +406,7 @@ class AsyncRecipes:
         author: str | None = None,
         id: str | None = None,
         labels: Mapping[str, str] | None = None,
-        on_change: Callable[[Change[T]], object] | None = None,
+        on_change: Callable[[ConfigChange[T]], object] | None = None,
         timeout: Timeout = DEFAULT,
     ) -> AsyncConfig[T]:
         """A typed configuration, followed live: ``async with client.config("/app/", Settings) as config: config.current``.

@@ -47,7 +47,7 @@ from coord.recipes._base.client import Background, RecipeClient, call_deadline, 
 from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import is_contender
-from coord.recipes._base.live_view import RangeFollower
+from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.names import CallName
 from coord.recipes._base.owner import OwnerInfo, describe_caller, parse_owner
 from coord.recipes._base.retry import OUTAGE_PAUSE_SECONDS, Retrier, grace_period_end, logger, retry_forever
@@ -420,13 +420,21 @@ class ElectionState:
         return [leader]
 
 
-class Observer(RangeFollower[Leader | None]):
+class Observer(Mirror[Leader | None]):
     """Follows the leader of one election. Used by one program at a time."""
 
     def __init__(self, backend: Backend, name: bytes) -> None:
         start = name + b"/"
         self.election = ElectionState(name)
-        super().__init__(backend, start, prefix_end(start), self.election, "the candidates")
+        super().__init__(backend, start, prefix_end(start), "the candidates")
+
+    def replace(self, items: Iterable[KeyValue], revision: int) -> list[Leader | None]:
+        """Replace all candidates, and return the leader if it changed."""
+        return self.election.replace(items, revision)
+
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[Leader | None]:
+        """Apply the events of one revision, and return the leader if it changed."""
+        return self.election.apply(events, revision)
 
 
 # --- Reports of the own role

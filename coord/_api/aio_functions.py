@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from coord.recipes.barriers.latch import AsyncLatch
     from coord.recipes.cache import AsyncKeyCache
     from coord.recipes.config.config import AsyncConfig, T
-    from coord.recipes.config.sources import Change
+    from coord.recipes.config.state import ConfigChange
     from coord.recipes.counter import AsyncCounter
     from coord.recipes.election import AsyncElection, AsyncLeadership
     from coord.recipes.jobs.every import AsyncEvery
@@ -44,9 +44,11 @@ if TYPE_CHECKING:
     from coord.recipes.membership.party import AsyncParty
     from coord.recipes.queue.queue import AsyncDelayQueue, AsyncGatedQueue, AsyncJob, AsyncPriorityQueue, AsyncQueue
     from coord.recipes.rate_limit import AsyncRateLimit
-    from coord.recipes.registry.discover import AsyncView, BalanceName
+    from coord.recipes.registry.balance import BalanceName
+    from coord.recipes.registry.discover import AsyncView
+    from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
-    from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, Instance, RegisterOptions
+    from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
     from coord.recipes.sequence import AsyncSequence
     from coord.recipes.stm import AsyncTransaction, Isolation
@@ -646,7 +648,6 @@ def discover(
     layout: Layout = "coord",
     cache: str | os.PathLike[str] | None = None,
     timeout: Timeout = DEFAULT,
-    brake: float | None = None,
 ) -> AsyncView:
     """A live view of the instances of a service: ``async with client.discover("orders") as view: view.instances``.
 
@@ -664,7 +665,6 @@ def discover(
         layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" find what was registered so.
         cache: Path of a file for the last known instances, used if no server answers when the view is opened.
         timeout: Seconds to wait for the first read when the view is opened.
-        brake: Deprecated; use ``panic_threshold=1 - brake``.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -689,7 +689,6 @@ def discover(
         layout=layout,
         cache=cache,
         timeout=timeout,
-        brake=brake,
     )
 
 
@@ -737,7 +736,7 @@ def party(name: str, *, timeout: Timeout = DEFAULT) -> AsyncParty:
 def monitor(
     party: str, *, on_event: OnEvent | None = None, mass: float = 0.5, timeout: Timeout = DEFAULT
 ) -> AsyncMonitor:
-    """Reports who joins, leaves and vanishes in a party: ``async for event in client.monitor("workers"): ...``.
+    """Report membership events of a party: ``async for event in client.monitor("workers").changes(): ...``.
 
     An iteration begins with the current members, as JOINED. Then it yields all events in order, and does not end by
     itself. Each iteration has a watch of its own: a slow one does not delay others, and misses only what the store has
@@ -758,7 +757,7 @@ def monitor(
     Example:
         >>> import coord
         >>> async with coord.aio.connect("memory://") as client, client.party("workers").join(id="a"):
-        ...     async for event in client.monitor("workers"):
+        ...     async for event in client.monitor("workers").changes():
         ...         print(event.kind.value, event.member.id)
         ...         break
         joined a
@@ -780,7 +779,7 @@ def config(
     author: str | None = None,
     id: str | None = None,
     labels: Mapping[str, str] | None = None,
-    on_change: Callable[[Change[T]], object] | None = None,
+    on_change: Callable[[ConfigChange[T]], object] | None = None,
     timeout: Timeout = DEFAULT,
 ) -> AsyncConfig[T]:
     """A typed configuration, followed live: ``async with client.config("/app/", Settings) as config: config.current``.
@@ -804,8 +803,8 @@ def config(
         author: Who makes changes, for the history. Defaults to the process id and host name.
         id: Identifies this process in roll-outs to a percentage of all processes. Defaults to the host name.
         labels: Properties of this process by which roll-outs can select.
-        on_change: Called with every `Change` after the first reading, one call at a time. It runs in a task of its own
-            in asyncio, otherwise on a thread of its own. If it raises, it is called again until it succeeds.
+        on_change: Called with each change after the first read, one call at a time, in a task (asyncio) or a thread.
+            If it raises, it is retried until it succeeds.
         timeout: Seconds for the first reading. Defaults to the timeout of the client.
 
     Raises:
@@ -1211,7 +1210,7 @@ def progress(
     """Report or follow a job's progress: ``async with client.progress("import-42", total=9) as part: part.report(1)``.
 
     The block is one worker's part of the job. At its end the part is FINISHED, or FAILED if an exception leaves the
-    block. `status` and `follow` show all parts of the job together.
+    block. `status` and `changes` show all parts of the job together.
 
     Args:
         job: Name of the job. Use a new name each time it runs, because ended parts are kept for an hour.

@@ -48,14 +48,15 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
     from coord.recipes.config.config import T
-    from coord.recipes.config.sources import Change
+    from coord.recipes.config.state import ConfigChange
     from coord.recipes.jobs.unique import OnConflict
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.synchronized import P, R
     from coord.recipes.membership.monitor import OnEvent
-    from coord.recipes.registry.discover import BalanceName
+    from coord.recipes.registry.balance import BalanceName
+    from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
-    from coord.recipes.registry.register import Address, Instance, RegisterOptions
+    from coord.recipes.registry.register import Address, RegisterOptions
     from coord.recipes.stm import Isolation
     from coord.recipes.stm import T as T1
 
@@ -650,7 +651,6 @@ def discover(
     layout: Layout = "coord",
     cache: str | os.PathLike[str] | None = None,
     timeout: Timeout = DEFAULT,
-    brake: float | None = None,
 ) -> View:
     """A live view of the instances of a service: ``with client.discover("orders") as view: view.instances``.
 
@@ -668,7 +668,6 @@ def discover(
         layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" find what was registered so.
         cache: Path of a file for the last known instances, used if no server answers when the view is opened.
         timeout: Seconds to wait for the first read when the view is opened.
-        brake: Deprecated; use ``panic_threshold=1 - brake``.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -693,7 +692,6 @@ def discover(
         layout=layout,
         cache=cache,
         timeout=timeout,
-        brake=brake,
     )
 
 
@@ -739,7 +737,7 @@ def party(name: str, *, timeout: Timeout = DEFAULT) -> Party:
 
 
 def monitor(party: str, *, on_event: OnEvent | None = None, mass: float = 0.5, timeout: Timeout = DEFAULT) -> Monitor:
-    """Reports who joins, leaves and vanishes in a party: ``for event in client.monitor("workers"): ...``.
+    """Report membership events of a party: ``for event in client.monitor("workers").changes(): ...``.
 
     An iteration begins with the current members, as JOINED. Then it yields all events in order, and does not end by
     itself. Each iteration has a watch of its own: a slow one does not delay others, and misses only what the store has
@@ -760,7 +758,7 @@ def monitor(party: str, *, on_event: OnEvent | None = None, mass: float = 0.5, t
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client, client.party("workers").join(id="a"):
-        ...     for event in client.monitor("workers"):
+        ...     for event in client.monitor("workers").changes():
         ...         print(event.kind.value, event.member.id)
         ...         break
         joined a
@@ -782,7 +780,7 @@ def config(
     author: str | None = None,
     id: str | None = None,
     labels: Mapping[str, str] | None = None,
-    on_change: Callable[[Change[T]], object] | None = None,
+    on_change: Callable[[ConfigChange[T]], object] | None = None,
     timeout: Timeout = DEFAULT,
 ) -> Config[T]:
     """A typed configuration, followed live: ``with client.config("/app/", Settings) as config: config.current``.
@@ -806,8 +804,8 @@ def config(
         author: Who makes changes, for the history. Defaults to the process id and host name.
         id: Identifies this process in roll-outs to a percentage of all processes. Defaults to the host name.
         labels: Properties of this process by which roll-outs can select.
-        on_change: Called with every `Change` after the first reading, one call at a time. It runs in a task of its own
-            in asyncio, otherwise on a thread of its own. If it raises, it is called again until it succeeds.
+        on_change: Called with each change after the first read, one call at a time, in a task (asyncio) or a thread.
+            If it raises, it is retried until it succeeds.
         timeout: Seconds for the first reading. Defaults to the timeout of the client.
 
     Raises:
@@ -1209,7 +1207,7 @@ def progress(
     """Report or follow a job's progress: ``with client.progress("import-42", total=9) as part: part.report(1)``.
 
     The block is one worker's part of the job. At its end the part is FINISHED, or FAILED if an exception leaves the
-    block. `status` and `follow` show all parts of the job together.
+    block. `status` and `changes` show all parts of the job together.
 
     Args:
         job: Name of the job. Use a new name each time it runs, because ended parts are kept for an hour.

@@ -8,28 +8,19 @@ from __future__ import annotations
 import getpass
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import asdict
 from typing import Annotated, Any
 
 import typer
 
-from coord._core.coroutines import run_blocking
+import coord
 from coord.cli import output
 from coord.cli.options import options_of
-from coord.recipes._base.client import client_deadline
-from coord.recipes.config.config import DEFAULT_KEEP
-from coord.recipes.config.schema import UNTYPED
-from coord.recipes.config.sources import (
-    Layers,
-    abort_rollout,
-    change_rollout,
-    changed_fields,
-    key_ranges_of,
-    new_metadata,
-    promote_rollout,
-    start_rollout,
-)
-from coord.recipes.config.update import AppliedChange, Snapshot, Update, find_entry, read_history, read_snapshot
+from coord.recipes.config.history import ConfigDifference
+
+DEFAULT_KEEP = 100
 
 app = typer.Typer(help="Read and change a configuration, and show its history.", no_args_is_help=True)
 
@@ -47,10 +38,8 @@ def get(
 ) -> None:
     """Print all stored fields, or the value of one. Exit code 1 if that field is not stored."""
     options = options_of(context)
-    with options.connect() as client:
-        snapshot = run_blocking(
-            read_snapshot(client._backend, key_ranges_of(prefix), client_deadline(client, options.timeout))
-        )
+    with _config(context, prefix) as config:
+        snapshot = config.stored(timeout=options.timeout)
     if field is not None and field not in snapshot.texts:
         output.problem(f"coord config: {field!r} is not stored below {prefix}")
         raise typer.Exit(1)
@@ -73,25 +62,19 @@ def change(
     author: Author = None,
 ) -> None:
     """Change one or more fields in a single step."""
-    changed = dict(_pair(word) for word in fields or [])
-    deleted = set(unset or [])
-    if not changed and not deleted:
+    texts = dict(_pair(word) for word in fields or []) | dict.fromkeys(unset or [])
+    if not texts:
         raise typer.BadParameter("nothing to change: give FIELD=VALUE or --unset FIELD")
-
-    def decide(snapshot: Snapshot) -> Mapping[str, str]:
-        return {path: text for path, text in {**snapshot.texts, **changed}.items() if path not in deleted}
-
-    _change(context, prefix, decide, keep, author)
+    with _config(context, prefix, keep, author) as config:
+        _report(context, config.update_stored(texts, timeout=options_of(context).timeout))
 
 
 @app.command()
 def history(context: typer.Context, prefix: Prefix) -> None:
     """List all changes, oldest first, with time and author."""
     options = options_of(context)
-    with options.connect() as client:
-        entries = run_blocking(
-            read_history(client._backend, key_ranges_of(prefix), client_deadline(client, options.timeout))
-        )
+    with _config(context, prefix) as config:
+        entries = config.history(timeout=options.timeout)
     if options.json:
         output.as_json(
             {
@@ -131,17 +114,8 @@ def diff(
 ) -> None:
     """Show the fields that differ between two revisions."""
     options = options_of(context)
-    keys = key_ranges_of(prefix)
-    with options.connect() as client:
-        deadline = client_deadline(client, options.timeout)
-        entries = run_blocking(read_history(client._backend, keys, deadline))
-        old = find_entry(entries, before).texts
-        new = (
-            run_blocking(read_snapshot(client._backend, keys, deadline)).texts
-            if after is None
-            else find_entry(entries, after).texts
-        )
-    _differences(options.json, old, new)
+    with _config(context, prefix) as config:
+        _differences(options.json, config.diff(before, after, timeout=options.timeout))
 
 
 @app.command()
@@ -149,13 +123,8 @@ def rollback(
     context: typer.Context, prefix: Prefix, revision: Revision, keep: Keep = DEFAULT_KEEP, author: Author = None
 ) -> None:
     """Restore the configuration of an earlier revision. This is a new change in the history."""
-    options = options_of(context)
-    with options.connect() as client:
-        entries = run_blocking(
-            read_history(client._backend, key_ranges_of(prefix), client_deadline(client, options.timeout))
-        )
-    target = find_entry(entries, revision).texts
-    _change(context, prefix, lambda _: target, keep, author)
+    with _config(context, prefix, keep, author) as config:
+        _report(context, config.rollback(revision, timeout=options_of(context).timeout))
 
 
 @app.command()
@@ -176,50 +145,43 @@ def rollout(
     """Change fields for some of the processes only. Use promote to change them for all."""
     if percent is None and not label:
         raise typer.BadParameter("select the processes with --percent, --label, or both")
-    changed, rollout_id = dict(_pair(word) for word in fields or []), new_metadata(None).id
+    texts = dict(_pair(word) for word in fields or []) or None
     labels = dict(_pair(word) for word in label) if label else None
-
-    def decide(snapshot: Snapshot) -> Mapping[str, str]:
-        if not changed:
-            return change_rollout(snapshot.texts, percent, labels)
-        return start_rollout(snapshot.texts, {**snapshot.texts, **changed}, rollout_id, percent, labels)
-
-    _change(context, prefix, decide, keep, author)
+    with _config(context, prefix, keep, author) as config:
+        _report(
+            context,
+            config.rollout(texts, percent=percent, labels=labels, raw=True, timeout=options_of(context).timeout),
+        )
 
 
 @app.command()
 def promote(context: typer.Context, prefix: Prefix, keep: Keep = DEFAULT_KEEP, author: Author = None) -> None:
     """Apply the present rollout to all processes."""
-    _change(context, prefix, lambda snapshot: promote_rollout(snapshot.texts), keep, author)
+    with _config(context, prefix, keep, author) as config:
+        _report(context, config.promote(timeout=options_of(context).timeout))
 
 
 @app.command()
 def abort(context: typer.Context, prefix: Prefix, keep: Keep = DEFAULT_KEEP, author: Author = None) -> None:
     """Cancel the present rollout."""
-    _change(context, prefix, lambda snapshot: abort_rollout(snapshot.texts), keep, author)
+    with _config(context, prefix, keep, author) as config:
+        _report(context, config.abort(timeout=options_of(context).timeout))
 
 
-def _change(
-    context: typer.Context, prefix: str, decide: Callable[[Snapshot], Mapping[str, str]], keep: int, author: str | None
-) -> None:
-    options = options_of(context)
-    layers = Layers(dict, UNTYPED, (), lambda _: None)
+@contextmanager
+def _config(
+    context: typer.Context, prefix: str, keep: int = DEFAULT_KEEP, author: str | None = None
+) -> Iterator[coord.Config]:
+    with options_of(context).connect() as client:
+        yield client.config(prefix, keep=keep, author=author or f"{_user()} on {os.uname().nodename}")
 
-    def checked(snapshot: Snapshot) -> Mapping[str, str]:
-        texts = decide(snapshot)
-        layers.build(texts)
-        return texts
 
-    author = author or f"{_user()} on {os.uname().nodename}"
-    with options.connect() as client:
-        deadline = client_deadline(client, options.timeout)
-        update = Update(client._backend, key_ranges_of(prefix), new_metadata(author), keep, deadline)
-        applied: AppliedChange = run_blocking(update.apply(checked))
-    if options.json:
-        output.as_json({"revision": applied.revision, "changed": list(changed_fields(applied.before, applied.after))})
+def _report(context: typer.Context, result: coord.ConfigChange[Any]) -> None:
+    if options_of(context).json:
+        output.as_json({"revision": result.revision, "changed": [each.field for each in result.differences]})
     else:
-        _differences(False, applied.before, applied.after)
-        output.line(f"revision {applied.revision}")
+        _differences(False, result.differences)
+        output.line(f"revision {result.revision}")
 
 
 def _user() -> str:
@@ -234,19 +196,14 @@ def _fields(texts: Mapping[str, str]) -> None:
         output.line(f"{path}={_shown(texts[path])}")
 
 
-def _differences(as_json: bool, old: Mapping[str, str], new: Mapping[str, str]) -> None:
-    fields = changed_fields(old, new)
+def _differences(as_json: bool, differences: Sequence[ConfigDifference]) -> None:
     if as_json:
-        differences: list[dict[str, Any]] = [
-            {"field": path, "before": old.get(path), "after": new.get(path)} for path in fields
-        ]
-        output.as_json({"differences": differences})
+        output.as_json({"differences": [asdict(each) for each in differences]})
         return
-    for path in fields:
-        if path in old:
-            output.line(f"-{path}={_shown(old[path])}")
-        if path in new:
-            output.line(f"+{path}={_shown(new[path])}")
+    for each in differences:
+        for sign, text in (("-", each.before), ("+", each.after)):
+            if text is not None:
+                output.line(f"{sign}{each.field}={_shown(text)}")
 
 
 def _shown(text: str) -> str:

@@ -13,7 +13,8 @@ import typer
 from coord.cli import launch, processes
 from coord.cli.options import options_of
 from coord.errors import CoordError
-from coord.recipes.config.sources import key_ranges_of, this_process, visible_texts
+from coord.recipes.config.keys import key_ranges_of
+from coord.recipes.config.rollout import this_process, visible_texts
 
 if TYPE_CHECKING:
     from coord.recipes._blocking.cache import KeyCache

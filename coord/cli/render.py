@@ -21,14 +21,14 @@ from coord.cli import output, processes
 from coord.cli.env import fields
 from coord.cli.options import options_of
 from coord.errors import CoordError, UsageError
-from coord.recipes.config.sources import key_ranges_of
+from coord.recipes.config.keys import key_ranges_of
 
 if TYPE_CHECKING:
     from jinja2 import Template
 
     from coord import Client
     from coord.recipes._blocking.cache import KeyCache
-    from coord.recipes.registry.register import Instance
+    from coord.recipes.registry.instance import Instance
 
 RETRY_SECONDS = 10.0
 """After a failure, the files are updated again at the next change, or after this time."""

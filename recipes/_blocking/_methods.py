@@ -48,14 +48,15 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
     from coord.recipes.config.config import T
-    from coord.recipes.config.sources import Change
+    from coord.recipes.config.state import ConfigChange
     from coord.recipes.jobs.unique import OnConflict
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.synchronized import P, R
     from coord.recipes.membership.monitor import OnEvent
-    from coord.recipes.registry.discover import BalanceName
+    from coord.recipes.registry.balance import BalanceName
+    from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
-    from coord.recipes.registry.register import Address, Instance, RegisterOptions
+    from coord.recipes.registry.register import Address, RegisterOptions
     from coord.recipes.stm import Isolation
     from coord.recipes.stm import T as T1
 
@@ -338,7 +339,6 @@ class Recipes:
         layout: Layout = "coord",
         cache: str | os.PathLike[str] | None = None,
         timeout: Timeout = DEFAULT,
-        brake: float | None = None,
     ) -> View:
         """A live view of the instances of a service: ``with client.discover("orders") as view: view.instances``.
 
@@ -356,7 +356,6 @@ class Recipes:
             layout=layout,
             cache=cache,
             timeout=timeout,
-            brake=brake,
         )
 
     def instances(
@@ -387,7 +386,7 @@ class Recipes:
         mass: float = 0.5,
         timeout: Timeout = DEFAULT,
     ) -> Monitor:
-        """Reports who joins, leaves and vanishes in a party: ``for event in client.monitor("workers"): ...``.
+        """Report membership events of a party: ``for event in client.monitor("workers").changes(): ...``.
 
         See `coord.monitor`.
         """
@@ -408,7 +407,7 @@ class Recipes:
         author: str | None = None,
         id: str | None = None,
         labels: Mapping[str, str] | None = None,
-        on_change: Callable[[Change[T]], object] | None = None,
+        on_change: Callable[[ConfigChange[T]], object] | None = None,
         timeout: Timeout = DEFAULT,
     ) -> Config[T]:
         """A typed configuration, followed live: ``with client.config("/app/", Settings) as config: config.current``.

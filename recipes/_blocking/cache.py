@@ -10,14 +10,16 @@ from coord._core.durations import Timeout
 from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.ops import span
+from coord._core.validation import check_int
 from coord._core.waiting import Mailbox
-from coord.errors import CallTimeout, UsageError
+from coord.errors import WaitTimeout
 from coord.recipes._base.client import RecipeClient, client_deadline
-from coord.recipes._blocking._base.live_view import LiveView
-from coord.recipes.cache import CacheFollower, CacheMirror, Change, Snapshot, confirm_current, sorted_changes
+from coord.recipes._base.snapshot import RangeSnapshot
+from coord.recipes._blocking._base.view import LiveView
+from coord.recipes.cache import CacheChange, CacheMirror, confirm_current
 
 
-class KeyCache(LiveView[Change, Snapshot]):
+class KeyCache(LiveView[CacheMirror, CacheChange]):
     """A live copy of all keys with a prefix: ``with client.cache("app/") as cache: cache["app/x"]``.
 
     The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so a
@@ -51,20 +53,15 @@ class KeyCache(LiveView[Change, Snapshot]):
         max_bytes: int | None = None,
         timeout: Timeout = DEFAULT,
     ) -> None:
-        if max_bytes is not None and (isinstance(max_bytes, bool) or not isinstance(max_bytes, int) or max_bytes < 1):
-            raise UsageError(f"max_bytes is a whole number above 0, not {max_bytes!r}")
+        if max_bytes is not None:
+            check_int(max_bytes, "max_bytes", minimum=1)
         self._key = to_bytes(key)
         self._start, self._end = span(key, prefix=prefix)
         self._max_bytes = max_bytes
         super().__init__(client, timeout)
 
-    def __repr__(self) -> str:
-        following = self._following
-        state = "closed" if following is None else f"revision={following.follower.seen.revision}"
-        return f"<{type(self).__name__} {self._key!r} {state}>"
-
     @property
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> RangeSnapshot[KeyValue]:
         """All keys at one revision: a mapping from key to `KeyValue` that never changes.
 
         Raises:
@@ -72,7 +69,7 @@ class KeyCache(LiveView[Change, Snapshot]):
             CacheFull: If the cache exceeded its memory limit.
             RequestRefused: If the keys may no longer be read.
         """
-        return self._seen()
+        return self._mirror.snapshot
 
     @property
     def revision(self) -> int:
@@ -84,54 +81,52 @@ class KeyCache(LiveView[Change, Snapshot]):
         return self._mirror.revision
 
     def __getitem__(self, key: str | bytes) -> KeyValue:
-        found = self._mirror.get(to_bytes(key))
+        found = self._mirror._values.get(to_bytes(key))
         if found is None:
             raise KeyError(key)
         return found
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, (str, bytes)) and self._mirror.get(to_bytes(key)) is not None
+        return isinstance(key, (str, bytes)) and self._mirror._values.get(to_bytes(key)) is not None
 
     def __iter__(self) -> Iterator[bytes]:
         return iter(self.snapshot)
 
     def __len__(self) -> int:
-        return len(self._mirror)
+        return len(self._mirror._values)
 
     def get(self, key: str | bytes, *, at_least: int = 0, timeout: Timeout = DEFAULT) -> KeyValue | None:
         """One key, None if it does not exist. `at_least` waits until all changes up to that revision are included.
 
         Raises:
-            CallTimeout: If the revision was not reached in time.
+            WaitTimeout: If the revision was not reached in time.
+            CallTimeout: If the server is unreachable.
             ClosedError, CacheFull, RequestRefused, HistoryLost.
         """
         if self.revision < at_least:
             self.wait_for(at_least, timeout=timeout)
-        return self._mirror.get(to_bytes(key))
+        return self._mirror._values.get(to_bytes(key))
 
-    def wait_for(self, revision: int, *, timeout: Timeout = DEFAULT) -> Snapshot:
+    def wait_for(self, revision: int, *, timeout: Timeout = DEFAULT) -> RangeSnapshot[KeyValue]:
         """Wait until all changes up to `revision` are included, for example one's own write; returns all keys.
 
         Raises:
-            CallTimeout: If the revision was not reached in time.
+            WaitTimeout: If the revision was not reached in time.
+            CallTimeout: If the server is unreachable.
             ClosedError, CacheFull, RequestRefused, HistoryLost.
         """
         deadline = client_deadline(self._client, timeout)
-        too_late = CallTimeout(f"{self._label} did not reach revision {revision} in time", revision=revision)
         while True:
             news = Mailbox()
             forget = self._open_following().listen(news.post)
             try:
                 mirror = self._mirror
                 if mirror.revision < revision:
-                    try:
-                        run_blocking(confirm_current(self._client._backend, self._start, self._end, mirror, deadline))
-                    except CallTimeout as late:
-                        raise too_late from late.__cause__
+                    run_blocking(confirm_current(self._client._backend, self._start, self._end, mirror, deadline))
                 if mirror.revision >= revision:
-                    return mirror.seen
+                    return mirror.snapshot
                 if not news.wait(self._left(deadline)):
-                    raise too_late
+                    raise WaitTimeout(f"timed out waiting for {self._label} to reach revision {revision}")
             finally:
                 forget()
 
@@ -139,15 +134,5 @@ class KeyCache(LiveView[Change, Snapshot]):
     def _label(self) -> str:
         return f"the cache of {self._key.decode('utf-8', 'backslashreplace')!r}"
 
-    def _follow(self) -> CacheFollower:
-        return CacheFollower(self._client._backend, self._start, self._end, self._max_bytes)
-
-    def _differences(self, before: Snapshot | None, after: Snapshot) -> list[Change]:
-        changed = [(None, item) for item in after.values()] if before is None else before.changes_until(after)
-        return sorted_changes(changed, after.revision)
-
-    @property
-    def _mirror(self) -> CacheMirror:
-        follower = self._open_following().follower
-        assert isinstance(follower, CacheFollower)  # made by `_follow`
-        return follower.cache_mirror
+    def _follow(self) -> CacheMirror:
+        return CacheMirror(self._client._backend, self._start, self._end, self._max_bytes)

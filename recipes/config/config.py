@@ -14,59 +14,54 @@ import logging
 import os
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final
 
 from coord._core.backend import Backend
 from coord._core.callables import async_call, async_check_callback
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Default
+from coord._core.validation import check_int
 from coord._core.waiting import AsyncMailbox, async_caller, async_in_thread
 from coord.errors import CallTimeout, ClosedError, ConfigConflict, ConfigInvalid, CoordError, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.failures import ended_itself
-from coord.recipes._base.live_view import AsyncLiveView, FollowTask, StateFile, StateFollower
-from coord.recipes.config.schema import UNTYPED, Record, find_field, schema_of
-from coord.recipes.config.sources import (
-    MODEL_ORIGIN,
-    ROLLOUT_PATH,
-    Change,
-    ConfigFollower,
-    ConfigState,
-    Entry,
-    Layer,
-    Layers,
-    PendingChange,
+from coord.recipes._base.state_file import StateFile
+from coord.recipes._base.view import AsyncLiveView, FollowTask
+from coord.recipes.config.history import (
+    ConfigDifference,
+    HistoryEntry,
+    StoredConfig,
+    find_entry,
+    new_metadata,
+    read_history,
+    text_differences,
+)
+from coord.recipes.config.keys import ROLLOUT_PATH, changed_fields, key_ranges_of
+from coord.recipes.config.rollout import (
     Rollout,
     abort_rollout,
     change_rollout,
-    changed_fields,
     check_labels,
     check_percent,
-    differences,
-    key_ranges_of,
-    new_metadata,
     parse_rollout,
     promote_rollout,
-    read_defaults,
-    read_environment,
-    read_file,
     start_rollout,
     this_process,
     visible_texts,
 )
+from coord.recipes.config.schema import UNTYPED, Record, find_field, schema_of
+from coord.recipes.config.sources import MODEL_ORIGIN, Layer, Layers, read_defaults, read_environment, read_file
+from coord.recipes.config.state import ConfigChange, ConfigMirror, ConfigState, PendingChange
 from coord.recipes.config.update import (
     AppliedChange,
-    Difference,
     Snapshot,
     Transform,
     Update,
     apply_changes,
-    find_entry,
-    read_history,
+    apply_texts,
     read_snapshot,
     requested_values,
-    text_differences,
 )
 
 logger = logging.getLogger("coord.config")
@@ -87,7 +82,7 @@ Values = Mapping[str, Any] | None
 Labels = Mapping[str, str] | None
 
 
-class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
+class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     """A typed configuration, followed live: ``async with client.config("/app/", Settings) as config: config.current``.
 
     Each field is a key below the prefix. All fields are read at one revision and checked by the model, and `current` is
@@ -109,8 +104,8 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         author: Who makes changes, for the history. Defaults to the process id and host name.
         id: Identifies this process in roll-outs to a percentage of all processes. Defaults to the host name.
         labels: Properties of this process by which roll-outs can select.
-        on_change: Called with every `Change` after the first reading, one call at a time. It runs in a task of its own
-            in asyncio, otherwise on a thread of its own. If it raises, it is called again until it succeeds.
+        on_change: Called with each change after the first read, one call at a time, in a task (asyncio) or a thread.
+            If it raises, it is retried until it succeeds.
         timeout: Seconds for the first reading. Defaults to the timeout of the client.
 
     Raises:
@@ -138,11 +133,10 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         author: str | None = None,
         id: str | None = None,  # noqa: A002  # the name that the value has
         labels: Mapping[str, str] | None = None,
-        on_change: Callable[[Change[T]], object] | None = None,
+        on_change: Callable[[ConfigChange[T]], object] | None = None,
         timeout: Timeout = DEFAULT,
     ) -> None:
-        if isinstance(keep, bool) or not isinstance(keep, int) or keep < 1:
-            raise UsageError(f"keep is a number of history entries, 1 or more, not {keep!r}")
+        check_int(keep, "keep", minimum=1)
         if author is not None and not (isinstance(author, str) and author):
             raise UsageError(f"author is text that is not empty, not {author!r}")
         async_check_callback(on_change)
@@ -161,11 +155,6 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         super().__init__(client, timeout)
         if cache is not None:
             self._file = StateFile(cache, self.prefix, logger)
-
-    def __repr__(self) -> str:
-        following = self._following
-        state = "closed" if following is None else f"revision={following.follower.seen.revision}"
-        return f"<{type(self).__name__} {self.prefix!r} {state}>"
 
     @property
     def prefix(self) -> str:
@@ -238,15 +227,15 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         return origins.get(field, MODEL_ORIGIN)
 
     def _state(self) -> ConfigState[T]:
-        return self._followed().follower.seen
+        return self._followed().follower.snapshot
 
     # --- following
 
-    async def __aenter__(self) -> Self:
-        await super().__aenter__()
+    @async_as_coroutine
+    async def _open(self) -> None:
+        await run_async(super()._open())
         if self._file is not None or self._on_change is not None:
             self._notifier = self._client._background(self._notify, name=f"notify {self._label}")
-        return self
 
     async def close(self) -> None:
         """Stop following. Waits up to two seconds for a running `on_change`. Closing again has no effect."""
@@ -277,17 +266,14 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
             self._unknown_fields.add(path)
             logger.warning("%s: the stored key %r is not a field of the model and is ignored", self._label, path)
 
-    def _follow(self) -> ConfigFollower[T]:
-        follower: ConfigFollower[T] = ConfigFollower(self._client._backend, self._keys, self._layers, self._process)
+    def _follow(self) -> ConfigMirror[T]:
+        follower: ConfigMirror[T] = ConfigMirror(self._client._backend, self._keys, self._layers, self._process)
         if self._following is not None:  # of the parent process
-            follower.config_mirror.seen = self._following.follower.seen
+            follower.snapshot = self._following.follower.snapshot
         return follower
 
-    def _differences(self, before: ConfigState[T] | None, after: ConfigState[T]) -> list[Change[T]]:
-        return differences(before, after) if after.valid else []
-
     @async_as_coroutine
-    async def _begin(self, follower: StateFollower[Change[T], ConfigState[T]], deadline: float | None) -> None:
+    async def _begin(self, follower: ConfigMirror[T], deadline: float | None) -> None:
         """Read the first state. If that is impossible, or it is invalid, an earlier one is used in its place.
 
         In a forked child that is the one of the parent process, otherwise the one in the last-good-state file.
@@ -295,21 +281,21 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         try:
             await run_async(super()._begin(follower, deadline))
         except CallTimeout as late:
-            if not follower.seen.valid:
+            if not follower.snapshot.valid:
                 raise
             logger.warning("%s: using the values of the parent process: %s", self._label, late.__cause__ or late)
-        error = follower.seen.error
-        if follower.seen.valid or error is None:
+        error = follower.snapshot.error
+        if follower.snapshot.valid or error is None:
             return
         if self._file is None or not self._restored(follower, self._file):
             raise error
 
-    def _restored(self, follower: Any, file: StateFile) -> bool:
+    def _restored(self, follower: ConfigMirror[T], file: StateFile) -> bool:
         found = file.load(lambda state: {str(path): str(text) for path, text in state.items()})
         if found is None:
             return False
         try:
-            follower.config_mirror.restore(*found)
+            follower.restore(*found)
         except ConfigInvalid as error:
             logger.error("%s: the last good state in %s is no longer valid: %s", self._label, file.path, error)
             return False
@@ -324,15 +310,15 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         self._notifier_caller = async_caller()
         news = AsyncMailbox()
         forget = following.listen(news.post)
-        state, pending = following.follower.seen, PendingChange[T](self._label)
+        state, pending = following.follower.snapshot, PendingChange[T](self._label)
         if state.error is not None:  # otherwise `on_change` is not called for the first state
-            pending.add([Change(state.value, state.value, (), state.stored_revision, state.error)])
+            pending.add([ConfigChange(state.value, state.value, (), state.stored_revision, state.error)])
         try:
             while not following.closed:
                 following.check()
-                before, state = state, following.follower.seen
+                before, state = state, following.follower.snapshot
                 await async_in_thread(self._save_state, following)
-                pending.add(self._differences(before, state))
+                pending.add(following.follower.diff(before, state))
                 if pending.change is not None and pending.delay(backend.now()) == 0:
                     await self._call_on_change(pending, pending.change, backend)
                 else:
@@ -342,7 +328,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         finally:
             forget()
 
-    async def _call_on_change(self, pending: PendingChange[T], change: Change[T], backend: Backend) -> None:
+    async def _call_on_change(self, pending: PendingChange[T], change: ConfigChange[T], backend: Backend) -> None:
         try:
             if self._on_change is not None:
                 await async_call(self._on_change, change)
@@ -353,8 +339,8 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         else:
             pending.succeeded()
 
-    def _save_state(self, following: FollowTask[Change[T], ConfigState[T]]) -> None:
-        state = following.follower.seen
+    def _save_state(self, following: FollowTask[ConfigMirror[T]]) -> None:
+        state = following.follower.snapshot
         if self._file is None or state.stale or state.texts is self._saved_texts:
             return
         if self._file.save(dict(state.texts), state.revision):
@@ -369,7 +355,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         *,
         timeout: Timeout = DEFAULT,
         **fields: Any,
-    ) -> Change[T]:
+    ) -> ConfigChange[T]:
         """Change several fields in one transaction. When it returns, `current` has the new values.
 
         Fields are given by name, or as a mapping whose names may be paths ("db/host"). A field called `timeout` must be
@@ -390,7 +376,44 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         deadline = client_deadline(self._client, timeout)
         return await self._apply(self._update_transform(changes, fields, timeout), deadline)
 
-    async def rollback(self, revision: int, *, timeout: Timeout = DEFAULT) -> Change[T]:
+    async def stored(self, *, timeout: Timeout = DEFAULT) -> StoredConfig:
+        """Read the stored text of every field, even if it is invalid. The configuration need not be open.
+
+        Raises:
+            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+        """
+        deadline = client_deadline(self._client, timeout)
+        found = await run_async(read_snapshot(self._client._backend, self._keys, deadline))
+        return StoredConfig(found.revision, found.texts)
+
+    async def update_stored(
+        self, texts: Mapping[str, str | None], *, if_revision: int | None = None, timeout: Timeout = DEFAULT
+    ) -> ConfigChange[T]:
+        """Write the texts of several fields verbatim, in one transaction. For tools that do not know the model.
+
+        Args:
+            texts: The new text of each field, by path. None deletes the field.
+            if_revision: Write only if the configuration has not changed since this revision, as returned by `stored`.
+                A field that was deleted without coord does not count as a change.
+            timeout: Time limit. Defaults to the client's timeout.
+
+        Raises:
+            ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.
+            ConfigInvalid: If the result does not match the model. Nothing was written.
+            UsageError: If a path or a text is invalid.
+            CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
+        """
+
+        def transform(found: Snapshot) -> Mapping[str, str]:
+            if if_revision is not None and found.last_modified > if_revision:
+                message = f"{self._label} has changed since revision {if_revision}"
+                newer = self._keys.field_texts(each for each in found.items.values() if each.mod_revision > if_revision)
+                raise ConfigConflict(message, fields=tuple(newer), revision=found.last_modified)
+            return self._validated(apply_texts(found.texts, texts))
+
+        return await self._apply(transform, client_deadline(self._client, timeout))
+
+    async def rollback(self, revision: int, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
         """Restore the state of a revision in the history, whatever is stored now. This is a change like any other.
 
         Raises:
@@ -409,13 +432,14 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         *,
         percent: float | None = None,
         labels: Labels = None,
+        raw: bool = False,
         timeout: Timeout = DEFAULT,
-    ) -> Change[T]:
+    ) -> ConfigChange[T]:
         """Stage new values for some of the processes: a percentage of them, those with these labels, or both.
 
         All other processes keep the old values until `promote` makes the staged values those of all, or `abort` removes
         them. Without `changes`, the roll-out in progress gets a new percentage or new labels. Processes that are
-        included stay included when the percentage grows.
+        included stay included when the percentage grows. With `raw`, `changes` holds texts as for `update_stored`.
 
         Raises:
             ConfigInvalid: If the result does not fit the model. Nothing was written.
@@ -426,9 +450,9 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
             RequestRefused, HistoryLost, ClosedError.
         """
         deadline = client_deadline(self._client, timeout)
-        return await self._apply(self._rollout_transform(changes, percent, labels), deadline)
+        return await self._apply(self._rollout_transform(changes, percent, labels, raw), deadline)
 
-    async def promote(self, *, timeout: Timeout = DEFAULT) -> Change[T]:
+    async def promote(self, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
         """Make the staged values those of all processes, in one step. This ends the roll-out.
 
         Raises:
@@ -438,7 +462,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         deadline = client_deadline(self._client, timeout)
         return await self._apply(lambda found: self._validated(promote_rollout(found.texts)), deadline)
 
-    async def abort(self, *, timeout: Timeout = DEFAULT) -> Change[T]:
+    async def abort(self, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
         """Remove the staged values. All processes see the values from before the roll-out again.
 
         Raises:
@@ -449,7 +473,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         deadline = client_deadline(self._client, timeout)
         return await self._apply(lambda found: abort_rollout(found.texts), deadline)
 
-    async def history(self, *, timeout: Timeout = DEFAULT) -> tuple[Entry, ...]:
+    async def history(self, *, timeout: Timeout = DEFAULT) -> tuple[HistoryEntry, ...]:
         """The past states, oldest first: one for every change by coord, and one for what others changed in between.
 
         Raises:
@@ -464,7 +488,7 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
 
     async def diff(
         self, before: int, after: int | None = None, *, timeout: Timeout = DEFAULT
-    ) -> tuple[Difference, ...]:
+    ) -> tuple[ConfigDifference, ...]:
         """The stored fields that differ between two revisions of the history, or between one and the current state.
 
         Raises:
@@ -475,10 +499,10 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
         old = find_entry(history, before).texts
         if after is not None:
             return text_differences(old, find_entry(history, after).texts)
-        now = await run_async(read_snapshot(self._client._backend, self._keys, client_deadline(self._client, timeout)))
+        now = await self.stored(timeout=timeout)
         return text_differences(old, now.texts)
 
-    async def _apply(self, transform: Transform, deadline: float | None) -> Change[T]:
+    async def _apply(self, transform: Transform, deadline: float | None) -> ConfigChange[T]:
         """Make a change, and wait until it is shown."""
         metadata = new_metadata(self._author)
         try:
@@ -501,25 +525,25 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
             while (
                 not following.closed
                 and following.failure is None
-                and following.follower.seen.stored_revision < revision
+                and following.follower.snapshot.stored_revision < revision
                 and await news.wait(self._left(deadline))
             ):
                 pass
         finally:
             forget()
 
-    def _change_of(self, applied: AppliedChange) -> Change[T]:
+    def _change_of(self, applied: AppliedChange) -> ConfigChange[T]:
         """An applied change as this process sees it."""
         before, after = (visible_texts(self._process, texts) for texts in (applied.before, applied.after))
         try:
             old = self._layers.build(before).value
         except ConfigInvalid:
             old = None
-        fields = changed_fields(before, after)
+        fields, written = changed_fields(before, after), text_differences(applied.before, applied.after)
         try:
-            return Change(old, self._layers.build(after).value, fields, applied.revision)
+            return ConfigChange(old, self._layers.build(after).value, fields, applied.revision, None, written)
         except ConfigInvalid as error:  # an aborted roll-out uncovered invalid values that others had written
-            return Change(old, old, fields, applied.revision, error)
+            return ConfigChange(old, old, fields, applied.revision, error, written)
 
     def _update_transform(self, changes: Changes, fields: Mapping[str, Any], timeout: Timeout) -> Transform:
         """What `update` does, from its arguments."""
@@ -555,7 +579,9 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
 
         return transform
 
-    def _rollout_transform(self, changes: Mapping[str, Any] | None, percent: float | None, labels: Labels) -> Transform:
+    def _rollout_transform(
+        self, changes: Mapping[str, Any] | None, percent: float | None, labels: Labels, raw: bool
+    ) -> Transform:
         """Start a roll-out, or without changes select other processes for the one in progress."""
         percent = None if percent is None else check_percent(percent)
         labels = None if labels is None else check_labels(labels)
@@ -563,10 +589,10 @@ class AsyncConfig(AsyncLiveView[Change[T], ConfigState[T]]):
             return lambda found: self._validated(change_rollout(found.texts, percent, labels))
         if not isinstance(changes, Mapping):
             raise UsageError(f"rollout() takes a mapping of fields, not {changes!r}")
-        values, name = requested_values(changes, None, self._schema), new_metadata(None).id
+        values, name = {} if raw else requested_values(changes, None, self._schema), new_metadata(None).id
 
         def transform(found: Snapshot) -> Mapping[str, str]:
-            goal = apply_changes(found.texts, values, self._schema)
+            goal = apply_texts(found.texts, changes) if raw else apply_changes(found.texts, values, self._schema)
             return self._validated(start_rollout(found.texts, goal, name, percent, labels), staged=values)
 
         return transform

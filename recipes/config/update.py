@@ -19,9 +19,11 @@ from typing import Any, Final
 from coord._core.backend import Backend
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import Default, KeyValue, RangeResult, TxnResult
-from coord.errors import ConfigInvalid, CoordError, OutcomeUnknown, RevisionNotFound, UsageError
+from coord.errors import ConfigInvalid, CoordError, OutcomeUnknown, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
 from coord.recipes._base.retry import Retrier
+from coord.recipes.config.history import ChangeMetadata, encode_entry, is_written_by, parse_entry
+from coord.recipes.config.keys import KeyRanges, changed_fields
 from coord.recipes.config.schema import (
     UNTYPED,
     Record,
@@ -31,15 +33,6 @@ from coord.recipes.config.schema import (
     json_or_text,
     leaf_at,
     parent_paths,
-)
-from coord.recipes.config.sources import (
-    ChangeMetadata,
-    Entry,
-    KeyRanges,
-    changed_fields,
-    encode_entry,
-    is_written_by,
-    parse_entry,
 )
 
 MAX_OPERATIONS: Final = 60
@@ -86,6 +79,18 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
         if not isinstance(value, Default):
             after[path] = encode(value, leaf_at(schema, path), path)
     return after
+
+
+def apply_texts(texts: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:
+    """The stored texts after verbatim changes. None deletes a field.
+
+    Raises:
+        UsageError: If a path or a text is invalid.
+    """
+    for path, text in changes.items():
+        if not (isinstance(path, str) and all(path.split("/")) and isinstance(text, str | None)):
+            raise UsageError(f"expected a field path with a str or None, got {path!r}: {text!r}")
+    return {path: text for path, text in {**texts, **changes}.items() if text is not None}
 
 
 def _clear_path(texts: dict[str, str], path: str, schema: Record) -> None:
@@ -168,30 +173,6 @@ def _read_operations(keys: KeyRanges) -> tuple[Op, ...]:
 def _snapshot(keys: KeyRanges, fields: RangeResult, history: RangeResult) -> Snapshot:
     items = {item.key: item for item in fields.items if not item.lease}  # as in `KeyRanges.field_texts`
     return Snapshot(fields.header.revision, items, keys.field_texts(fields.items), history.first)
-
-
-async def read_history(backend: Backend, keys: KeyRanges, deadline: float | None) -> tuple[Entry, ...]:
-    """Read the history, oldest entry first.
-
-    Raises:
-        CallTimeout, RequestRefused, HistoryLost, ClosedError.
-    """
-    found = await Retrier(backend, deadline).read(Get(keys.entry_key(0), keys.history_end))
-    kept = [parse_entry(item) for item in found.items if keys.entry_number(item.key)]
-    return tuple(entry for entry in kept if entry is not None)
-
-
-def find_entry(history: tuple[Entry, ...], revision: int) -> Entry:
-    """The history entry of a revision.
-
-    Raises:
-        RevisionNotFound: If there is none.
-    """
-    for entry in history:
-        if entry.revision == revision:
-            return entry
-    known = tuple(entry.revision for entry in history)
-    raise RevisionNotFound(f"the history has no revision {revision}; it has {known}", revision=revision, known=known)
 
 
 class Update:
@@ -343,23 +324,3 @@ def group_operations(ops: tuple[Op, ...]) -> tuple[Op, ...]:
     if len(ops) <= MAX_OPERATIONS:
         return ops
     return tuple(Txn((), ops[start : start + MAX_OPERATIONS]) for start in range(0, len(ops), MAX_OPERATIONS))
-
-
-@dataclass(frozen=True, slots=True)
-class Difference:
-    """A field that differs between two states of a configuration.
-
-    Attributes:
-        field: Its path.
-        before: Its stored text in the first state; None if it was not stored.
-        after: Its stored text in the second state; None if it was not stored.
-    """
-
-    field: str
-    before: str | None
-    after: str | None
-
-
-def text_differences(before: Mapping[str, str], after: Mapping[str, str]) -> tuple[Difference, ...]:
-    """The fields that differ between two states, by path."""
-    return tuple(Difference(path, before.get(path), after.get(path)) for path in changed_fields(before, after))

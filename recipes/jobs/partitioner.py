@@ -36,13 +36,15 @@ from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
 from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
-from coord.errors import CallTimeout, ClosedError, ForkedError, LeaseLost, ShardLost, UsageError
+from coord._core.validation import check_int
+from coord.errors import CallTimeout, ClosedError, ForkedError, LeaseLost, ShardLost
 from coord.ops import Attribute, Compare, Put, Relation, Txn
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import looks_like_place, quoted
-from coord.recipes._base.live_view import AsyncLiveView, RangeFollower
+from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.retry import ATTEMPT_SECONDS, grace_period_end
+from coord.recipes._base.view import AsyncLiveView
 from coord.recipes._base.wait_queue import Ownership, Waiter
 
 logger = logging.getLogger("coord.partitions")
@@ -145,7 +147,7 @@ class ShardOwner(NamedTuple):
     key: bytes
 
 
-class GroupState:
+class GroupMirror(Mirror[bytes]):
     """Members and owners, kept up to date from events.
 
     Attributes:
@@ -155,7 +157,8 @@ class GroupState:
         revision: Revision of the latest change that was seen.
     """
 
-    def __init__(self, keys: GroupKeys) -> None:
+    def __init__(self, backend: Backend, keys: GroupKeys) -> None:
+        super().__init__(backend, keys.start, keys.end, "the shards")
         self._keys = keys
         self.members: dict[str, int] = {}
         self.owners: dict[int, ShardOwner] = {}
@@ -277,7 +280,7 @@ async def release_shards(backend: Backend, shards: Sequence[ShardBase]) -> None:
         await backend.withdraw(*tickets[first : first + _MAX_DELETIONS])
 
 
-class Change(NamedTuple):
+class ShardChange(NamedTuple):
     """A shard was gained, or must not be used any more.
 
     Attributes:
@@ -287,12 +290,6 @@ class Change(NamedTuple):
 
     gained: bool
     shard: ShardBase
-
-
-def differences(before: Owned, after: Owned) -> list[Change]:
-    """The changes between two states: lost shards first, then gained ones."""
-    lost = [Change(False, shard) for number, shard in before.items() if after.get(number) is not shard]
-    return lost + [Change(True, shard) for number, shard in after.items() if before.get(number) is not shard]
 
 
 # --- The algorithm of one member
@@ -317,7 +314,7 @@ class ShareOptions(NamedTuple):
 
 
 class Share:
-    """One member and its share of the shards. Used by one program at a time, but any thread may read `seen`.
+    """One member and its share of the shards. Used by one program at a time, but any thread may read `snapshot`.
 
     Args:
         backend: The backend for all requests.
@@ -342,8 +339,7 @@ class Share:
         self._run_in_background = run_in_background
         self.keys = GroupKeys(options.name, options.shards)
         self.name = options.member
-        self.group = GroupState(self.keys)
-        self._follower = RangeFollower(backend, self.keys.start, self.keys.end, self.group, "the shards")
+        self.group = GroupMirror(backend, self.keys)
         self._declared: Declared | None = None  # the member's own key
         self._held: dict[int, ShardBase] = {}
         self._releasing: dict[int, ShardBase] = {}
@@ -351,7 +347,7 @@ class Share:
         self._outvoted = False  # Most members use another number of shards.
 
     @property
-    def seen(self) -> Owned:
+    def snapshot(self) -> Owned:
         """The shards that this member owns and is not releasing."""
         # The copy is needed because the program may claim another shard at the same time.
         held = {number: shard for number, shard in self._held.copy().items() if shard.state is not LeaseState.LOST}
@@ -360,14 +356,20 @@ class Share:
     @property
     def age(self) -> float:
         """Seconds since the server last confirmed the state of the group."""
-        return self._follower.age
+        return self.group.age
+
+    def diff(self, before: Owned | None, after: Owned) -> list[ShardChange]:
+        """The changes between two snapshots: lost shards first, then gained ones."""
+        before = before or {}
+        lost = [ShardChange(False, shard) for number, shard in before.items() if after.get(number) is not shard]
+        return lost + [ShardChange(True, shard) for number, shard in after.items() if before.get(number) is not shard]
 
     def move(self, backend: Backend) -> None:
         """Continue with another backend of the same client."""
         self._backend = backend
-        self._follower.move(backend)
+        self.group.move(backend)
 
-    async def next(self, deadline: float | None) -> list[Change]:
+    async def next(self, deadline: float | None) -> list[ShardChange]:
         """Join the group at the first call. After that, wait for the next change of the owned shards.
 
         Joining claims all shards that this member should own. Those for which there is no time are claimed later. Any
@@ -381,12 +383,12 @@ class Share:
         try:
             if not joined:
                 await self._join(deadline)
-                return differences({}, self.seen)
+                return self.diff(None, self.snapshot)
             while True:
-                before = self.seen
+                before = self.snapshot
                 await self._wait_for_events(deadline)
                 await self._rebalance(deadline, CLAIM_SECONDS)
-                changes = differences(before, self.seen)
+                changes = self.diff(before, self.snapshot)
                 if changes:
                     return changes
         except BaseException as error:
@@ -396,11 +398,11 @@ class Share:
             raise
 
     async def _join(self, deadline: float | None) -> None:
-        await self._follower.read(deadline)
+        await self.group.read(deadline)
         value = b"%d" % self._options.shards
         self._declared = self._backend.declare(self.keys.member(self.name), value, ttl=self._options.ttl, owner=self)
         await self._declared.settled(deadline=deadline)
-        await self._follower.read(deadline)
+        await self.group.read(deadline)
         await self._rebalance(deadline, inf)
 
     async def _wait_for_events(self, deadline: float | None) -> None:
@@ -410,7 +412,7 @@ class Share:
             retry_at = self._backend.now() + RETRY_SECONDS
             until = retry_at if deadline is None else min(retry_at, deadline)
         try:
-            await self._follower.next(until)
+            await self.group.next(until)
         except CallTimeout:
             if until == deadline:
                 raise
@@ -428,7 +430,7 @@ class Share:
         await self._backend.sleep(until=collected if deadline is None else min(collected, deadline))
         with suppress(CallTimeout):  # no more events
             for _ in range(self._options.shards):
-                await self._follower.next(self._backend.now())
+                await self.group.next(self._backend.now())
 
     async def _rebalance(self, deadline: float | None, seconds: float) -> None:
         """Release the shards that others should own, and claim those that this member should own.
@@ -533,7 +535,7 @@ class Share:
     async def leave(self) -> None:
         """Leave the group and release all shards. Can be called again."""
         declared, self._declared = self._declared, None
-        self._follower.close()
+        self.group.close()
         shards, self._held = [shard for shard in self._held.values() if shard.state is not LeaseState.LOST], {}
         deadline = self._backend.now() + self._options.grace
         for shard in shards:
@@ -548,13 +550,13 @@ class Share:
 
     def close(self) -> None:
         """Stop following the group. The program that waits for changes then leaves."""
-        self._follower.close()
+        self.group.close()
 
 
 # --- The partitioner
 
 
-class AsyncPartitioner(AsyncLiveView[Change, Owned]):
+class AsyncPartitioner(AsyncLiveView[Share, ShardChange]):
     """Divides shards among the members of a group: ``async with client.partitioner("orders", shards=4) as part: ...``.
 
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
@@ -595,17 +597,11 @@ class AsyncPartitioner(AsyncLiveView[Change, Owned]):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> None:
-        if isinstance(shards, bool) or not isinstance(shards, int) or not 1 <= shards <= MAX_SHARDS:
-            raise UsageError(f"shards must be an integer from 1 to {MAX_SHARDS}, not {shards!r}")
+        check_int(shards, "shards", minimum=1, maximum=MAX_SHARDS)
         GroupKeys(name, shards)  # checks the name
         self._options = ShareOptions(name, secrets.token_hex(8), shards, ttl_seconds(ttl), seconds(grace, "grace"))
         self._on_release = on_release
         super().__init__(client, timeout)
-
-    def __repr__(self) -> str:
-        following = self._following
-        state = "closed" if following is None else f"owned={sorted(following.follower.seen)}"
-        return f"<{type(self).__name__} {self._options.name!r} shards={self._options.shards} {state}>"
 
     @property
     def name(self) -> str:
@@ -625,7 +621,7 @@ class AsyncPartitioner(AsyncLiveView[Change, Owned]):
             ClosedError: If the partitioner is not open, or its client was closed.
             RequestRefused: If the client may not read or write the group any more.
         """
-        return cast("Mapping[int, AsyncShard]", self._seen())
+        return cast("Mapping[int, AsyncShard]", self._mirror.snapshot)
 
     @property
     def _label(self) -> str:
@@ -641,7 +637,7 @@ class AsyncPartitioner(AsyncLiveView[Change, Owned]):
             """Wake up `changes`."""
             following = getattr(reference(), "_following", None)
             if following is not None:
-                following.tell()
+                following.notify()
 
         @async_as_coroutine
         async def release(shards: Sequence[Any]) -> None:
@@ -657,9 +653,6 @@ class AsyncPartitioner(AsyncLiveView[Change, Owned]):
 
     def _reopen(self) -> None:
         raise ForkedError(f"{self._label} belong to the parent process; create a partitioner in this one")
-
-    def _differences(self, before: Owned | None, after: Owned) -> list[Change]:
-        return differences(before or {}, after)
 
     async def close(self) -> None:
         """Leave the group and release all shards, after calling `on_release`. Can be called again."""

@@ -27,17 +27,19 @@ from types import TracebackType
 from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import unquote
 
+from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
+from coord._core.validation import check_int, check_number
 from coord.errors import CoordError, UsageError
 from coord.ops import Delete, Get, Order, Put, Txn
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.ephemeral import EphemeralBase
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.keys import quoted
-from coord.recipes._base.live_view import RangeFollower
+from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.retry import Retrier
 
 logger = logging.getLogger("coord.progress")
@@ -93,7 +95,7 @@ _STATE_PRECEDENCE: Final = (
 """A job has the first of these states that one of its parts has."""
 
 
-class Run(NamedTuple):
+class PartRun(NamedTuple):
     """One worker's attempt at a part: a revision that was seen before it began, and a unique id."""
 
     since: int
@@ -101,7 +103,7 @@ class Run(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class ProgressPart:
     """One worker's part of a job.
 
     Attributes:
@@ -122,7 +124,7 @@ class Part:
     message: str = ""
     state: PartState = PartState.RUNNING
     error: str = ""
-    run: Run = field(default=Run(0, ""), repr=False, compare=False)
+    run: PartRun = field(default=PartRun(0, ""), repr=False, compare=False)
 
     @property
     def key(self) -> bytes:
@@ -180,40 +182,39 @@ class ProgressKeys:
         return (name, run) if key.startswith(start) and slash and name and _RUN_ID.fullmatch(run) else None
 
 
-def new_part(job: str, name: str | None, total: float | None) -> Part:
+def new_part(job: str, name: str | None, total: float | None) -> ProgressPart:
     """A part with a new run. Without a name, the id of the run is the name.
 
     Raises:
         UsageError: If a name or the total is invalid.
     """
-    run = Run(0, secrets.token_hex(8))
-    part = update_part(Part(job, run.id if name is None else name, run=run), 0, "", total)
+    run = PartRun(0, secrets.token_hex(8))
+    part = update_part(ProgressPart(job, run.id if name is None else name, run=run), 0, "", total)
     part.key.decode()  # raises if the name is invalid
     return part
 
 
-def start_part(part: Part, revision: int) -> Part:
+def start_part(part: ProgressPart, revision: int) -> ProgressPart:
     """The part with a run that began after this revision."""
-    return replace(part, run=Run(revision, part.run.id))
+    return replace(part, run=PartRun(revision, part.run.id))
 
 
-def update_part(part: Part, done: float, message: str | None, total: float | None) -> Part:
+def update_part(part: ProgressPart, done: float, message: str | None, total: float | None) -> ProgressPart:
     """The part after a report. Without a message or a total, the last one stays.
 
     Raises:
         UsageError: If a number or the message is invalid.
     """
-    for what, number in (("done", done), ("total", total)):
-        wrong = isinstance(number, bool) or not isinstance(number, (int, float)) or not 0 <= number < _MAX_NUMBER
-        if wrong and not (what == "total" and number is None):
-            raise UsageError(f"{what} must be a number from 0 on, not {number!r}")
+    check_number(done, "done", minimum=0, maximum=_MAX_NUMBER)
+    if total is not None:
+        check_number(total, "total", minimum=0, maximum=_MAX_NUMBER)
     text = part.message if message is None else message
     if not isinstance(text, str):
         raise UsageError(f"message must be text, not {message!r}")
     return replace(part, done=done, message=_storable(text), total=part.total if total is None else total)
 
 
-def end_part(part: Part, state: PartState, error: str = "") -> Part:
+def end_part(part: ProgressPart, state: PartState, error: str = "") -> ProgressPart:
     """The part after its end."""
     return replace(part, state=state, error=_storable(error))
 
@@ -223,7 +224,7 @@ def _storable(text: str) -> str:
     return text.encode(errors="replace").decode()[:MAX_TEXT_LENGTH]
 
 
-def parse_part(keys: ProgressKeys, item: KeyValue) -> Part | None:
+def parse_part(keys: ProgressKeys, item: KeyValue) -> ProgressPart | None:
     """The part that is stored in a key; None if another program wrote something else there."""
     found = keys.parse(item.key)
     if found is None:
@@ -231,11 +232,9 @@ def parse_part(keys: ProgressKeys, item: KeyValue) -> Part | None:
     name, run = found
     try:
         fields: Any = json.loads(item.value)
-        since = fields["since"]
-        if isinstance(since, bool) or not isinstance(since, int):
-            return None
+        since = check_int(fields["since"], "since")
         error = _storable(fields.get("error", ""))
-        part = Part(keys.job, name, state=PartState(fields["state"]), error=error, run=Run(since, run))
+        part = ProgressPart(keys.job, name, state=PartState(fields["state"]), error=error, run=PartRun(since, run))
         return update_part(part, fields["done"], fields.get("message", ""), fields.get("total"))
     except PARSE_ERRORS:
         return None
@@ -245,7 +244,7 @@ def parse_part(keys: ProgressKeys, item: KeyValue) -> Part | None:
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class ProgressStatus:
     """The progress of a job: all its parts together.
 
     Attributes:
@@ -255,7 +254,7 @@ class Status:
     """
 
     job: str
-    parts: tuple[Part, ...]
+    parts: tuple[ProgressPart, ...]
     revision: int
 
     @property
@@ -299,16 +298,17 @@ class Status:
         return len(self.parts) >= parts and self.state is not PartState.RUNNING
 
 
-class StatusMirror:
-    """Computes the status of a job from its keys and their events. Sends no requests."""
+class StatusMirror(Mirror[ProgressStatus]):
+    """Computes the status of a job from its keys and their events."""
 
-    def __init__(self, keys: ProgressKeys) -> None:
+    def __init__(self, backend: Backend, keys: ProgressKeys) -> None:
+        super().__init__(backend, keys.start, keys.end, f"the progress of {keys.job!r}")
         self._keys = keys
-        self._parts: dict[str, Part] = {}  # by name, of the run that began last
+        self._parts: dict[str, ProgressPart] = {}  # by name, of the run that began last
         self._reported: set[bytes] = set()  # keys that are not parts
-        self.status = Status(keys.job, (), 0)
+        self.status = ProgressStatus(keys.job, (), 0)
 
-    def replace(self, items: Iterable[KeyValue], revision: int) -> list[Status]:
+    def replace(self, items: Iterable[KeyValue], revision: int) -> list[ProgressStatus]:
         """Use all keys of the job at a revision. Returns the new status if it has changed."""
         stored = {part.run for part in (self._update(item) for item in items) if part is not None}
         for name, part in self._parts.items():
@@ -316,7 +316,7 @@ class StatusMirror:
                 self._parts[name] = replace(part, state=PartState.MISSED)
         return self._changed_status(revision)
 
-    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[Status]:
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[ProgressStatus]:
         """Apply the events of one revision. Returns the new status if it has changed."""
         events = list(events)
         # The deletion of a running part and the key that says how it ended have the same revision. The latter goes
@@ -329,7 +329,7 @@ class StatusMirror:
                 self._mark_vanished(event.item.key)
         return self._changed_status(revision)
 
-    def _update(self, item: KeyValue) -> Part | None:
+    def _update(self, item: KeyValue) -> ProgressPart | None:
         part = parse_part(self._keys, item)
         if part is None:
             if item.key not in self._reported:
@@ -349,33 +349,16 @@ class StatusMirror:
         if part is not None and part.run.id == run and part.state is PartState.RUNNING:
             self._parts[name] = replace(part, state=PartState.VANISHED)
 
-    def _changed_status(self, revision: int) -> list[Status]:
+    def _changed_status(self, revision: int) -> list[ProgressStatus]:
         before = self.status
-        self.status = Status(self._keys.job, tuple(self._parts[name] for name in sorted(self._parts)), revision)
+        self.status = ProgressStatus(self._keys.job, tuple(self._parts[name] for name in sorted(self._parts)), revision)
         return [] if before.parts == self.status.parts else [self.status]
-
-
-class StatusFollower(RangeFollower[Status]):
-    """Reads the status of a job and follows its changes. Only one thread or task may use it at a time."""
-
-    def __init__(self, client: RecipeClient, keys: ProgressKeys) -> None:
-        self._status_mirror = StatusMirror(keys)
-        super().__init__(client._backend, keys.start, keys.end, self._status_mirror, f"the progress of {keys.job!r}")
-
-    async def next_status(self, deadline: float | None) -> Status:
-        """Wait until the status changes, and return it. The first call returns the current status.
-
-        Raises:
-            CallTimeout, RequestRefused, ClosedError.
-        """
-        await self.next(deadline)
-        return self._status_mirror.status
 
 
 # --- Reporting
 
 
-async def prepare_part(client: RecipeClient, part: Part, now: float, timeout: Timeout) -> Part:
+async def prepare_part(client: RecipeClient, part: ProgressPart, now: float, timeout: Timeout) -> ProgressPart:
     """Give a part the current revision as its start. Also deletes some parts that ended long ago.
 
     Raises:
@@ -397,12 +380,12 @@ def _milliseconds(instant: float) -> int:
     return max(0, int(instant * 1000))
 
 
-class AsyncReporter(EphemeralBase[Part]):
+class AsyncReporter(EphemeralBase[ProgressPart]):
     """Reports one part of a job, until `finish` or `fail` ends it. `AsyncProgress.begin` returns it."""
 
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
 
-    def __init__(self, client: RecipeClient, part: Part, ttl: Duration, wall: Callable[[], float]) -> None:
+    def __init__(self, client: RecipeClient, part: ProgressPart, ttl: Duration, wall: Callable[[], float]) -> None:
         super().__init__(client, part, ttl)
         self._wall = wall
         self._start(scoped=True)
@@ -412,7 +395,7 @@ class AsyncReporter(EphemeralBase[Part]):
         return f"<{type(self).__name__} {part.job!r} {part.name!r} {part.state.value} {part.done} of {part.total}>"
 
     @property
-    def part(self) -> Part:
+    def part(self) -> ProgressPart:
         """The part as it was reported last."""
         return self._value
 
@@ -456,7 +439,7 @@ class AsyncReporter(EphemeralBase[Part]):
     def _label(self) -> str:
         return f"the progress of {self._value.job!r}"
 
-    def _last_value(self, value: Part) -> Part:
+    def _last_value(self, value: ProgressPart) -> ProgressPart:
         return value
 
     async def _finish(self, state: PartState, error: str, timeout: Timeout) -> None:
@@ -484,7 +467,7 @@ class AsyncProgress:
     """Report or follow a job's progress: ``async with client.progress("import-42", total=9) as part: part.report(1)``.
 
     The block is one worker's part of the job. At its end the part is FINISHED, or FAILED if an exception leaves the
-    block. `status` and `follow` show all parts of the job together.
+    block. `status` and `changes` show all parts of the job together.
 
     Args:
         job: Name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
@@ -570,16 +553,17 @@ class AsyncProgress:
         except CoordError as trouble:
             error.add_note(f"this failure could not be written to the progress of {self.job!r}: {trouble}")
 
-    async def status(self, *, timeout: Timeout = DEFAULT) -> Status:
+    async def status(self, *, timeout: Timeout = DEFAULT) -> ProgressStatus:
         """The current progress of the job.
 
         Raises:
             CallTimeout, RequestRefused, ClosedError.
         """
-        with closing(StatusFollower(self._client, self._keys)) as follower:
-            return await run_async(follower.next_status(client_deadline(self._client, timeout)))
+        with closing(StatusMirror(self._client._backend, self._keys)) as follower:
+            await run_async(follower.next(client_deadline(self._client, timeout)))
+            return follower.status
 
-    def follow(self, *, parts: int = 1) -> AsyncIterator[Status]:
+    def changes(self, *, parts: int = 1) -> AsyncIterator[ProgressStatus]:
         """Iterate over the progress of the job: the current status, then a new one after each change.
 
         Args:
@@ -589,14 +573,13 @@ class AsyncProgress:
             UsageError: If the number is invalid.
             RequestRefused, ClosedError.
         """
-        if isinstance(parts, bool) or not isinstance(parts, int) or parts < 1:
-            raise UsageError(f"parts must be a whole number from 1 on, not {parts!r}")
-        return self._statuses(parts)
+        return self._statuses(check_int(parts, "parts", minimum=1))
 
-    async def _statuses(self, parts: int) -> AsyncIterator[Status]:
-        with closing(StatusFollower(self._client, self._keys)) as follower:
+    async def _statuses(self, parts: int) -> AsyncIterator[ProgressStatus]:
+        with closing(StatusMirror(self._client._backend, self._keys)) as follower:
             while True:
-                status = await run_async(follower.next_status(None))
+                await run_async(follower.next(None))
+                status = follower.status
                 yield status
                 if status.over(parts):
                     return

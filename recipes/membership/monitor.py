@@ -18,14 +18,15 @@ from coord._core.backend import Backend
 from coord._core.callables import async_call, async_check_callback
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
-from coord._core.model import DEFAULT, KeyValue, WatchEvent
-from coord._core.model import EventKind as StoreEvent
+from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
+from coord._core.validation import check_number
 from coord.errors import UsageError
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.failures import ended_itself
-from coord.recipes._base.live_view import AsyncOpenable
-from coord.recipes._base.roster import by_age
-from coord.recipes.membership.party import Member, MembersBase, MembersFollower, Seen, party_prefix
+from coord.recipes._base.members import by_age
+from coord.recipes._base.snapshot import Pairs
+from coord.recipes._base.view import AsyncOpenable
+from coord.recipes.membership.party import PartyMember, PartyMirrorBase, party_prefix
 
 logger = logging.getLogger("coord.membership")
 
@@ -42,7 +43,7 @@ MIN_VANISHED: Final = 3
 # --- Events
 
 
-class EventKind(enum.Enum):
+class MonitorEventKind(enum.Enum):
     """What happened.
 
     - JOINED: The member is there.
@@ -73,10 +74,10 @@ class MonitorEvent:
         members: For MASS_EXPIRY, all members that vanished. `member` is the last of them.
     """
 
-    kind: EventKind
-    member: Member
+    kind: MonitorEventKind
+    member: PartyMember
     revision: int
-    members: tuple[Member, ...] = ()
+    members: tuple[PartyMember, ...] = ()
 
 
 class MassExpiryDetector:
@@ -89,17 +90,17 @@ class MassExpiryDetector:
     """
 
     def __init__(self, share: float, *, window: float = WINDOW_SECONDS, minimum: int = MIN_VANISHED) -> None:
-        if isinstance(share, bool) or not isinstance(share, (int, float)) or not 0 < share <= 1:
-            raise UsageError(f"mass must be a share of the members above 0 and up to 1, not {share!r}")
+        if check_number(share, "mass", maximum=1) <= 0:
+            raise UsageError(f"mass must be greater than 0, got {share}")
         self._share = share
         self._window = window
         self._minimum = minimum
-        self._vanished: dict[bytes, tuple[float, Member]] = {}  # within the window, oldest first
+        self._vanished: dict[bytes, tuple[float, PartyMember]] = {}  # within the window, oldest first
         self._reported = False  # for the current wave
 
     def on_change(
-        self, vanished: Sequence[Member], others: Iterable[bytes], present: int, now: float
-    ) -> tuple[Member, ...]:
+        self, vanished: Sequence[PartyMember], others: Iterable[bytes], present: int, now: float
+    ) -> tuple[PartyMember, ...]:
         """Process a change of the party. Returns the vanished members when a mass expiry is detected.
 
         Args:
@@ -123,20 +124,20 @@ class MassExpiryDetector:
         return tuple(member for _, member in self._vanished.values())
 
 
-class MonitoredMembers(MembersBase[MonitorEvent]):
-    """The members of a party, kept up to date from events of the store, and turned into events of a monitor.
+OnEvent = Callable[[MonitorEvent], Any]
 
-    Args:
-        detector: Detects a mass expiry.
-        now: Returns the time in seconds.
-    """
 
-    def __init__(self, detector: MassExpiryDetector, now: Callable[[], float]) -> None:
-        super().__init__()
+class MonitorMirror(PartyMirrorBase[MonitorEvent]):
+    """Reports the changes of a party as `MonitorEvent` objects, and passes each to `on_event`."""
+
+    def __init__(
+        self, backend: Backend, party: str, detector: MassExpiryDetector, on_event: OnEvent | None = None
+    ) -> None:
+        super().__init__(backend, party)
         self._detector = detector
-        self._now = now
+        self._on_event = on_event
         self._deleted: set[bytes] = set()  # Keys whose deletion was seen. Why other keys are missing is unknown.
-        self._latest: Mapping[bytes, Member | None] = {}
+        self._latest: Mapping[bytes, PartyMember | None] = {}
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[MonitorEvent]:
         """Take over all keys at `revision`. Returns what happened since the last known state."""
@@ -146,59 +147,41 @@ class MonitoredMembers(MembersBase[MonitorEvent]):
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[MonitorEvent]:
         """Apply the events of one revision. Returns what happened."""
         events = list(events)
-        self._deleted = {event.item.key for event in events if event.kind is StoreEvent.DELETE}
+        self._deleted = {event.item.key for event in events if event.kind is EventKind.DELETE}
         return super().apply(events, revision)
 
-    def _on_update(
-        self, changed: Sequence[tuple[Member | None, Member | None]], news: Mapping[bytes, Member | None]
-    ) -> None:
-        self._latest = news
+    def _on_update(self, changed: Pairs[PartyMember], stored: Mapping[bytes, PartyMember | None]) -> None:
+        self._latest = stored
 
-    def _changes(self, changed: Sequence[tuple[Member | None, Member | None]], revision: int) -> list[MonitorEvent]:
+    def _changes(self, changed: Pairs[PartyMember], revision: int) -> list[MonitorEvent]:
         found: list[MonitorEvent] = []
         for before, after in changed:
             rejoined = before is not None and after is not None and before.revision != after.revision
             if before is not None and (after is None or rejoined):
                 found.append(MonitorEvent(self._reason(before), before, revision))
             if after is not None and (before is None or rejoined):
-                found.append(MonitorEvent(EventKind.JOINED, after, revision))
+                found.append(MonitorEvent(MonitorEventKind.JOINED, after, revision))
             elif before is not None and after is not None and before.metadata != after.metadata:
-                found.append(MonitorEvent(EventKind.UPDATED, after, revision))
-        found.sort(key=lambda event: (event.kind in (EventKind.JOINED, EventKind.UPDATED), by_age(event.member)))
+                found.append(MonitorEvent(MonitorEventKind.UPDATED, after, revision))
+        found.sort(
+            key=lambda event: (event.kind in (MonitorEventKind.JOINED, MonitorEventKind.UPDATED), by_age(event.member))
+        )
         return found + self._mass_expiry(found, revision)
 
-    def _reason(self, gone: Member) -> EventKind:
+    def _reason(self, gone: PartyMember) -> MonitorEventKind:
         latest = self._latest[gone.key]
         if latest is not None and latest.leaving:
-            return EventKind.LEFT
-        return EventKind.VANISHED if gone.key in self._deleted else EventKind.MISSED
+            return MonitorEventKind.LEFT
+        return MonitorEventKind.VANISHED if gone.key in self._deleted else MonitorEventKind.MISSED
 
     def _mass_expiry(self, found: list[MonitorEvent], revision: int) -> list[MonitorEvent]:
-        vanished = [event.member for event in found if event.kind is EventKind.VANISHED]
-        others = [event.member.key for event in found if event.kind is not EventKind.VANISHED]
-        members = self._detector.on_change(vanished, others, len(self._known), self._now())
-        return [MonitorEvent(EventKind.MASS_EXPIRY, members[-1], revision, members)] if members else []
-
-
-# --- The monitor
-
-OnEvent = Callable[[MonitorEvent], Any]
-
-
-class MonitorFollower(MembersFollower[MonitorEvent]):
-    """Follows a party, and calls `on_event` with each event before it waits for the next ones."""
-
-    def __init__(
-        self, backend: Backend, party: str, detector: MassExpiryDetector, on_event: OnEvent | None = None
-    ) -> None:
-        self._on_event = on_event
-        super().__init__(backend, party, MonitoredMembers(detector, self._now))
-
-    def _now(self) -> float:
-        return self._backend.now()  # `move` may have replaced the backend.
+        vanished = [event.member for event in found if event.kind is MonitorEventKind.VANISHED]
+        others = [event.member.key for event in found if event.kind is not MonitorEventKind.VANISHED]
+        members = self._detector.on_change(vanished, others, len(self._values), self._backend.now())
+        return [MonitorEvent(MonitorEventKind.MASS_EXPIRY, members[-1], revision, members)] if members else []
 
     async def next(self, deadline: float | None) -> list[MonitorEvent]:
-        """Wait for the next events, and call `on_event` with each. See `RangeFollower.next`."""
+        """Wait for the next events, and call `on_event` with each."""
         events = await super().next(deadline)
         for event in events:
             try:
@@ -207,12 +190,12 @@ class MonitorFollower(MembersFollower[MonitorEvent]):
             except BaseException as error:
                 if not ended_itself(error):
                     raise
-                logger.exception("%s: on_event failed", self._what)
+                logger.exception("%s: on_event failed", self._label)
         return events
 
 
-class AsyncMonitor(AsyncOpenable[MonitorEvent, Seen]):
-    """Reports who joins, leaves and vanishes in a party: ``async for event in client.monitor("workers"): ...``.
+class AsyncMonitor(AsyncOpenable[MonitorMirror]):
+    """Report membership events of a party: ``async for event in client.monitor("workers").changes(): ...``.
 
     An iteration begins with the current members, as JOINED. Then it yields all events in order, and does not end by
     itself. Each iteration has a watch of its own: a slow one does not delay others, and misses only what the store has
@@ -233,7 +216,7 @@ class AsyncMonitor(AsyncOpenable[MonitorEvent, Seen]):
     Example:
         >>> import coord
         >>> async with coord.aio.connect("memory://") as client, client.party("workers").join(id="a"):
-        ...     async for event in client.monitor("workers"):
+        ...     async for event in client.monitor("workers").changes():
         ...         print(event.kind.value, event.member.id)
         ...         break
         joined a
@@ -256,41 +239,31 @@ class AsyncMonitor(AsyncOpenable[MonitorEvent, Seen]):
         self._mass = mass
         super().__init__(client, timeout)
 
-    def __repr__(self) -> str:
-        following = self._following
-        state = "closed" if following is None else f"members={len(following.follower.seen.known)}"
-        return f"<{type(self).__name__} {self._party!r} {state}>"
-
     @property
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[PartyMember, ...]:
         """The current members, oldest first, while the monitor is open.
 
         Raises:
             ClosedError: If the monitor is not open, or its client was closed.
             RequestRefused: If the client may not read the party any more.
         """
-        return self._seen().entries
+        return self._mirror.members
 
     @property
     def _label(self) -> str:
         return f"the monitor of {self._party!r}"
 
-    def _follow(self) -> MonitorFollower:
-        return MonitorFollower(self._client._backend, self._party, MassExpiryDetector(self._mass), self._on_event)
+    def _follow(self) -> MonitorMirror:
+        return MonitorMirror(self._client._backend, self._party, MassExpiryDetector(self._mass), self._on_event)
 
-    async def events(self) -> AsyncIterator[MonitorEvent]:
+    async def changes(self) -> AsyncIterator[MonitorEvent]:
         """Iterate over all events, beginning with the current members.
 
         Raises:
             RequestRefused: If the client may not read the party.
             ClosedError: If the client was closed.
         """
-        with closing(MonitorFollower(self._client._backend, self._party, MassExpiryDetector(self._mass))) as follower:
+        with closing(MonitorMirror(self._client._backend, self._party, MassExpiryDetector(self._mass))) as follower:
             while True:
                 for event in await run_async(follower.next(None)):
                     yield event
-
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
-
-    def __aiter__(self) -> AsyncIterator[MonitorEvent]:
-        return self.events()

@@ -11,13 +11,11 @@ If a member's lease is lost, the client creates the key again under a new lease.
 from __future__ import annotations
 
 import json
-import logging
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
@@ -26,24 +24,18 @@ from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, waits
 from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, Default, KeyValue
-from coord.errors import CallTimeout, UsageError
+from coord._core.validation import check_int
+from coord.errors import CallTimeout, UsageError, WaitTimeout
 from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.ephemeral import AsyncEphemeral
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.frozen import freeze_fields
 from coord.recipes._base.keys import quoted
-from coord.recipes._base.live_view import AsyncLiveView, RangeFollower
-from coord.recipes._base.roster import (
-    ChangeKind,
-    RangeMirror,
-    RangeSnapshot,
-    RangeState,
-    changed_pairs,
-    membership_changes,
-)
-from coord.recipes.registry.register import checked_metadata
+from coord.recipes._base.members import ChangeKind, MemberMirror, member_changes
+from coord.recipes._base.snapshot import Pairs
+from coord.recipes._base.view import AsyncLiveView
+from coord.recipes.registry.instance import checked_metadata
 
-logger = logging.getLogger("coord.membership")
 C = TypeVar("C")
 
 ROOT: Final = b"coord/parties/"
@@ -55,7 +47,7 @@ _ID: Final = re.compile(r"[A-Za-z0-9._~-]{1,128}")
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class PartyMember:
     """A member of a party.
 
     Attributes:
@@ -95,7 +87,7 @@ def new_member(
     party: str,
     metadata: Mapping[str, str] | None = None,
     id: str | None = None,  # noqa: A002  # the name of the attribute
-) -> Member:
+) -> PartyMember:
     """Make a member with checked fields, and with a random id unless one is given.
 
     Raises:
@@ -103,7 +95,7 @@ def new_member(
     """
     if id is not None and not (isinstance(id, str) and _ID.fullmatch(id)):
         raise UsageError(f"an id must consist of up to 128 letters, digits, '.', '_', '~' and '-', not {id!r}")
-    made = Member(party, id or secrets.token_hex(8), checked_metadata(metadata))
+    made = PartyMember(party, id or secrets.token_hex(8), checked_metadata(metadata))
     try:
         made.key, made._encode()  # Check that both can be encoded.
     except UnicodeEncodeError as error:
@@ -120,7 +112,7 @@ def party_prefix(party: str) -> bytes:
     return ROOT + quoted("the name of a party", party) + b"/"
 
 
-def parse_member(item: KeyValue) -> Member | None:
+def parse_member(item: KeyValue) -> PartyMember | None:
     """Parse a stored member. Returns None if the key was written by something else."""
     try:
         party, slash, name = item.key.removeprefix(ROOT).decode("ascii").partition("/")
@@ -135,13 +127,9 @@ def parse_member(item: KeyValue) -> Member | None:
 
 # --- Following the members of a party
 
-Seen = RangeState[Member]
-
-NOBODY: Final = Seen({}, 0)
-
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class PartyChange:
     """A change of a party.
 
     Attributes:
@@ -151,65 +139,35 @@ class Change:
     """
 
     kind: ChangeKind
-    member: Member
+    member: PartyMember
     revision: int
 
 
-class MembersBase(RangeMirror[Member, C]):
-    """The members of a party, kept up to date from events. A member that is leaving does not count."""
+class PartyMirrorBase(MemberMirror[PartyMember, C]):
+    """The members of a party, without those that are leaving."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self._ignored: set[bytes] = set()  # keys that are not members; each is logged once
+    def __init__(self, backend: Backend, party: str) -> None:
+        start = party_prefix(party)
+        super().__init__(backend, start, prefix_end(start), f"the members of {party!r}")
 
-    def _new_snapshot(self) -> RangeSnapshot[Member]:
-        return RangeSnapshot(self, self._generation, self._revision)
-
-    def _is_visible(self, value: Member) -> bool:
+    def _is_visible(self, value: PartyMember) -> bool:
         return not value.leaving
 
-    def _parse(self, item: KeyValue) -> Member | None:
-        member = parse_member(item)
-        if member is None and item.key not in self._ignored:
-            self._ignored.add(item.key)
-            logger.warning("ignoring the key %r: it is stored among the members of a party, but is not one", item.key)
-        return member
+    def _parse(self, item: KeyValue) -> PartyMember | None:
+        return parse_member(item)
 
 
-class Members(MembersBase[Change]):
-    """The members of a party, for `AsyncParty`."""
+class PartyMirror(PartyMirrorBase[PartyChange]):
+    """Reports the changes of a party as `PartyChange` objects."""
 
-    def _changes(self, changed: Sequence[tuple[Member | None, Member | None]], revision: int) -> list[Change]:
-        return membership_changes(changed, _metadata, partial(Change, revision=revision))
-
-
-def differences(before: Seen, after: Seen) -> list[Change]:
-    """The changes between two states: members that left first, then those that joined or changed, oldest first."""
-    return membership_changes(changed_pairs(before, after), _metadata, partial(Change, revision=after.revision))
-
-
-def _metadata(member: Member) -> object:
-    return member.metadata
-
-
-class MembersFollower(RangeFollower[C]):
-    """Follows the members of a party. Used by one program at a time."""
-
-    def __init__(self, backend: Backend, party: str, members: MembersBase[C]) -> None:
-        start = party_prefix(party)
-        self.members = members
-        super().__init__(backend, start, prefix_end(start), members, f"the members of {party!r}")
-
-    @property
-    def seen(self) -> Seen:
-        """The members at the latest revision that was read or watched."""
-        return self.members.seen
+    def _changes(self, changed: Pairs[PartyMember], revision: int) -> list[PartyChange]:
+        return member_changes(changed, PartyChange, revision)
 
 
 # --- Being a member
 
 
-class AsyncMembership(AsyncEphemeral[Member]):
+class AsyncMembership(AsyncEphemeral[PartyMember]):
     """The own membership of a party: ``async with party.join({"role": "x"}) as me: ...``.
 
     Leaving the block leaves the party. Without a block the membership lasts until `close` is called or the client is
@@ -221,7 +179,7 @@ class AsyncMembership(AsyncEphemeral[Member]):
         return f"<{type(self).__name__} {self._value.party!r} {self._value.id} {state}>"
 
     @property
-    def member(self) -> Member:
+    def member(self) -> PartyMember:
         """The member as it is stored."""
         return self._value
 
@@ -229,10 +187,10 @@ class AsyncMembership(AsyncEphemeral[Member]):
     def _label(self) -> str:
         return f"the membership of {self._value.party!r}"
 
-    def _last_value(self, value: Member) -> Member:
+    def _last_value(self, value: PartyMember) -> PartyMember:
         return replace(value, leaving=True)
 
-    async def update(self, metadata: Mapping[str, str], *, timeout: Timeout = DEFAULT) -> Member:
+    async def update(self, metadata: Mapping[str, str], *, timeout: Timeout = DEFAULT) -> PartyMember:
         """Replace the metadata of this member.
 
         Raises:
@@ -246,7 +204,7 @@ class AsyncMembership(AsyncEphemeral[Member]):
 # --- The party
 
 
-class AsyncParty(AsyncLiveView[Change, Seen]):
+class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
     """A group of processes that know each other: ``async with client.party("workers").join({"role": "x"}) as me: ...``.
 
     `join` makes this process a member, and `wait` waits for a number of members. While the party is open as a context
@@ -272,18 +230,13 @@ class AsyncParty(AsyncLiveView[Change, Seen]):
         self._name = name
         super().__init__(client, timeout)
 
-    def __repr__(self) -> str:
-        following = self._following
-        state = "closed" if following is None else f"members={len(following.follower.seen.known)}"
-        return f"<{type(self).__name__} {self._name!r} {state}>"
-
     @property
     def name(self) -> str:
         """Name of the party."""
         return self._name
 
     @property
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[PartyMember, ...]:
         """The members, oldest first, kept up to date in the background while the party is open.
 
         If the server cannot be reached, these are the members that were seen last.
@@ -292,17 +245,14 @@ class AsyncParty(AsyncLiveView[Change, Seen]):
             ClosedError: If the party is not open, or its client was closed.
             RequestRefused: If the client may not read the party any more.
         """
-        return self._seen().entries
+        return self._mirror.members
 
     @property
     def _label(self) -> str:
         return f"the members of {self._name!r}"
 
-    def _follow(self) -> MembersFollower[Change]:
-        return MembersFollower(self._client._backend, self._name, Members())
-
-    def _differences(self, before: Seen | None, after: Seen) -> list[Change]:
-        return differences(before or NOBODY, after)
+    def _follow(self) -> PartyMirror:
+        return PartyMirror(self._client._backend, self._name)
 
     def join(
         self,
@@ -329,7 +279,7 @@ class AsyncParty(AsyncLiveView[Change, Seen]):
         """
         return AsyncMembership(self._client, new_member(self._name, metadata, id), ttl, timeout)
 
-    async def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[Member, ...]:
+    async def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[PartyMember, ...]:
         """Wait until the party has a number of members, and return them, oldest first. The party need not be open.
 
         Args:
@@ -337,21 +287,24 @@ class AsyncParty(AsyncLiveView[Change, Seen]):
             timeout: Seconds to wait. There is no limit by default, and 0 does not wait.
 
         Raises:
-            CallTimeout: If there were fewer members until the timeout.
+            WaitTimeout: If there were fewer members when the timeout expired.
+            CallTimeout: If the server is unreachable.
             UsageError: If the count is invalid.
             RequestRefused, ClosedError: If a request fails for good.
         """
-        if isinstance(count, bool) or not isinstance(count, int) or count < 0:
-            raise UsageError(f"count must be an integer from 0, not {count!r}")
-        deadline = call_deadline(self._client._backend, None if isinstance(timeout, Default) else timeout)
-        with closing(self._follow()) as follower:
-            try:
-                await run_async(follower.next(deadline))
-                while len(follower.seen.known) < count:
-                    if not waits(timeout):
-                        raise CallTimeout("there are fewer members")
-                    await run_async(follower.next(deadline))
-            except CallTimeout as late:
-                found = len(follower.seen.known)
-                raise CallTimeout(f"{found} of {count} members of {self._name!r} were there in time") from late
-            return follower.seen.entries
+        check_int(count, "count", minimum=0)
+        backend = self._client._backend
+        deadline = call_deadline(backend, None if isinstance(timeout, Default) else timeout)
+        with closing(self._follow()) as mirror:
+            await run_async(mirror.next(deadline))
+            while len(mirror.members) < count:
+                try:
+                    if waits(timeout):
+                        await run_async(mirror.next(deadline))
+                        continue
+                except CallTimeout as error:
+                    if error.__cause__ is not None or not backend.healthy:
+                        raise
+                message = f"timed out with {len(mirror.members)} of {count} members in party {self._name!r}"
+                raise WaitTimeout(message, name=self._name)
+            return mirror.members

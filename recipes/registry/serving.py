@@ -28,6 +28,7 @@ from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.retry import retry_forever
+from coord.recipes.registry.instance import new_instance
 from coord.recipes.registry.listening import (
     Claim,
     GunicornMaster,
@@ -35,7 +36,7 @@ from coord.recipes.registry.listening import (
     async_served_address,
     id_of_address,
 )
-from coord.recipes.registry.register import AsyncRegistration, RegisterOptions, new_instance
+from coord.recipes.registry.register import AsyncRegistration, RegisterOptions
 
 logger = logging.getLogger("coord.registry")
 T = TypeVar("T")

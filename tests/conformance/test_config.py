@@ -15,7 +15,7 @@ import pydantic
 import pytest
 
 import coord
-from coord.recipes.config.sources import Change
+from coord.recipes.config.state import ConfigChange
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
 
@@ -52,9 +52,9 @@ def test_typed_live_changed_and_undone(client: coord.Client, other: coord.Client
 
 
 def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
-    told: list[Change[Model]] = []
+    told: list[ConfigChange[Model]] = []
 
-    async def on_change(change: Change[Model]) -> None:
+    async def on_change(change: ConfigChange[Model]) -> None:
         await asyncio.sleep(0)
         told.append(change)
 
@@ -119,7 +119,7 @@ def test_no_reader_sees_half_of_a_change(client: coord.Client, other: coord.Clie
 
 
 def test_what_others_put(client: coord.Client, other: coord.Client, caplog: pytest.LogCaptureFixture) -> None:
-    told: list[Change[Model]] = []
+    told: list[ConfigChange[Model]] = []
     with client.config("/app/", Model, on_change=told.append) as config:
         other.put("/app/level", "7")
         until(lambda: config.current.level == 7, "it is seen")
@@ -256,7 +256,7 @@ def test_the_default_clients(server: ServerProcess, prefix: bytes) -> None:
 def test_a_callback_may_close_it(client: coord.Client) -> None:
     closed = threading.Event()
 
-    def on_change(_: Change[Any]) -> None:
+    def on_change(_: ConfigChange[Any]) -> None:
         config.close()
         closed.set()
 
@@ -275,7 +275,7 @@ def test_a_callback_on_asyncio_may_close_it(server: ServerProcess, prefix: bytes
         async with asyncio.timeout(PATIENCE), coord.aio.connect(server.endpoint, namespace=prefix) as client:
             done = asyncio.Event()
 
-            async def on_change(_: Change[Any]) -> None:
+            async def on_change(_: ConfigChange[Any]) -> None:
                 await config.close()
                 await asyncio.sleep(0)
                 ended.append(True)

@@ -8,23 +8,23 @@ import threading
 from collections.abc import Callable, Iterator
 
 import coord
-from coord.recipes.membership.monitor import EventKind, MonitorEvent
+from coord.recipes.membership.monitor import MonitorEvent, MonitorEventKind
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
 
 TTL = 2  # the shortest that etcd grants with its usual election time-out
 
-JOINED, UPDATED, LEFT = EventKind.JOINED, EventKind.UPDATED, EventKind.LEFT
-VANISHED, MISSED = EventKind.VANISHED, EventKind.MISSED
+JOINED, UPDATED, LEFT = MonitorEventKind.JOINED, MonitorEventKind.UPDATED, MonitorEventKind.LEFT
+VANISHED, MISSED = MonitorEventKind.VANISHED, MonitorEventKind.MISSED
 
 
-def take(events: Iterator[MonitorEvent], count: int) -> list[tuple[EventKind, str]]:
+def take(events: Iterator[MonitorEvent], count: int) -> list[tuple[MonitorEventKind, str]]:
     return [(event.kind, event.member.id) for event in itertools.islice(events, count)]
 
 
 def test_joined_updated_left_vanished(client: coord.Client, other: coord.Client) -> None:
     party = client.party("workers")
-    events = other.monitor("workers").events()
+    events = other.monitor("workers").changes()
     waiting = in_thread(lambda: other.party("workers").wait(2, timeout=PATIENCE))
     with party.join({"role": "x"}, ttl=TTL, id="a") as me, other.party("workers") as seen:
         assert [(each.id, each.metadata) for each in seen.members] == [("a", {"role": "x"})]
@@ -43,7 +43,7 @@ def test_joined_updated_left_vanished(client: coord.Client, other: coord.Client)
 
 
 def test_who_died_vanishes_and_callbacks_hear_of_it(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
-    heard: list[EventKind] = []
+    heard: list[MonitorEventKind] = []
     threads: set[str] = set()
 
     def hear(event: MonitorEvent) -> None:
@@ -84,7 +84,7 @@ def test_who_went_while_the_past_was_forgotten_is_missed(fresh_server: Callable[
     server = fresh_server()
     with coord.connect(server.endpoint) as client, coord.connect(server.endpoint) as other:
         made = client.party("workers").join(id="a").open()
-        events = other.monitor("workers").events()
+        events = other.monitor("workers").changes()
         assert take(events, 1) == [(JOINED, "a")]
         server.pause()
         server.kill()

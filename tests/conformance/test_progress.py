@@ -24,7 +24,7 @@ def fails(client: coord.Client, other: coord.Client) -> None:
 
 
 def test_two_workers_add_up_and_a_follower_sees_both_ends(client: coord.Client, other: coord.Client) -> None:
-    followed = in_thread(lambda: list(other.progress("import").follow(parts=2)))
+    followed = in_thread(lambda: list(other.progress("import").changes(parts=2)))
     with client.progress("import", total=30, part="a") as first:
         for done in range(30):
             first.report(done + 1, f"row {done}")
@@ -42,7 +42,7 @@ def test_two_workers_add_up_and_a_follower_sees_both_ends(client: coord.Client, 
 
 
 def test_a_worker_that_is_gone_has_vanished(server: ServerProcess, prefix: bytes, other: coord.Client) -> None:
-    statuses = other.progress("import").follow()
+    statuses = other.progress("import").changes()
     assert next(statuses).state is None, "it looks before anybody works"
     with coord.connect(server.endpoint, namespace=prefix) as dying:
         worker = dying.progress("import", total=4, ttl=TTL).begin()
@@ -60,7 +60,7 @@ def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
             coord.aio.connect(server.endpoint, namespace=prefix) as client,
             coord.aio.connect(server.endpoint, namespace=prefix) as other,
         ):
-            statuses = other.progress("import").follow()
+            statuses = other.progress("import").changes()
             assert (await anext(statuses)).state is None
             async with client.progress("import", total=4) as part:
                 part.report(1, "reading")

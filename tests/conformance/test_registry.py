@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 import coord
-from coord.recipes._base.roster import ChangeKind
-from coord.recipes.registry.register import Instance
+from coord.recipes._base.members import ChangeKind
+from coord.recipes.registry.instance import Instance
 from tests.support.servers import ROOT, ServerProcess
 from tests.support.waiting import PATIENCE, until
 

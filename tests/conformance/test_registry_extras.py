@@ -13,8 +13,8 @@ import pytest
 import coord
 from coord.cli.main import main
 from coord.errors import CheckFailed
-from coord.recipes._base.live_view import STALE_SECONDS
-from coord.recipes.registry.register import Instance
+from coord.recipes._base.view import STALE_SECONDS
+from coord.recipes.registry.instance import Instance
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, until
 

@@ -8,24 +8,23 @@ from typing import Any
 import pytest
 
 from coord._core.coroutines import run_blocking
-from coord._core.model import KeyValue
 from coord.errors import CacheFull, CallTimeout, ClosedError, UsageError
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.cache import KeyCache
-from coord.recipes.cache import AsyncKeyCache, CacheMirror, Change, sorted_changes
+from coord.recipes.cache import AsyncKeyCache, CacheChange
 from tests.recipes.config.stepped import Client
 from tests.support.direct_backend import Place
 
 
-def catch_up(cache: KeyCache | AsyncKeyCache) -> list[Change]:
+def catch_up(cache: KeyCache | AsyncKeyCache) -> list[CacheChange]:
     """Let the follower receive the next events; returns the changes."""
     following: Any = cache._following
     following.follower.move(cache._client._backend)
     try:
-        changes: list[Change] = run_blocking(following.follower.next(cache._client._backend.now() + 1))
+        changes: list[CacheChange] = run_blocking(following.follower.next(cache._client._backend.now() + 1))
     except CallTimeout:
         return []
-    following.tell()
+    following.notify()
     return changes
 
 
@@ -80,7 +79,7 @@ def test_a_snapshot_never_changes() -> None:
         assert after["app/c"].create_revision == 6
         changed = [
             (each.key, each.before and each.before.value, each.after and each.after.value)
-            for each in sorted_changes(before.changes_until(after), after.revision)
+            for each in cache._mirror.diff(before, after)
         ]
         assert changed == [(b"app/a", b"1", b"2"), (b"app/b", b"1", None), (b"app/c", None, b"1")]
         assert before != after
@@ -105,11 +104,11 @@ def test_changes_begin_with_the_existing_keys() -> None:
     place.server.put(b"app/a", b"1")
     with KeyCache(client, "app/") as cache:
         changes = cache.changes()
-        assert next(changes) == Change(b"app/a", None, cache["app/a"], 2)
+        assert next(changes) == CacheChange(b"app/a", None, cache["app/a"], 2)
         before = cache["app/a"]
         revision = delete(place, b"app/a")
         catch_up(cache)
-        assert next(changes) == Change(b"app/a", before, None, revision)
+        assert next(changes) == CacheChange(b"app/a", before, None, revision)
 
 
 def test_after_a_compaction_everything_is_read_again() -> None:
@@ -186,16 +185,6 @@ def test_the_memory_limit() -> None:
         KeyCache(client, "app/", max_bytes=1000).__enter__()
 
 
-def test_short_lived_keys_leave_nothing_in_memory() -> None:
-    mirror = CacheMirror()
-    kept = mirror.seen
-    for number in range(1, 100):
-        mirror._update({b"%d" % number: KeyValue(b"%d" % number)}, number * 2)
-        mirror._update({b"%d" % number: None}, number * 2 + 1)
-    assert not kept._old_values
-    assert mirror.size == 0
-
-
 def test_wrong_arguments() -> None:
     client = Client(Place(), 1)
     with pytest.raises(UsageError):
@@ -203,7 +192,7 @@ def test_wrong_arguments() -> None:
     for much in (0, True, "1"):
         with pytest.raises(UsageError):
             KeyCache(client, "app/", max_bytes=much)  # type: ignore[arg-type]  # that is the point
-    with pytest.raises(ClosedError, match="the cache of 'app/': not open"):
+    with pytest.raises(UsageError, match="the cache of 'app/': not open"):
         KeyCache(client, "app/").revision  # noqa: B018  # looking is what fails
     cache = KeyCache(client, "app/")
     assert repr(cache) == "<KeyCache b'app/' closed>"

@@ -20,7 +20,8 @@ from coord._core.waiting import Listen, OneShotEvent
 from coord.errors import CallTimeout, ClosedError, CoordError
 from coord.ops import Delete, Get, Txn
 from coord.recipes._blocking.registry.register import Registration
-from coord.recipes.registry.register import Check, Instance
+from coord.recipes.registry.health import Check
+from coord.recipes.registry.instance import Instance
 from tests.simulation.recipes.simulator.clock import ManualClock
 from tests.simulation.recipes.simulator.server import SimServer
 from tests.simulation.recipes.simulator.watch import SimHub

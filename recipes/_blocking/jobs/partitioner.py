@@ -12,20 +12,19 @@ from coord._core.callables import call, check_callback
 from coord._core.coroutines import as_coroutine
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.model import DEFAULT
-from coord.errors import ForkedError, UsageError
+from coord._core.validation import check_int
+from coord.errors import ForkedError
 from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.guard import Guard
-from coord.recipes._blocking._base.live_view import LiveView
+from coord.recipes._blocking._base.view import LiveView
 from coord.recipes.jobs.partitioner import (
     _CLOSE_SECONDS,
     MAX_SHARDS,
-    Change,
     GroupKeys,
-    Owned,
     ShardBase,
+    ShardChange,
     Share,
     ShareOptions,
-    differences,
 )
 
 
@@ -37,7 +36,7 @@ class Shard(ShardBase, Guard):
     """
 
 
-class Partitioner(LiveView[Change, Owned]):
+class Partitioner(LiveView[Share, ShardChange]):
     """Divides shards among the members of a group: ``with client.partitioner("orders", shards=4) as part: ...``.
 
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
@@ -78,17 +77,11 @@ class Partitioner(LiveView[Change, Owned]):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> None:
-        if isinstance(shards, bool) or not isinstance(shards, int) or not 1 <= shards <= MAX_SHARDS:
-            raise UsageError(f"shards must be an integer from 1 to {MAX_SHARDS}, not {shards!r}")
+        check_int(shards, "shards", minimum=1, maximum=MAX_SHARDS)
         GroupKeys(name, shards)  # checks the name
         self._options = ShareOptions(name, secrets.token_hex(8), shards, ttl_seconds(ttl), seconds(grace, "grace"))
         self._on_release = on_release
         super().__init__(client, timeout)
-
-    def __repr__(self) -> str:
-        following = self._following
-        state = "closed" if following is None else f"owned={sorted(following.follower.seen)}"
-        return f"<{type(self).__name__} {self._options.name!r} shards={self._options.shards} {state}>"
 
     @property
     def name(self) -> str:
@@ -108,7 +101,7 @@ class Partitioner(LiveView[Change, Owned]):
             ClosedError: If the partitioner is not open, or its client was closed.
             RequestRefused: If the client may not read or write the group any more.
         """
-        return cast("Mapping[int, Shard]", self._seen())
+        return cast("Mapping[int, Shard]", self._mirror.snapshot)
 
     @property
     def _label(self) -> str:
@@ -124,7 +117,7 @@ class Partitioner(LiveView[Change, Owned]):
             """Wake up `changes`."""
             following = getattr(reference(), "_following", None)
             if following is not None:
-                following.tell()
+                following.notify()
 
         @as_coroutine
         def release(shards: Sequence[Any]) -> None:
@@ -140,9 +133,6 @@ class Partitioner(LiveView[Change, Owned]):
 
     def _reopen(self) -> None:
         raise ForkedError(f"{self._label} belong to the parent process; create a partitioner in this one")
-
-    def _differences(self, before: Owned | None, after: Owned) -> list[Change]:
-        return differences(before or {}, after)
 
     def close(self) -> None:
         """Leave the group and release all shards, after calling `on_release`. Can be called again."""

@@ -12,6 +12,7 @@ from typing import ClassVar
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT
+from coord._core.validation import check_int
 from coord.errors import CoordError, UsageError
 from coord.ops import Delete, Put, Txn
 from coord.recipes._base.client import RecipeClient, client_deadline
@@ -20,11 +21,11 @@ from coord.recipes._base.retry import Retrier
 from coord.recipes.jobs.progress import (
     END_TIMES,
     REPORT_INTERVAL_SECONDS,
-    Part,
     PartState,
     ProgressKeys,
-    Status,
-    StatusFollower,
+    ProgressPart,
+    ProgressStatus,
+    StatusMirror,
     _milliseconds,
     end_part,
     new_part,
@@ -33,12 +34,12 @@ from coord.recipes.jobs.progress import (
 )
 
 
-class Reporter(EphemeralBase[Part]):
+class Reporter(EphemeralBase[ProgressPart]):
     """Reports one part of a job, until `finish` or `fail` ends it. `Progress.begin` returns it."""
 
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
 
-    def __init__(self, client: RecipeClient, part: Part, ttl: Duration, wall: Callable[[], float]) -> None:
+    def __init__(self, client: RecipeClient, part: ProgressPart, ttl: Duration, wall: Callable[[], float]) -> None:
         super().__init__(client, part, ttl)
         self._wall = wall
         self._start(scoped=True)
@@ -48,7 +49,7 @@ class Reporter(EphemeralBase[Part]):
         return f"<{type(self).__name__} {part.job!r} {part.name!r} {part.state.value} {part.done} of {part.total}>"
 
     @property
-    def part(self) -> Part:
+    def part(self) -> ProgressPart:
         """The part as it was reported last."""
         return self._value
 
@@ -92,7 +93,7 @@ class Reporter(EphemeralBase[Part]):
     def _label(self) -> str:
         return f"the progress of {self._value.job!r}"
 
-    def _last_value(self, value: Part) -> Part:
+    def _last_value(self, value: ProgressPart) -> ProgressPart:
         return value
 
     def _finish(self, state: PartState, error: str, timeout: Timeout) -> None:
@@ -120,7 +121,7 @@ class Progress:
     """Report or follow a job's progress: ``with client.progress("import-42", total=9) as part: part.report(1)``.
 
     The block is one worker's part of the job. At its end the part is FINISHED, or FAILED if an exception leaves the
-    block. `status` and `follow` show all parts of the job together.
+    block. `status` and `changes` show all parts of the job together.
 
     Args:
         job: Name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
@@ -206,16 +207,17 @@ class Progress:
         except CoordError as trouble:
             error.add_note(f"this failure could not be written to the progress of {self.job!r}: {trouble}")
 
-    def status(self, *, timeout: Timeout = DEFAULT) -> Status:
+    def status(self, *, timeout: Timeout = DEFAULT) -> ProgressStatus:
         """The current progress of the job.
 
         Raises:
             CallTimeout, RequestRefused, ClosedError.
         """
-        with closing(StatusFollower(self._client, self._keys)) as follower:
-            return run_blocking(follower.next_status(client_deadline(self._client, timeout)))
+        with closing(StatusMirror(self._client._backend, self._keys)) as follower:
+            run_blocking(follower.next(client_deadline(self._client, timeout)))
+            return follower.status
 
-    def follow(self, *, parts: int = 1) -> Iterator[Status]:
+    def changes(self, *, parts: int = 1) -> Iterator[ProgressStatus]:
         """Iterate over the progress of the job: the current status, then a new one after each change.
 
         Args:
@@ -225,14 +227,13 @@ class Progress:
             UsageError: If the number is invalid.
             RequestRefused, ClosedError.
         """
-        if isinstance(parts, bool) or not isinstance(parts, int) or parts < 1:
-            raise UsageError(f"parts must be a whole number from 1 on, not {parts!r}")
-        return self._statuses(parts)
+        return self._statuses(check_int(parts, "parts", minimum=1))
 
-    def _statuses(self, parts: int) -> Iterator[Status]:
-        with closing(StatusFollower(self._client, self._keys)) as follower:
+    def _statuses(self, parts: int) -> Iterator[ProgressStatus]:
+        with closing(StatusMirror(self._client._backend, self._keys)) as follower:
             while True:
-                status = run_blocking(follower.next_status(None))
+                run_blocking(follower.next(None))
+                status = follower.status
                 yield status
                 if status.over(parts):
                     return

@@ -11,13 +11,13 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import RecipeClient
-from coord.recipes._base.live_view import Openable
-from coord.recipes.membership.monitor import MassExpiryDetector, MonitorEvent, MonitorFollower, OnEvent
-from coord.recipes.membership.party import Member, Seen, party_prefix
+from coord.recipes._base.view import Openable
+from coord.recipes.membership.monitor import MassExpiryDetector, MonitorEvent, MonitorMirror, OnEvent
+from coord.recipes.membership.party import PartyMember, party_prefix
 
 
-class Monitor(Openable[MonitorEvent, Seen]):
-    """Reports who joins, leaves and vanishes in a party: ``for event in client.monitor("workers"): ...``.
+class Monitor(Openable[MonitorMirror]):
+    """Report membership events of a party: ``for event in client.monitor("workers").changes(): ...``.
 
     An iteration begins with the current members, as JOINED. Then it yields all events in order, and does not end by
     itself. Each iteration has a watch of its own: a slow one does not delay others, and misses only what the store has
@@ -38,7 +38,7 @@ class Monitor(Openable[MonitorEvent, Seen]):
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client, client.party("workers").join(id="a"):
-        ...     for event in client.monitor("workers"):
+        ...     for event in client.monitor("workers").changes():
         ...         print(event.kind.value, event.member.id)
         ...         break
         joined a
@@ -61,41 +61,31 @@ class Monitor(Openable[MonitorEvent, Seen]):
         self._mass = mass
         super().__init__(client, timeout)
 
-    def __repr__(self) -> str:
-        following = self._following
-        state = "closed" if following is None else f"members={len(following.follower.seen.known)}"
-        return f"<{type(self).__name__} {self._party!r} {state}>"
-
     @property
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[PartyMember, ...]:
         """The current members, oldest first, while the monitor is open.
 
         Raises:
             ClosedError: If the monitor is not open, or its client was closed.
             RequestRefused: If the client may not read the party any more.
         """
-        return self._seen().entries
+        return self._mirror.members
 
     @property
     def _label(self) -> str:
         return f"the monitor of {self._party!r}"
 
-    def _follow(self) -> MonitorFollower:
-        return MonitorFollower(self._client._backend, self._party, MassExpiryDetector(self._mass), self._on_event)
+    def _follow(self) -> MonitorMirror:
+        return MonitorMirror(self._client._backend, self._party, MassExpiryDetector(self._mass), self._on_event)
 
-    def events(self) -> Iterator[MonitorEvent]:
+    def changes(self) -> Iterator[MonitorEvent]:
         """Iterate over all events, beginning with the current members.
 
         Raises:
             RequestRefused: If the client may not read the party.
             ClosedError: If the client was closed.
         """
-        with closing(MonitorFollower(self._client._backend, self._party, MassExpiryDetector(self._mass))) as follower:
+        with closing(MonitorMirror(self._client._backend, self._party, MassExpiryDetector(self._mass))) as follower:
             while True:
                 for event in run_blocking(follower.next(None)):
                     yield event
-
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
-
-    def __iter__(self) -> Iterator[MonitorEvent]:
-        return self.events()

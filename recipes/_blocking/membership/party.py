@@ -10,24 +10,15 @@ from dataclasses import replace
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, waits
 from coord._core.model import DEFAULT, Default
-from coord.errors import CallTimeout, UsageError
+from coord._core.validation import check_int
+from coord.errors import CallTimeout, WaitTimeout
 from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._blocking._base.ephemeral import Ephemeral
-from coord.recipes._blocking._base.live_view import LiveView
-from coord.recipes.membership.party import (
-    NOBODY,
-    Change,
-    Member,
-    Members,
-    MembersFollower,
-    Seen,
-    differences,
-    new_member,
-    party_prefix,
-)
+from coord.recipes._blocking._base.view import LiveView
+from coord.recipes.membership.party import PartyChange, PartyMember, PartyMirror, new_member, party_prefix
 
 
-class Membership(Ephemeral[Member]):
+class Membership(Ephemeral[PartyMember]):
     """The own membership of a party: ``with party.join({"role": "x"}) as me: ...``.
 
     Leaving the block leaves the party. Without a block the membership lasts until `close` is called or the client is
@@ -39,7 +30,7 @@ class Membership(Ephemeral[Member]):
         return f"<{type(self).__name__} {self._value.party!r} {self._value.id} {state}>"
 
     @property
-    def member(self) -> Member:
+    def member(self) -> PartyMember:
         """The member as it is stored."""
         return self._value
 
@@ -47,10 +38,10 @@ class Membership(Ephemeral[Member]):
     def _label(self) -> str:
         return f"the membership of {self._value.party!r}"
 
-    def _last_value(self, value: Member) -> Member:
+    def _last_value(self, value: PartyMember) -> PartyMember:
         return replace(value, leaving=True)
 
-    def update(self, metadata: Mapping[str, str], *, timeout: Timeout = DEFAULT) -> Member:
+    def update(self, metadata: Mapping[str, str], *, timeout: Timeout = DEFAULT) -> PartyMember:
         """Replace the metadata of this member.
 
         Raises:
@@ -61,7 +52,7 @@ class Membership(Ephemeral[Member]):
         return run_blocking(self._replace(lambda current: new_member(current.party, metadata, current.id), timeout))
 
 
-class Party(LiveView[Change, Seen]):
+class Party(LiveView[PartyMirror, PartyChange]):
     """A group of processes that know each other: ``with client.party("workers").join({"role": "x"}) as me: ...``.
 
     `join` makes this process a member, and `wait` waits for a number of members. While the party is open as a context
@@ -87,18 +78,13 @@ class Party(LiveView[Change, Seen]):
         self._name = name
         super().__init__(client, timeout)
 
-    def __repr__(self) -> str:
-        following = self._following
-        state = "closed" if following is None else f"members={len(following.follower.seen.known)}"
-        return f"<{type(self).__name__} {self._name!r} {state}>"
-
     @property
     def name(self) -> str:
         """Name of the party."""
         return self._name
 
     @property
-    def members(self) -> tuple[Member, ...]:
+    def members(self) -> tuple[PartyMember, ...]:
         """The members, oldest first, kept up to date in the background while the party is open.
 
         If the server cannot be reached, these are the members that were seen last.
@@ -107,17 +93,14 @@ class Party(LiveView[Change, Seen]):
             ClosedError: If the party is not open, or its client was closed.
             RequestRefused: If the client may not read the party any more.
         """
-        return self._seen().entries
+        return self._mirror.members
 
     @property
     def _label(self) -> str:
         return f"the members of {self._name!r}"
 
-    def _follow(self) -> MembersFollower[Change]:
-        return MembersFollower(self._client._backend, self._name, Members())
-
-    def _differences(self, before: Seen | None, after: Seen) -> list[Change]:
-        return differences(before or NOBODY, after)
+    def _follow(self) -> PartyMirror:
+        return PartyMirror(self._client._backend, self._name)
 
     def join(
         self,
@@ -144,7 +127,7 @@ class Party(LiveView[Change, Seen]):
         """
         return Membership(self._client, new_member(self._name, metadata, id), ttl, timeout)
 
-    def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[Member, ...]:
+    def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[PartyMember, ...]:
         """Wait until the party has a number of members, and return them, oldest first. The party need not be open.
 
         Args:
@@ -152,21 +135,24 @@ class Party(LiveView[Change, Seen]):
             timeout: Seconds to wait. There is no limit by default, and 0 does not wait.
 
         Raises:
-            CallTimeout: If there were fewer members until the timeout.
+            WaitTimeout: If there were fewer members when the timeout expired.
+            CallTimeout: If the server is unreachable.
             UsageError: If the count is invalid.
             RequestRefused, ClosedError: If a request fails for good.
         """
-        if isinstance(count, bool) or not isinstance(count, int) or count < 0:
-            raise UsageError(f"count must be an integer from 0, not {count!r}")
-        deadline = call_deadline(self._client._backend, None if isinstance(timeout, Default) else timeout)
-        with closing(self._follow()) as follower:
-            try:
-                run_blocking(follower.next(deadline))
-                while len(follower.seen.known) < count:
-                    if not waits(timeout):
-                        raise CallTimeout("there are fewer members")
-                    run_blocking(follower.next(deadline))
-            except CallTimeout as late:
-                found = len(follower.seen.known)
-                raise CallTimeout(f"{found} of {count} members of {self._name!r} were there in time") from late
-            return follower.seen.entries
+        check_int(count, "count", minimum=0)
+        backend = self._client._backend
+        deadline = call_deadline(backend, None if isinstance(timeout, Default) else timeout)
+        with closing(self._follow()) as mirror:
+            run_blocking(mirror.next(deadline))
+            while len(mirror.members) < count:
+                try:
+                    if waits(timeout):
+                        run_blocking(mirror.next(deadline))
+                        continue
+                except CallTimeout as error:
+                    if error.__cause__ is not None or not backend.healthy:
+                        raise
+                message = f"timed out with {len(mirror.members)} of {count} members in party {self._name!r}"
+                raise WaitTimeout(message, name=self._name)
+            return mirror.members

@@ -5,11 +5,9 @@ from __future__ import annotations
 
 import os
 import random
-import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import replace
-from typing import Any
 
 from coord._core.backend import Backend
 from coord._core.coroutines import as_coroutine, run_blocking
@@ -18,29 +16,19 @@ from coord._core.model import DEFAULT
 from coord._core.waiting import Mailbox, in_thread
 from coord.errors import NoInstances
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
-from coord.recipes._base.live_view import FollowTask, StateFile
-from coord.recipes._blocking._base.live_view import LiveView
-from coord.recipes.registry.discover import (
-    NO_INSTANCES,
-    PANIC_THRESHOLD,
-    SAVE_SECONDS,
-    BalanceName,
-    Change,
-    InstanceFollower,
-    PanicMode,
-    Picker,
-    Seen,
-    _as_bytes,
-    _threshold_of,
-    differences,
-    logger,
-    make_balance,
-)
+from coord.recipes._base.members import by_age
+from coord.recipes._base.snapshot import RangeSnapshot
+from coord.recipes._base.state_file import StateFile
+from coord.recipes._base.view import FollowTask
+from coord.recipes._blocking._base.view import LiveView
+from coord.recipes.registry.balance import BalanceName, Picker, make_balance
+from coord.recipes.registry.discover import SAVE_SECONDS, InstanceChange, InstanceMirror, _as_bytes, logger
+from coord.recipes.registry.instance import Instance, checked_metadata, from_json, service_prefix, to_json
 from coord.recipes.registry.layouts import Layout
-from coord.recipes.registry.register import Instance, checked_metadata, from_json, service_prefix, to_json
+from coord.recipes.registry.panic_mode import PANIC_THRESHOLD, PanicMode
 
 
-class View(LiveView[Change, Seen]):
+class View(LiveView[InstanceMirror, InstanceChange]):
     """A live view of the instances of a service: ``with client.discover("orders") as view: view.instances``.
 
     The view is kept up to date in the background, so reading `instances` and picking one make no requests. `changes`
@@ -57,7 +45,6 @@ class View(LiveView[Change, Seen]):
         layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" find what was registered so.
         cache: Path of a file for the last known instances, used if no server answers when the view is opened.
         timeout: Seconds to wait for the first read when the view is opened.
-        brake: Deprecated; use ``panic_threshold=1 - brake``.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -83,26 +70,20 @@ class View(LiveView[Change, Seen]):
         layout: Layout = "coord",
         cache: str | os.PathLike[str] | None = None,
         timeout: Timeout = DEFAULT,
-        brake: float | None = None,
     ) -> None:
         service_prefix(service, layout)
         self._service = service
         self._layout: Layout = layout
-        self._panic_threshold = panic_threshold if brake is None else _threshold_of(brake)
+        self._panic_threshold = panic_threshold
         self._tags = checked_metadata(tags)
         PanicMode(self._panic_threshold)  # only to validate it
         # Its own generator, because programs may seed the global one. Nothing here needs secure randomness.
         self._picker = Picker(service, make_balance(balance, zone, random.Random()))
         self._saver: Background | None = None
-        self._saved: Seen | None = None
+        self._saved: RangeSnapshot[Instance] | None = None
         super().__init__(client, timeout)
         if cache is not None:
             self._file = StateFile(cache, {"service": service, "layout": layout, "tags": self._tags}, logger)
-
-    def __repr__(self) -> str:
-        following = self._following
-        state = "closed" if following is None else f"instances={len(following.follower.seen.known)}"
-        return f"<{type(self).__name__} {self._service!r} {state}>"
 
     @property
     def service(self) -> str:
@@ -119,7 +100,7 @@ class View(LiveView[Change, Seen]):
             ClosedError: If the view is not open, or its client was closed.
             RequestRefused: If the service may not be read any more.
         """
-        return self._seen().instances
+        return self._mirror.members
 
     @property
     def in_panic_mode(self) -> bool:
@@ -128,13 +109,7 @@ class View(LiveView[Change, Seen]):
         Raises:
             ClosedError, RequestRefused: As for `instances`.
         """
-        return bool(self._seen().retained(self._client._backend.now()))
-
-    @property
-    def braked(self) -> bool:
-        """Deprecated name of `in_panic_mode`."""
-        warnings.warn("braked is deprecated; use in_panic_mode", DeprecationWarning, stacklevel=2)
-        return self.in_panic_mode
+        return bool(self._mirror.retained)
 
     def failed(self, instance: Instance) -> None:
         """Report a failed call to this instance. This view does not pick it for a while.
@@ -179,7 +154,10 @@ class View(LiveView[Change, Seen]):
             news = Mailbox()
             forget = self._followed().listen(news.post)
             try:
-                chosen = self._picker.pick(self._seen(), _as_bytes(key), backend.now(), counted=counted)
+                mirror = self._mirror
+                chosen = self._picker.pick(
+                    mirror.snapshot, mirror.retained, _as_bytes(key), backend.now(), counted=counted
+                )
                 return replace(chosen, _report=self.failed)
             except NoInstances:
                 if not news.wait(self._left(until)):
@@ -217,31 +195,29 @@ class View(LiveView[Change, Seen]):
             forget()
             self._save(following)  # not in a thread: the event loop may be closing
 
-    def _save(self, following: FollowTask[Change, Seen]) -> None:
-        seen = following.follower.seen
-        # In panic mode the file keeps the instances from before.
-        if self._file is None or seen.stale or seen is self._saved or seen.retained(self._client._backend.now()):
+    def _save(self, following: FollowTask[InstanceMirror]) -> None:
+        mirror = following.follower
+        snapshot = mirror.snapshot
+        # In panic mode the file keeps the earlier instances.
+        if self._file is None or mirror.from_file or snapshot is self._saved or mirror.retained:
             return
-        if self._file.save([to_json(each) for each in seen.instances], seen.revision):
-            self._saved = seen
+        if self._file.save([to_json(each) for each in sorted(snapshot.values(), key=by_age)], snapshot.revision):
+            self._saved = snapshot
 
-    def _restored(self, follower: Any, file: StateFile) -> bool:
+    def _restored(self, follower: InstanceMirror, file: StateFile) -> bool:
         found = file.load(lambda state: [from_json(each, self._service, self._layout) for each in state])
         if found is None:
             return False
-        follower.roster.restore(*found)
+        follower.restore(*found)
         return True
 
     @property
     def _label(self) -> str:
         return f"the instances of {self._service!r}" if self._service else "the instances of all services"
 
-    def _follow(self) -> InstanceFollower:
+    def _follow(self) -> InstanceMirror:
         panic_mode = PanicMode(self._panic_threshold)
-        return InstanceFollower(self._client._backend, self._service, panic_mode, self._tags, self._layout)
-
-    def _differences(self, before: Seen | None, after: Seen) -> list[Change]:
-        return differences(before or NO_INSTANCES, after)
+        return InstanceMirror(self._client._backend, self._service, panic_mode, self._tags, self._layout)
 
 
 def instances(
@@ -257,6 +233,6 @@ def instances(
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
     """
-    with closing(InstanceFollower(client._backend, service, layout=layout)) as follower:
+    with closing(InstanceMirror(client._backend, service, layout=layout)) as follower:
         run_blocking(follower.read(client_deadline(client, timeout)))
-        return follower.seen.instances
+        return follower.members

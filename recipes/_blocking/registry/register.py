@@ -20,26 +20,17 @@ from coord.errors import ClosedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.names import CallName
 from coord.recipes._blocking._base.ephemeral import Ephemeral
-from coord.recipes.registry.layouts import Layout
-from coord.recipes.registry.register import (
+from coord.recipes.registry.health import (
     CHECK_EVERY_SECONDS,
     CHECK_FAILURES,
     CHECK_TIMEOUT_SECONDS,
-    LEAVING,
-    UNHEALTHY,
-    UP,
-    Address,
     HealthChecker,
     HealthCheckerBase,
-    Instance,
-    P,
-    R,
-    RegisterOptions,
-    logger,
     make_check,
-    new_instance,
-    service_prefix,
 )
+from coord.recipes.registry.instance import LEAVING, UNHEALTHY, UP, Instance, new_instance, service_prefix
+from coord.recipes.registry.layouts import Layout
+from coord.recipes.registry.register import Address, P, R, RegisterOptions, logger
 
 
 class Registration(Ephemeral[Instance]):

@@ -18,8 +18,9 @@ from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.ephemeral import warn_if_never_opened
 from coord.recipes._base.retry import retry_forever
 from coord.recipes._blocking.registry.register import Registration
+from coord.recipes.registry.instance import new_instance
 from coord.recipes.registry.listening import Claim, GunicornMaster, before_worker_exit, id_of_address, served_address
-from coord.recipes.registry.register import RegisterOptions, new_instance
+from coord.recipes.registry.register import RegisterOptions
 from coord.recipes.registry.serving import HANDOVER_SECONDS, POLL_SECONDS, _eventually, logger
 
 

@@ -13,8 +13,8 @@ import pytest
 
 import coord
 from coord.ops import Put
-from coord.recipes._base.roster import ChangeKind
-from coord.recipes.registry.register import Instance, new_instance
+from coord.recipes._base.members import ChangeKind
+from coord.recipes.registry.instance import Instance, new_instance
 from tests.support import servers
 
 INSTANCES = 10_000

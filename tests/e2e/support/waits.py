@@ -231,7 +231,7 @@ async def watch(stage: Stage) -> None:
 
 @waits(lambda other: other.progress("x").begin())
 async def progress(stage: Stage) -> None:
-    await _all_of(stage, stage.client.progress("x").follow())
+    await _all_of(stage, stage.client.progress("x").changes())
 
 
 @waits()

@@ -12,15 +12,16 @@ import pytest
 from coord._core.model import KeyValue
 from coord.errors import UsageError
 from coord.recipes._base.owner import parse_owner
+from coord.recipes.config.history import ChangeMetadata, is_written_by, parse_entry
+from coord.recipes.config.rollout import parse_rollout
 from coord.recipes.config.schema import json_or_text
-from coord.recipes.config.sources import ChangeMetadata, is_written_by, parse_entry, parse_rollout
 from coord.recipes.jobs import progress as part
 from coord.recipes.jobs import progress as status
 from coord.recipes.jobs.once import parse_run
 from coord.recipes.membership.party import parse_member
 from coord.recipes.queue import operations as putting
 from coord.recipes.queue import storage as names
-from coord.recipes.registry.register import parse_instance
+from coord.recipes.registry.instance import parse_instance
 
 QUEUE = names.QueueKeys("q")
 JOB = part.ProgressKeys("job")

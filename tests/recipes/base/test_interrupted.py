@@ -125,13 +125,13 @@ class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVaria
 
 @pytest.mark.parametrize("recipe", RECIPES)
 @pytest.mark.filterwarnings(
+    "ignore:.*was never opened:RuntimeWarning",
     "ignore:coroutine .* was never awaited",
     "ignore:.*is released, because:RuntimeWarning",
     "ignore::pytest.PytestUnraisableExceptionWarning",  # what is raised while a generator is being closed is lost
 )
 def test_a_signal_handler_raises(recipe: str) -> None:
-    for name in dir(Recipes):
-        getattr(Recipes, name)  # imports the recipe; an interrupted import can leave its lock held
+    RECIPES[recipe](Client(Place()))  # imports the recipe; an interrupted import can leave its lock held
     for number in itertools.count():
         place = Place()
         client = Client(place)

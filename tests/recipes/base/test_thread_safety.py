@@ -20,7 +20,7 @@ from coord.errors import ClosedError
 from coord.recipes import cache, election
 from coord.recipes import counter as number
 from coord.recipes import rate_limit as bucket
-from coord.recipes._base import live_view as live
+from coord.recipes._base import view as live
 from coord.recipes._blocking.counter import Counter
 from coord.recipes._blocking.election import Election
 from coord.recipes._blocking.locks.rlock import RLock

@@ -10,7 +10,8 @@ from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout
 from coord.ops import Get
 from coord.recipes._blocking.config.config import Config
-from coord.recipes.config.sources import Change, KeyRanges, key_ranges_of
+from coord.recipes.config.keys import KeyRanges, key_ranges_of
+from coord.recipes.config.state import ConfigChange
 from tests.support.direct_backend import DirectBackend
 from tests.support.direct_backend import Place as Server
 
@@ -65,17 +66,17 @@ def key_ranges() -> KeyRanges:
     return key_ranges_of("/app")
 
 
-def catch_up(opened: Config[Any], deadline: float = 1.0) -> list[Change[Any]]:
+def catch_up(opened: Config[Any], deadline: float = 1.0) -> list[ConfigChange[Any]]:
     """Let the follower receive the next events; returns the changes."""
     following: Any = opened._following
     following.follower.move(opened._client._backend)
-    changes: list[Change[Any]] = []
+    changes: list[ConfigChange[Any]] = []
     try:
         while not changes:
             changes = run_blocking(following.follower.next(opened._client._backend.now() + deadline))
     except CallTimeout:
         return []
-    following.tell()
+    following.notify()
     return changes
 
 

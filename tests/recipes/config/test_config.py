@@ -14,10 +14,12 @@ import pytest
 
 import coord
 from coord._core.coroutines import run_blocking
-from coord.errors import CallTimeout, ClosedError, ConfigInvalid, RequestRefused, Unavailable, UsageError
+from coord.errors import CallTimeout, ConfigInvalid, RequestRefused, Unavailable, UsageError
 from coord.recipes.config.config import AsyncConfig
+from coord.recipes.config.rollout import Process
 from coord.recipes.config.schema import schema_of
-from coord.recipes.config.sources import Change, ConfigFollower, Layers, PendingChange, Process
+from coord.recipes.config.sources import Layers
+from coord.recipes.config.state import ConfigChange, ConfigMirror, PendingChange
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, key_ranges, stored
 from tests.support.direct_backend import Place as Server
 
@@ -44,7 +46,7 @@ def test_opening_takes_one_request(server: Server, client: Client) -> None:
         assert len(client.requests) == 1
         server.server.put(b"/app/name", b"x")
         server.server.put(b"/apples", b"not ours")
-        assert catch_up(opened) == [Change(Settings(5), Settings(5, "x"), ("name",), 3)]
+        assert catch_up(opened) == [ConfigChange(Settings(5), Settings(5, "x"), ("name",), 3)]
         assert opened.current == Settings(5, "x")
     assert "closed" in repr(opened)
 
@@ -105,7 +107,7 @@ def test_unknown_keys_are_logged_once(server: Server, client: Client, caplog: py
 def test_reading_requires_an_open_configuration(client: Client) -> None:
     closed = config(client)
     for look in (lambda: closed.current, lambda: closed.revision, lambda: closed.error, lambda: closed.origin("level")):
-        with pytest.raises(ClosedError, match="not open"):
+        with pytest.raises(UsageError, match="not open"):
             look()
     with closed, pytest.raises(UsageError, match="no field 'nothing'"):
         closed.origin("nothing")
@@ -201,9 +203,9 @@ def test_a_write_that_fails_leaves_the_old_file(client: Client, tmp_path: Path, 
 
 
 def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, caplog: Any) -> None:
-    told: list[Change[Any]] = []
+    told: list[ConfigChange[Any]] = []
 
-    def on_change(change: Change[Any]) -> None:
+    def on_change(change: ConfigChange[Any]) -> None:
         told.append(change)
         if len(told) == 3:
             opened.close()
@@ -232,7 +234,7 @@ class Flaky:
         self.failures = failures
         self.handled = threading.Event()
 
-    def __call__(self, change: Change[Any]) -> None:
+    def __call__(self, change: ConfigChange[Any]) -> None:
         self.failures -= 1
         if self.failures >= 0:
             raise OSError("the disk is busy")
@@ -241,7 +243,7 @@ class Flaky:
 
 
 def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.recipes.config.sources.FIRST_RETRY_SECONDS", 0.001)
+    monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
     told = Flaky(3)
     with coord.connect("memory://") as client, client.config("app", on_change=told) as opened:
         opened.update(level="debug")
@@ -250,7 +252,7 @@ def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_callback_that_fails_is_called_again_on_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.recipes.config.sources.FIRST_RETRY_SECONDS", 0.001)
+    monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
     told = Flaky(3)
 
     async def main() -> None:
@@ -264,7 +266,7 @@ def test_a_callback_that_fails_is_called_again_on_asyncio(monkeypatch: pytest.Mo
 
 def test_a_callback_that_keeps_failing_is_called_after_growing_pauses(caplog: pytest.LogCaptureFixture) -> None:
     pending: PendingChange[int] = PendingChange("it")
-    pending.add([Change(1, 2, ("level",), 7)])
+    pending.add([ConfigChange(1, 2, ("level",), 7)])
     now, pauses = 0.0, []
     for _ in range(10):
         pending.failed(OSError("busy"), now)
@@ -272,9 +274,9 @@ def test_a_callback_that_keeps_failing_is_called_after_growing_pauses(caplog: py
         now += pauses[-1]
     assert (pauses[0], pauses[1], pauses[-1]) == (0.5, 1, 60)
     assert len(caplog.records) == 1
-    pending.add([Change(2, 3, ("name",), 8)])
+    pending.add([ConfigChange(2, 3, ("name",), 8)])
     assert pending.delay(now) == 0, "a newer change is due at once"
-    assert pending.change == Change(1, 3, ("level", "name"), 8)
+    assert pending.change == ConfigChange(1, 3, ("level", "name"), 8)
     pending.succeeded()
     assert pending.delay(now) is None
 
@@ -297,12 +299,12 @@ def test_asyncio(server: Server, client: Client) -> None:
 def test_a_follower_reports_each_change_once(server: Server, client: Client) -> None:
     """A follower is used directly, without an open configuration."""
     config(client).update(level=1)
-    follower: ConfigFollower[Any] = ConfigFollower(
+    follower: ConfigMirror[Any] = ConfigMirror(
         client, key_ranges(), Layers(Settings, schema_of(Settings), (), logging.info), Process("m", {})
     )
     (first,) = run_blocking(follower.next(client.now() + 1))
-    assert first == Change(None, Settings(1), ("level",), 2)
+    assert first == ConfigChange(None, Settings(1), ("level",), 2)
     server.server.put(b"/app/level", b"1")
     assert run_blocking(follower.next(client.now() + 1)) == []
-    assert follower.seen.stored_revision == 3
+    assert follower.snapshot.stored_revision == 3
     follower.close()

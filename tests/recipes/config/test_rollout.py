@@ -12,15 +12,8 @@ from coord._core.model import DEFAULT
 from coord.errors import ConfigConflict, ConfigInvalid, UsageError
 from coord.recipes._blocking.config.config import Config
 from coord.recipes.config.config import AsyncConfig
-from coord.recipes.config.sources import (
-    ROLLOUT_PATH,
-    Process,
-    Rollout,
-    parse_rollout,
-    start_rollout,
-    this_process,
-    visible_texts,
-)
+from coord.recipes.config.keys import ROLLOUT_PATH
+from coord.recipes.config.rollout import Process, Rollout, parse_rollout, start_rollout, this_process, visible_texts
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
 from tests.support.direct_backend import DirectBackend
 from tests.support.direct_backend import Place as Server

@@ -23,8 +23,9 @@ from coord.errors import (
 from coord.ops import Delete, Put, Txn
 from coord.recipes._blocking.config.config import Config
 from coord.recipes._blocking.locks.lock import Lock
-from coord.recipes.config.sources import Change, ChangeMetadata, parse_entry
-from coord.recipes.config.update import MAX_OPERATIONS, Update, group_operations, read_history
+from coord.recipes.config.history import ChangeMetadata, parse_entry, read_history
+from coord.recipes.config.state import ConfigChange
+from coord.recipes.config.update import MAX_OPERATIONS, Update, group_operations
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, key_ranges, stored
 from tests.support.direct_backend import Place as Server
 
@@ -44,7 +45,7 @@ def client(server: Server) -> Client:
 
 def test_an_update_takes_two_requests(server: Server, client: Client) -> None:
     change = config(client).update(level=5, name="x")
-    assert change == Change(Settings(), Settings(5, "x"), ("level", "name"), 2)
+    assert change == ConfigChange(Settings(), Settings(5, "x"), ("level", "name"), 2)
     assert len(client.requests) == 2
     assert stored(server) == {"/app/level": b"5", "/app/name": b"x"}
     with config(client) as opened:
@@ -417,3 +418,18 @@ def test_invalid_prefixes(client: Client, prefix: Any) -> None:
 def test_invalid_options(client: Client, options: Any) -> None:
     with pytest.raises(UsageError):
         config(client, **options)
+
+
+def test_stored_texts_can_be_compared_and_swapped_without_opening() -> None:
+    tool: Config[dict[str, Any]] = Config(Client(Place(), 1), "/app/", author="console")
+    tool.update_stored({"workers": "4", "level": "info"})
+    seen = tool.stored()
+    change = tool.update_stored({"workers": "5", "level": None}, if_revision=seen.revision)
+    assert change.differences == tool.diff(seen.revision)
+    with pytest.raises(ConfigConflict) as caught:
+        tool.update_stored({"workers": "6"}, if_revision=seen.revision)
+    assert caught.value.fields == ("workers",)
+    assert tool.stored().texts == {"workers": "5"}
+    tool.rollback(seen.revision)
+    assert tool.stored().texts == seen.texts == {"workers": "4", "level": "info"}
+    assert [entry.author for entry in tool.history()] == ["console"] * 3

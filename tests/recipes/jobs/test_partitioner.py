@@ -17,7 +17,7 @@ from coord.errors import CallTimeout, ClosedError, LockLost, NotOwner, ShardLost
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
 from coord.recipes.jobs import partitioner
-from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard, Change, assign_shards
+from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard, ShardChange, assign_shards
 from tests.recipes.config.stepped import Client
 from tests.support.direct_backend import Place
 from tests.support.waiting import until
@@ -78,15 +78,15 @@ def opened(place: Place, number: int, shards: int = 4, **options: Any) -> tuple[
     return Partitioner(member.client, "orders", shards, **options).__enter__(), member
 
 
-def catch_up(part: Partitioner | AsyncPartitioner) -> list[Change]:
+def catch_up(part: Partitioner | AsyncPartitioner) -> list[ShardChange]:
     """Process all events, as the background program would."""
     following: Any = part._following
-    changes: list[Change] = []
+    changes: list[ShardChange] = []
     while True:
         try:
             changes += run_blocking(following.follower.next(part._client._backend.now() + 0.1))
         except CallTimeout:
-            following.tell()
+            following.notify()
             return changes
 
 

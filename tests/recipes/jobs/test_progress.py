@@ -16,10 +16,10 @@ from coord.recipes.jobs.progress import (
     KEEP_ENDED_SECONDS,
     AsyncProgress,
     AsyncReporter,
-    Part,
     PartState,
     ProgressKeys,
-    Status,
+    ProgressPart,
+    ProgressStatus,
     StatusMirror,
     end_part,
     new_part,
@@ -45,15 +45,15 @@ def client(place: Place) -> DirectBackend:
     return place.client()
 
 
-def part_of(name: str, done: float = 0, total: float | None = 10, since: int = 1) -> Part:
+def part_of(name: str, done: float = 0, total: float | None = 10, since: int = 1) -> ProgressPart:
     return update_part(start_part(new_part("j", name, total), since), done, f"{name}{done}", None)
 
 
-def live(part: Part, revision: int = 1) -> KeyValue:
+def live(part: ProgressPart, revision: int = 1) -> KeyValue:
     return KeyValue(part.key, part._encode(), create_revision=revision)
 
 
-def end(part: Part, state: PartState = FINISHED, revision: int = 1) -> KeyValue:
+def end(part: ProgressPart, state: PartState = FINISHED, revision: int = 1) -> KeyValue:
     return KeyValue(part.ended_key, end_part(part, state)._encode(), create_revision=revision)
 
 
@@ -61,7 +61,7 @@ def put(item: KeyValue) -> WatchEvent:
     return WatchEvent(EventKind.PUT, item)
 
 
-def gone(part: Part) -> WatchEvent:
+def gone(part: ProgressPart) -> WatchEvent:
     return WatchEvent(EventKind.DELETE, KeyValue(part.key))
 
 
@@ -80,7 +80,7 @@ def states(mirror: StatusMirror) -> dict[str, PartState]:
         end_part(update_part(new_part("j", "p", 0), 0, "x", None), FAILED, "ValueError: no"),
     ],
 )
-def test_parts_are_parsed_as_they_were_encoded(made: Part) -> None:
+def test_parts_are_parsed_as_they_were_encoded(made: ProgressPart) -> None:
     made = start_part(made, 12)
     for key in (made.key, made.ended_key):
         found = parse_part(ProgressKeys(made.job), KeyValue(key, made._encode()))
@@ -127,7 +127,7 @@ def test_wrong_arguments(client: Any) -> None:
         lambda: Progress(client, "j", total=float("nan")),
         lambda: Progress(client, "j", part=""),
         lambda: Progress(client, "j", ttl=0),
-        lambda: Progress(client, "j").follow(parts=0),
+        lambda: Progress(client, "j").changes(parts=0),
         lambda: update_part(part_of("p"), -1, None, None),
         lambda: update_part(part_of("p"), True, None, None),
         lambda: update_part(part_of("p"), 1, 7, None),  # type: ignore[arg-type]  # that is the point
@@ -141,7 +141,7 @@ def test_wrong_arguments(client: Any) -> None:
 
 
 def test_parts_add_up() -> None:
-    mirror = StatusMirror(KEYS)
+    mirror = StatusMirror(Place().client(), KEYS)
     first, second, third = part_of("a", 5), part_of("b", 30, 30), part_of("c", 7, None)
     assert mirror.status.state is None
     assert (mirror.status.percent, mirror.status.message, mirror.status.over(1)) == (None, "", False)
@@ -151,12 +151,12 @@ def test_parts_add_up() -> None:
     assert (mirror.status.done, mirror.status.total, mirror.status.percent) == (35, 40, 87.5)
     assert mirror.status.message == "a5"
     assert mirror.apply([], 3) == [], "nothing has changed"
-    assert Status("j", (part_of("z", 0, 0),), 1).percent == 100.0
-    assert Status("j", (part_of("z", 99, 10),), 1).percent == 100.0, "nobody does more than there is"
+    assert ProgressStatus("j", (part_of("z", 0, 0),), 1).percent == 100.0
+    assert ProgressStatus("j", (part_of("z", 99, 10),), 1).percent == 100.0, "nobody does more than there is"
 
 
 def test_states_of_parts_after_their_end() -> None:
-    mirror = StatusMirror(KEYS)
+    mirror = StatusMirror(Place().client(), KEYS)
     parts = {name: part_of(name, 5) for name in "abc"}
     mirror.replace([live(part) for part in parts.values()], 1)
     mirror.apply([put(end(parts["a"])), gone(parts["a"])], 2)
@@ -172,7 +172,7 @@ def test_states_of_parts_after_their_end() -> None:
 
 
 def test_late_events_do_not_change_an_ended_part() -> None:
-    mirror = StatusMirror(KEYS)
+    mirror = StatusMirror(Place().client(), KEYS)
     part = part_of("a", 5)
     mirror.replace([live(part)], 1)
     mirror.apply([put(end(part)), gone(part)], 2)
@@ -183,7 +183,7 @@ def test_late_events_do_not_change_an_ended_part() -> None:
 
 
 def test_the_run_that_began_last_is_shown() -> None:
-    mirror = StatusMirror(KEYS)
+    mirror = StatusMirror(Place().client(), KEYS)
     first, second = part_of("a", 9, since=1), part_of("a", 2, since=7)
     mirror.replace([live(first)], 1)
     mirror.apply([gone(first)], 5)
@@ -191,13 +191,13 @@ def test_the_run_that_began_last_is_shown() -> None:
     for late in ([put(live(first, 9))], [put(end(first, FAILED, 10)), gone(first)]):
         assert mirror.apply(late, 10) == []
     assert mirror.status.done == 2
-    later = StatusMirror(KEYS)
+    later = StatusMirror(Place().client(), KEYS)
     later.replace([end(first, FAILED, 10), live(second, 8)], 10)
     assert later.status.parts == mirror.status.parts, "whoever comes later sees the same"
 
 
 def test_a_part_that_ended_unseen_is_missed() -> None:
-    mirror = StatusMirror(KEYS)
+    mirror = StatusMirror(Place().client(), KEYS)
     first, second = part_of("a"), part_of("b")
     mirror.replace([live(first), live(second)], 1)
     mirror.replace([end(second)], 9)
@@ -205,7 +205,7 @@ def test_a_part_that_ended_unseen_is_missed() -> None:
 
 
 def test_keys_of_other_programs_are_reported_once(caplog: pytest.LogCaptureFixture) -> None:
-    mirror = StatusMirror(KEYS)
+    mirror = StatusMirror(Place().client(), KEYS)
     for _ in range(2):
         mirror.replace([KeyValue(KEYS.start + b"x", b"?")], 1)
     mirror.apply([gone(part_of("nobody"))], 2)
@@ -313,7 +313,7 @@ def test_parts_that_ended_long_ago_are_deleted_in_batches(
 def test_following(place: Place, client: Any) -> None:
     others = place.client()
     first = Progress(others, "j", total=10, part="a").begin()
-    statuses = Progress(client, "j").follow(parts=2)
+    statuses = Progress(client, "j").changes(parts=2)
     assert next(statuses).percent == 0.0
     first.report(5)
     others.keep()
@@ -343,7 +343,7 @@ def test_on_asyncio() -> None:
             with pytest.raises(ZeroDivisionError):
                 async with AsyncProgress(client, "j", total=4, part="b"):
                     _ = 1 / 0
-            states = [status.state async for status in job.follow(parts=2)]
+            states = [status.state async for status in job.changes(parts=2)]
             assert states[-1] is FAILED
             other = await job.begin()
             await other.fail("no")

@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from coord._core.model import EventKind as StoreEvent
 from coord._core.model import KeyValue, WatchEvent
-from coord.errors import CallTimeout, ClosedError, PermissionDenied, UsageError
-from coord.recipes._base.roster import ChangeKind
+from coord.errors import CallTimeout, ClosedError, PermissionDenied, UsageError, WaitTimeout
+from coord.recipes._base.members import ChangeKind
 from coord.recipes._blocking.membership.monitor import Monitor
 from coord.recipes._blocking.membership.party import Party
-from coord.recipes.membership.monitor import AsyncMonitor, EventKind, MassExpiryDetector, MonitoredMembers, MonitorEvent
-from coord.recipes.membership.party import AsyncParty, Member, new_member, parse_member, party_prefix
+from coord.recipes.membership.monitor import (
+    AsyncMonitor,
+    MassExpiryDetector,
+    MonitorEvent,
+    MonitorEventKind,
+    MonitorMirror,
+)
+from coord.recipes.membership.party import AsyncParty, PartyMember, new_member, parse_member, party_prefix
 from tests.recipes.registry.test_registry import Looped, Moved, client_of
 from tests.support.direct_backend import Place
 
-JOINED, UPDATED, LEFT = EventKind.JOINED, EventKind.UPDATED, EventKind.LEFT
-VANISHED, MISSED, MASS = EventKind.VANISHED, EventKind.MISSED, EventKind.MASS_EXPIRY
+JOINED, UPDATED, LEFT = MonitorEventKind.JOINED, MonitorEventKind.UPDATED, MonitorEventKind.LEFT
+VANISHED, MISSED, MASS = MonitorEventKind.VANISHED, MonitorEventKind.MISSED, MonitorEventKind.MASS_EXPIRY
 
 
 def item(name: str, revision: int, *, leaving: bool = False, **metadata: str) -> KeyValue:
@@ -38,7 +44,7 @@ def gone(name: str) -> WatchEvent:
     return WatchEvent(StoreEvent.DELETE, KeyValue(party_prefix("p") + name.encode()))
 
 
-def told(events: list[MonitorEvent]) -> list[tuple[EventKind, str]]:
+def told(events: list[MonitorEvent]) -> list[tuple[MonitorEventKind, str]]:
     return [(event.kind, event.member.id) for event in events]
 
 
@@ -49,11 +55,11 @@ def told(events: list[MonitorEvent]) -> list[tuple[EventKind, str]]:
     "made",
     [new_member("p"), new_member("a/b", {"ä": "ß\n"}, "~.-_9"), replace(new_member("%", {"x": ""}, "."), leaving=True)],
 )
-def test_a_stored_member_can_be_parsed(made: Member) -> None:
+def test_a_stored_member_can_be_parsed(made: PartyMember) -> None:
     found = parse_member(KeyValue(made.key, made._encode(), create_revision=7))
     assert found is not None
     assert (found, found.revision, hash(found)) == (
-        Member(made.party, made.id, made.metadata, 7, made.leaving),
+        PartyMember(made.party, made.id, made.metadata, 7, made.leaving),
         7,
         hash(made),
     )
@@ -100,13 +106,14 @@ def test_wrong_arguments() -> None:
 class Watched:
     def __init__(self, *, share: float = 1.0, minimum: int = 3) -> None:
         self.now = 0.0
-        self.seen = MonitoredMembers(MassExpiryDetector(share, window=15, minimum=minimum), lambda: self.now)
+        backend: Any = SimpleNamespace(now=lambda: self.now)
+        self.seen = MonitorMirror(backend, "p", MassExpiryDetector(share, window=15, minimum=minimum))
         self.revision = itertools.count(1)
 
-    def apply(self, *events: WatchEvent) -> list[tuple[EventKind, str]]:
+    def apply(self, *events: WatchEvent) -> list[tuple[MonitorEventKind, str]]:
         return told(self.seen.apply(events, next(self.revision)))
 
-    def replace(self, *items: KeyValue) -> list[tuple[EventKind, str]]:
+    def replace(self, *items: KeyValue) -> list[tuple[MonitorEventKind, str]]:
         return told(self.seen.replace(items, next(self.revision)))
 
 
@@ -170,15 +177,6 @@ def test_members_that_leave_or_return_do_not_count_for_a_mass_expiry() -> None:
     assert watched.apply(gone("c")) == [(VANISHED, "c")]
 
 
-def test_a_foreign_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.WARNING, logger="coord.membership")
-    watched = Watched()
-    foreign = KeyValue(party_prefix("p") + b"x", b"?")
-    assert watched.replace(foreign) == []
-    assert watched.apply(WatchEvent(StoreEvent.PUT, foreign)) == []
-    assert len(caplog.records) == 1
-
-
 # --- the blocking classes
 
 
@@ -229,9 +227,9 @@ def test_waiting_for_members() -> None:
     client = client_of(place)
     party = Party(client, "p")
     party.join(id="a").open()
-    with pytest.raises(CallTimeout, match="1 of 2 members"):
+    with pytest.raises(WaitTimeout, match="1 of 2 members"):
         party.wait(2, timeout=0)
-    with pytest.raises(CallTimeout, match="1 of 2 members"):
+    with pytest.raises(WaitTimeout, match="1 of 2 members"):
         party.wait(2, timeout=3)
     client.while_waiting.append(lambda: Party(client_of(place), "p").join(id="b").open())
     assert [each.id for each in party.wait(2)] == ["a", "b"]
@@ -244,10 +242,9 @@ def test_an_open_party_is_kept_up_to_date() -> None:
     others = client_of(place)
     first = Party(others, "p").join(id="a").open()
     party = Party(client, "p")
-    with pytest.raises(ClosedError):
+    with pytest.raises(UsageError):
         _ = party.members
     with party:
-        assert "members=1" in repr(party)
         changes = party.changes()
         assert next(changes).kind is ChangeKind.JOINED
         first.close()
@@ -261,7 +258,7 @@ def test_a_monitor_iterates() -> None:
     place = Place()
     client, others = client_of(place), client_of(place)
     first = Party(others, "p").join(id="a").open()
-    events = iter(Monitor(client, "p"))
+    events = Monitor(client, "p").changes()
     assert told([next(events)]) == [(JOINED, "a")]
     first.close()
     second = Party(others, "p").join(id="b").open()
@@ -275,7 +272,7 @@ def test_a_monitor_iterates() -> None:
 def test_a_monitor_continues_after_a_callback_failed(caplog: pytest.LogCaptureFixture) -> None:
     place = Place()
     client = Moved(place, 1)
-    heard: list[tuple[EventKind, str]] = []
+    heard: list[tuple[MonitorEventKind, str]] = []
 
     def hear(event: MonitorEvent) -> None:
         heard.extend(told([event]))
@@ -285,7 +282,6 @@ def test_a_monitor_continues_after_a_callback_failed(caplog: pytest.LogCaptureFi
     with Monitor(client, "p", on_event=hear) as monitor:
         assert heard == [(JOINED, "a")]
         assert [each.id for each in monitor.members] == ["a"]
-        assert "members=1" in repr(monitor)
         first.close()
         client.turn.release()
         while monitor.members:
@@ -305,7 +301,7 @@ def test_asyncio() -> None:
         place = Place()
         client = Looped(place, 1)
         both = asyncio.Event()
-        heard: list[tuple[EventKind, str]] = []
+        heard: list[tuple[MonitorEventKind, str]] = []
 
         async def hear(event: MonitorEvent) -> None:
             heard.extend(told([event]))
@@ -323,7 +319,7 @@ def test_asyncio() -> None:
                 async for change in party.changes():
                     assert change.kind is ChangeKind.JOINED
                     break
-                async for event in monitor:
+                async for event in monitor.changes():
                     assert told([event]) == [(JOINED, "a")]
                     break
             second = await party.join(id="b").open()

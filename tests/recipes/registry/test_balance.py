@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coord.errors import UsageError
-from coord.recipes.registry.discover import Balance, make_balance
-from coord.recipes.registry.register import Instance, new_instance
+from coord.recipes.registry.balance import Balance, make_balance
+from coord.recipes.registry.instance import Instance, new_instance
 
 NAMES = ("round_robin", "random", "weighted", "least_loaded", "sticky", "zone_first")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord.recipes.registry.discover import Ejections
+from coord.recipes.registry.balance import Ejections
 
 MANY = [b"a", b"b", b"c", b"d"]
 

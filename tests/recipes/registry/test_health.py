@@ -14,15 +14,8 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, CheckFailed, ClosedError, UsageError
 from coord.recipes.registry.discover import async_instances
-from coord.recipes.registry.register import (
-    AsyncHealthChecker,
-    Check,
-    CheckRun,
-    HealthChecker,
-    failure_of,
-    make_check,
-    new_instance,
-)
+from coord.recipes.registry.health import AsyncHealthChecker, Check, CheckRun, HealthChecker, failure_of, make_check
+from coord.recipes.registry.instance import new_instance
 from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 # --- decisions

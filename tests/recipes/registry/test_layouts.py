@@ -13,7 +13,8 @@ from coord._core.model import KeyValue
 from coord.errors import ClosedError, UsageError
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes.registry.discover import async_instances
-from coord.recipes.registry.register import Check, Instance, new_instance, parse_instance, service_prefix
+from coord.recipes.registry.health import Check
+from coord.recipes.registry.instance import Instance, new_instance, parse_instance, service_prefix
 from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 

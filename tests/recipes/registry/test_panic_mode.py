@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import UsageError
-from coord.recipes._blocking.registry.discover import View
-from coord.recipes.registry.discover import PanicMode, Roster
-from coord.recipes.registry.register import LEAVING, Instance, new_instance
+from coord.recipes.registry.discover import InstanceMirror
+from coord.recipes.registry.instance import LEAVING, Instance, new_instance
+from coord.recipes.registry.panic_mode import PanicMode
 from tests.recipes.registry.test_registry import client_of, registered
 from tests.support.direct_backend import Place
 
@@ -22,7 +23,8 @@ class Service:
     def __init__(self, count: int, **settings: Any) -> None:
         self.now = 0.0
         chosen: dict[str, Any] = {"threshold": 0.5, "window": 15, "duration": 60, "minimum": 3} | settings
-        self.roster = Roster(PanicMode(**chosen), lambda: self.now)
+        backend: Any = SimpleNamespace(now=lambda: self.now)
+        self.roster = InstanceMirror(backend, "s", PanicMode(**chosen))
         self.revision = 1
         for number in range(count):
             self.joins(number)
@@ -49,11 +51,11 @@ class Service:
 
     @property
     def retained(self) -> list[str]:
-        return sorted(each.id for each in self.roster.retained(self.now).values())
+        return sorted(each.id for each in self.roster.retained.values())
 
     @property
     def there(self) -> list[str]:
-        return [each.id for each in self.roster.seen.instances]
+        return [each.id for each in self.roster.members]
 
 
 def test_instances_are_retained_for_a_while(caplog: pytest.LogCaptureFixture) -> None:
@@ -121,22 +123,6 @@ def test_an_empty_read_starts_panic_mode() -> None:
 def test_invalid_thresholds(threshold: Any) -> None:
     with pytest.raises(UsageError, match="panic_threshold must be"):
         PanicMode(threshold)
-
-
-def test_the_deprecated_names() -> None:
-    client = client_of(Place())
-    with pytest.warns(DeprecationWarning, match="panic_threshold"):
-        view = View(client, "s", brake=0.7)
-    assert view._panic_threshold == 0.3
-    with view, pytest.warns(DeprecationWarning, match="in_panic_mode"):
-        assert not view.braked
-    for brake in (0, 1.5, True, "half"):
-        wrong: Any = brake
-        with (
-            pytest.warns(DeprecationWarning, match="panic_threshold"),
-            pytest.raises(UsageError, match="share of the instances"),
-        ):
-            View(client, "s", brake=wrong)
 
 
 def test_threshold_zero_disables_it() -> None:

@@ -14,7 +14,7 @@ from coord.errors import ClosedError, NoInstances, UsageError
 from coord.ops import Put, Txn
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes.registry.discover import AsyncView
-from coord.recipes.registry.register import LEAVING, UNHEALTHY, Instance, new_instance
+from coord.recipes.registry.instance import LEAVING, UNHEALTHY, Instance, new_instance
 from tests.recipes.registry.test_registry import Looped, Moved, client_of, leave
 from tests.support.direct_backend import Place
 
@@ -83,7 +83,7 @@ def test_no_instances(place: Place, client: Moved) -> None:
         assert caught.value.retryable
         with pytest.raises(NoInstances), view.picked():
             raise AssertionError("entered")
-    with pytest.raises(ClosedError, match="not open"):
+    with pytest.raises(UsageError, match="not open"):
         view.pick()
 
 

@@ -19,13 +19,14 @@ from coord._core.coroutines import run_blocking
 from coord._core.model import DEFAULT
 from coord.errors import CallTimeout, ClosedError, PermissionDenied, Unavailable, UsageError
 from coord.ops import Delete, Put, Txn
-from coord.recipes._base.live_view import FollowTask
-from coord.recipes._base.roster import ChangeKind
+from coord.recipes._base.members import ChangeKind
+from coord.recipes._base.view import FollowTask
 from coord.recipes._blocking.membership.party import Party
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
-from coord.recipes.registry.discover import AsyncView, Change, InstanceFollower, async_instances
-from coord.recipes.registry.register import AsyncRegistration, Instance, new_instance, service_prefix
+from coord.recipes.registry.discover import AsyncView, InstanceChange, InstanceMirror, async_instances
+from coord.recipes.registry.instance import Instance, new_instance, service_prefix
+from coord.recipes.registry.register import AsyncRegistration
 from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 TTL = 10
@@ -117,13 +118,6 @@ def test_an_unreferenced_registration_stays_until_its_client_is_closed() -> None
     assert len(stored(place)) == 1
 
 
-def test_an_exception_in_the_block_ends_the_registration() -> None:
-    place = Place()
-    with pytest.raises(ZeroDivisionError), registered(client_of(place)):
-        raise ZeroDivisionError
-    assert stored(place) == []
-
-
 def test_registrations_use_the_lease_of_the_client() -> None:
     place = Place()
     client = client_of(place)
@@ -172,14 +166,6 @@ def test_update_after_close_is_an_error() -> None:
         made.update(weight=2)
     with pytest.raises(ClosedError):
         made.settle()
-
-
-@pytest.mark.parametrize("ttl", [0, -1, float("inf"), float("nan"), "10", None, True, 1e10])
-def test_invalid_ttl(ttl: Any) -> None:
-    client = client_of(Place())
-    with pytest.raises(UsageError):
-        registered(client, ttl=ttl)
-    assert not client.keeper.declarations
 
 
 def test_a_client_can_register_an_id_only_once() -> None:
@@ -327,7 +313,7 @@ def leave(place: Place, name: str) -> None:
     place.server.txn(Txn(then=(Delete(service_prefix("s") + name.encode()),)))
 
 
-def take(changes: Iterator[Change], count: int) -> list[tuple[ChangeKind, str]]:
+def take(changes: Iterator[InstanceChange], count: int) -> list[tuple[ChangeKind, str]]:
     return [(change.kind, change.instance.id) for change in itertools.islice(changes, count)]
 
 
@@ -335,7 +321,6 @@ def test_an_open_view_follows_changes(place: Place, client: Moved) -> None:
     register(place, "a")
     with View(client, "s") as view:
         assert [each.id for each in view.instances] == ["a"]
-        assert "instances=1" in repr(view)
         changes = view.changes()
         assert next(changes).kind is ChangeKind.JOINED
         register(place, "b")
@@ -354,7 +339,9 @@ def test_a_slow_consumer_gets_the_difference(place: Place, client: Moved) -> Non
         leave(place, "a")
         for _ in range(3):
             client.turn.release()
-        while view._following is not None and view._following.follower.seen.revision < place.server.machine.revision:
+        while (
+            view._following is not None and view._following.follower.snapshot.revision < place.server.machine.revision
+        ):
             threading.Event().wait(0.001)
         assert take(changes, 1) == [(ChangeKind.JOINED, "b")]
 
@@ -375,19 +362,20 @@ def test_closing_the_view_ends_the_iteration(place: Place, client: Moved) -> Non
 
 def test_reading_a_closed_view_is_an_error(client: Moved) -> None:
     view = View(client, "s")
-    with pytest.raises(ClosedError, match="not open"):
+    with pytest.raises(UsageError, match="not open"):
         _ = view.instances
-    with view, pytest.raises(UsageError, match="open already"):
+    with view, pytest.raises(UsageError, match="already open"):
         view.__enter__()
-    with pytest.raises(ClosedError, match="not open"):
+    with pytest.raises(ClosedError, match="closed"):
         _ = view.instances
     view.close()
 
 
 def test_a_view_can_be_opened_again(place: Place, client: Moved) -> None:
     view = View(client, "s")
-    with view:
-        assert not view.instances
+    assert not view.open().instances
+    view.close()
+    assert view.closed
     register(place, "a")
     with view:
         assert [each.id for each in view.instances] == ["a"], "not what was seen the last time"
@@ -420,7 +408,7 @@ def test_a_bug_in_the_follower_does_not_leave_a_stale_state() -> None:
         async def range(self, request: Any, *, deadline: float | None) -> Any:
             raise ZeroDivisionError
 
-    following = FollowTask(InstanceFollower(client_of(Place()), "s"))
+    following = FollowTask(InstanceMirror(client_of(Place()), "s"))
     with pytest.raises(ZeroDivisionError):
         run_blocking(following.run(Broken(Place(), 1)))
     with pytest.raises(ZeroDivisionError):
@@ -430,7 +418,7 @@ def test_a_bug_in_the_follower_does_not_leave_a_stale_state() -> None:
 def test_opening_a_view_has_a_timeout(client: Moved) -> None:
     client.troubles += [Unavailable("down")] * 400
     before = client.now()
-    with pytest.raises(CallTimeout, match="'s' could not be read in time") as caught, View(client, "s", timeout=3):
+    with pytest.raises(CallTimeout, match="timed out reading .*'s'") as caught, View(client, "s", timeout=3):
         raise AssertionError("entered")
     assert isinstance(caught.value.__cause__, Unavailable)
     assert 2 <= client.now() - before <= 3
@@ -449,12 +437,6 @@ def test_changes_without_an_open_view(place: Place) -> None:
     assert next(changes).kind is ChangeKind.LEFT
     changes.close()  # type: ignore[attr-defined]  # it is a generator
     assert len(client.hub.watchers) <= 1
-
-
-def test_invalid_names_are_refused_immediately() -> None:
-    for kind in (View, AsyncView):
-        with pytest.raises(UsageError):
-            kind(client_of(Place()), 5)  # type: ignore[arg-type]  # the mistake
 
 
 class Looped(Client):

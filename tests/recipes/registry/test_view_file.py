@@ -11,11 +11,11 @@ import pytest
 
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, RequestRefused, Unavailable
-from coord.recipes._base.roster import ChangeKind
+from coord.recipes._base.members import ChangeKind
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.discover import AsyncView
-from coord.recipes.registry.register import new_instance
+from coord.recipes.registry.instance import new_instance
 from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 DOWN = [Unavailable("no server")] * 30
@@ -70,7 +70,7 @@ def catches_up(view: Any) -> None:
         run_blocking(following.follower.next(view._client.now() + 1.0))
     except CallTimeout:
         return
-    following.tell()
+    following.notify()
 
 
 def saved(view: Any) -> None:

@@ -5,7 +5,7 @@ from typing import assert_type
 import coord
 from coord import aio
 from coord.recipes.election import AsyncLeadership, Leader
-from coord.recipes.membership.party import Member
+from coord.recipes.membership.party import PartyMember
 
 
 async def work() -> None:
@@ -31,7 +31,7 @@ async def work() -> None:
         share.report(1.5)
     assert_type((await aio.progress("import").status()).done, float)
     async for event in aio.monitor("workers"):
-        assert_type(event.members, tuple[Member, ...])
+        assert_type(event.members, tuple[PartyMember, ...])
     async with aio.queue("mail").take() as job:
         assert_type(job.tries, int)
     taken = await aio.queue("mail").take(timeout=0)

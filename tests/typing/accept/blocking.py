@@ -95,7 +95,7 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
 
     with client.progress("import", total=3) as share:
         share.report(1, "row")
-    for status in client.progress("import").follow():
+    for status in client.progress("import").changes():
         assert_type(status.percent, float | None)
     mail = client.queue("mail", tries=3, hold=60)
     assert_type(mail.put("x"), str)

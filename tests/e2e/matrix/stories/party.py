@@ -18,7 +18,7 @@ async def join(stage: Stage) -> None:
 
 async def watch(stage: Stage) -> None:
     """Tell what happens, until interrupted."""
-    events = stage.client.monitor(stage.name).events()
+    events = stage.client.monitor(stage.name).changes()
     stage.say("watching")
     while True:
         event = await stage.do(events.__anext__() if hasattr(events, "__anext__") else next(events))

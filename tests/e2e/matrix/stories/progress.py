@@ -21,7 +21,7 @@ async def work(stage: Stage) -> None:
 
 async def follow(stage: Stage) -> None:
     """Tell every status until it is over."""
-    statuses = stage.client.progress(stage.name).follow()
+    statuses = stage.client.progress(stage.name).changes()
     stage.say("following")
     while True:
         try:

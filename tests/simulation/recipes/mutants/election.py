@@ -11,7 +11,7 @@ from coord._core.model import EventKind
 from coord.errors import CallTimeout, Compacted, OutcomeUnknown
 from coord.ops import Delete, Get, Txn
 from coord.recipes import election
-from coord.recipes._base.live_view import RangeFollower
+from coord.recipes._base.mirror import Mirror
 from coord.recipes.election import (
     Candidacy,
     Candidate,
@@ -339,7 +339,7 @@ def _(stack: contextlib.ExitStack) -> None:
     swap(stack, Candidacy, "_leave_queue", leave_queue)
 
 
-def ignore_compaction(stack: contextlib.ExitStack, follower: type[RangeFollower[Any]]) -> None:
+def ignore_compaction(stack: contextlib.ExitStack, follower: type[Mirror[Any]]) -> None:
     """A follower that was compacted away watches from now on instead of reading again."""
     plain = follower._step
 
@@ -353,7 +353,7 @@ def ignore_compaction(stack: contextlib.ExitStack, follower: type[RangeFollower[
             watch.close()
             _watch_anew(self, 0)
             return []
-        return self.mirror.apply(batch.events, batch.revision)
+        return self.apply(batch.events, batch.revision)
 
     swap(stack, follower, "_step", step)
 

@@ -16,7 +16,8 @@ from typing import Any
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown, Unavailable
 from coord.ops import Delete, Put, Txn
-from coord.recipes.cache import CacheFollower, Change, Snapshot, confirm_current, sorted_changes
+from coord.recipes._base.snapshot import RangeSnapshot
+from coord.recipes.cache import CacheChange, CacheMirror, confirm_current
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Program, SimClient, Violation
@@ -55,7 +56,7 @@ class CacheScenario(Scenario):
         super().__init__(choices, budget=budget)
         self.shape = shape
         self._past: list[tuple[int, State]] = [(0, {})]
-        self._followers: list[tuple[SimClient, CacheFollower]] = []
+        self._followers: list[tuple[SimClient, CacheMirror]] = []
         self._following: dict[int, Program] = {}
         self._known: dict[int, int] = {}
         self._number = 0
@@ -63,7 +64,7 @@ class CacheScenario(Scenario):
         self.world.idle_checks.append(self._caches_are_the_present)
         for programs in shape.writers:
             client = self.world.add_client()
-            follower = CacheFollower(client.backend, START, END)
+            follower = CacheMirror(client.backend, START, END)
             self._followers.append((client, follower))
             self._following[id(follower)] = client.start(self._follow(follower))
             for _ in range(programs):
@@ -78,25 +79,25 @@ class CacheScenario(Scenario):
 
     # --- what programs do
 
-    async def _follow(self, follower: CacheFollower) -> None:
+    async def _follow(self, follower: CacheMirror) -> None:
         told: State = {}
-        kept: list[Snapshot] = []
+        kept: list[RangeSnapshot[KeyValue]] = []
         try:
             while True:
                 self._adds_up(told, await follower.next(None))
-                seen = follower.seen
+                seen = follower.snapshot
                 revision = seen.revision
                 if _values(seen) != self._stored(revision) or told != _values(seen):
                     raise Violation(
                         f"a cache at {revision} is {_values(seen)}, not {self._stored(revision)}; told {told}"
                     )
                 for older in kept:
-                    self._differ(older, seen)
+                    self._differ(follower, older, seen)
                 kept = [*kept[-2:], seen]
         finally:
             follower.close()
 
-    async def _write(self, client: SimClient, follower: CacheFollower | None) -> None:
+    async def _write(self, client: SimClient, follower: CacheMirror | None) -> None:
         backend = client.backend
         for _ in range(self.shape.writes):
             revision = 0
@@ -125,8 +126,8 @@ class CacheScenario(Scenario):
                 return [Txn(then=(write, Delete(second)))]
         return [Txn(then=(write,))]
 
-    async def _see(self, client: SimClient, follower: CacheFollower, revision: int) -> None:
-        backend, mirror = client.backend, follower.cache_mirror
+    async def _see(self, client: SimClient, follower: CacheMirror, revision: int) -> None:
+        backend, mirror = client.backend, follower
         until = backend.now() + 60
         while mirror.revision < revision:
             await confirm_current(backend, START, END, mirror, None)
@@ -136,7 +137,7 @@ class CacheScenario(Scenario):
                 return  # cancelled: there is nobody who could see it
             if backend.now() > until:
                 raise Violation(f"revision {revision} is not seen at {mirror.revision}")
-        seen = follower.seen
+        seen = follower.snapshot
         if _values(seen) != self._stored(seen.revision):
             raise Violation(
                 f"a cache confirmed at {seen.revision} is {_values(seen)}, not {self._stored(seen.revision)}"
@@ -148,7 +149,7 @@ class CacheScenario(Scenario):
     def check(self) -> None:
         """No cache knows less than it did, whoever asked for more."""
         for _, follower in self._followers:
-            known, now = self._known.get(id(follower), 0), follower.cache_mirror.revision
+            known, now = self._known.get(id(follower), 0), follower.revision
             if now < known:
                 raise Violation(f"a cache went back from revision {known} to {now}")
             self._known[id(follower)] = now
@@ -166,7 +167,7 @@ class CacheScenario(Scenario):
     def _stored(self, revision: int) -> State:
         return self._past[bisect_right(self._past, revision, key=lambda entry: entry[0]) - 1][1]
 
-    def _adds_up(self, told: State, changes: list[Change]) -> None:
+    def _adds_up(self, told: State, changes: list[CacheChange]) -> None:
         for change in changes:
             if told.get(change.key) != _value(change.before):
                 raise Violation(f"{change} was told of what was {told.get(change.key)!r}")
@@ -174,9 +175,9 @@ class CacheScenario(Scenario):
             if change.after is not None:
                 told[change.key] = change.after.value
 
-    def _differ(self, older: Snapshot, newer: Snapshot) -> None:
+    def _differ(self, mirror: CacheMirror, older: RangeSnapshot[KeyValue], newer: RangeSnapshot[KeyValue]) -> None:
         told = dict(self._stored(older.revision))
-        self._adds_up(told, sorted_changes(older.changes_until(newer), newer.revision))
+        self._adds_up(told, mirror.diff(older, newer))
         if told != self._stored(newer.revision):
             raise Violation(f"the differences of {older} and {newer} add up to {told}")
 
@@ -184,15 +185,15 @@ class CacheScenario(Scenario):
         for client, follower in self._followers:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
-            if follower._watch is not None and _values(follower.seen) != self._past[-1][1]:
-                raise Violation(f"a cache waits at {_values(follower.seen)}, stored is {self._past[-1][1]}")
+            if follower._watch is not None and _values(follower.snapshot) != self._past[-1][1]:
+                raise Violation(f"a cache waits at {_values(follower.snapshot)}, stored is {self._past[-1][1]}")
 
 
 def _value(item: KeyValue | None) -> bytes | None:
     return None if item is None else item.value
 
 
-def _values(seen: Snapshot) -> State:
+def _values(seen: RangeSnapshot[KeyValue]) -> State:
     return {key: item.value for key, item in seen.items()}
 
 

@@ -25,23 +25,13 @@ from coord._core.backend import Backend
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, ConfigConflict, ConfigInvalid, OutcomeUnknown, RevisionNotFound
 from coord.ops import Delete, Get, Op, Put, Txn
+from coord.recipes.config.history import ChangeMetadata, HistoryEntry, find_entry, parse_entry, read_history
+from coord.recipes.config.keys import ROLLOUT_PATH, changed_fields, key_ranges_of
+from coord.recipes.config.rollout import Process, abort_rollout, change_rollout, promote_rollout, start_rollout
 from coord.recipes.config.schema import schema_of
-from coord.recipes.config.sources import (
-    ROLLOUT_PATH,
-    ChangeMetadata,
-    ConfigFollower,
-    Entry,
-    Layers,
-    Process,
-    abort_rollout,
-    change_rollout,
-    changed_fields,
-    key_ranges_of,
-    parse_entry,
-    promote_rollout,
-    start_rollout,
-)
-from coord.recipes.config.update import Snapshot, Transform, Update, apply_changes, find_entry, read_history
+from coord.recipes.config.sources import Layers
+from coord.recipes.config.state import ConfigMirror
+from coord.recipes.config.update import Snapshot, Transform, Update, apply_changes
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
@@ -56,7 +46,7 @@ ROLLOUTS = (
     ("begin", "begin", "everybody", "promote", "promote"),
 )
 State = Mapping[str, str]
-MakeFollower = Callable[[Backend, str], ConfigFollower["Settings"]]
+MakeFollower = Callable[[Backend, str], ConfigMirror["Settings"]]
 
 
 @dataclass(frozen=True)
@@ -82,9 +72,9 @@ def layers() -> Layers:
     return Layers(Settings, schema_of(Settings), (), lambda _: None)
 
 
-def follower(backend: Backend, side: str) -> ConfigFollower[Settings]:
+def follower(backend: Backend, side: str) -> ConfigMirror[Settings]:
     """A follower of the configuration, in a process of this side."""
-    return ConfigFollower(backend, KEYS, layers(), Process("m", {"side": side}))
+    return ConfigMirror(backend, KEYS, layers(), Process("m", {"side": side}))
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,10 +133,10 @@ class ConfigScenario(Scenario):
         self.shape = shape
         self._make_follower = make_follower
         self._past: list[tuple[int, State]] = [(0, {})]  # what was stored, and since which revision
-        self._history: list[Entry] = []  # all of it, as the commits wrote it
+        self._history: list[HistoryEntry] = []  # all of it, as the commits wrote it
         self._attempts: dict[str, Attempt] = {}
-        self._followers: list[tuple[SimClient, ConfigFollower[Settings]]] = []
-        self._sides: dict[ConfigFollower[Settings], str] = {}
+        self._followers: list[tuple[SimClient, ConfigMirror[Settings]]] = []
+        self._sides: dict[ConfigMirror[Settings], str] = {}
         self.world.server.listeners.append(self._remember)
         self.world.server.put(STRANGE_KEY, b"\xff")
         self.world.idle_checks.append(self._views_are_the_present)
@@ -224,9 +214,9 @@ class ConfigScenario(Scenario):
         try:
             while True:
                 await follower.next(None)
-                if follower.seen.stored_revision < revision:
+                if follower.snapshot.stored_revision < revision:
                     raise Violation(f"a view went back from revision {revision}")
-                revision = follower.seen.stored_revision
+                revision = follower.snapshot.stored_revision
                 self._is_exact(follower)
         finally:
             follower.close()
@@ -236,7 +226,7 @@ class ConfigScenario(Scenario):
     def _remember(self, revision: int, events: list[WatchEvent]) -> None:
         before = self._past[-1][1]
         after = dict(before)
-        made: list[Entry] = []
+        made: list[HistoryEntry] = []
         for event in events:
             key = event.item.key
             if key.startswith(KEYS.prefix):
@@ -254,7 +244,7 @@ class ConfigScenario(Scenario):
         elif changed_fields(before, after) not in ((), ("level",)):
             raise Violation(f"revision {revision} changes {changed_fields(before, after)} and is not in the history")
 
-    def _made(self, revision: int, made: list[Entry], before: State, after: State) -> None:
+    def _made(self, revision: int, made: list[HistoryEntry], before: State, after: State) -> None:
         *found, own = made
         last = self._history[-1].texts if self._history else {}
         missed = [before] if last != before and self.shape.keep > 1 else []  # a history of one is that of the change
@@ -285,8 +275,8 @@ class ConfigScenario(Scenario):
     def _stored(self, revision: int) -> State:
         return self._past[bisect_right(self._past, revision, key=lambda entry: entry[0]) - 1][1]
 
-    def _is_exact(self, follower: ConfigFollower[Settings]) -> None:
-        seen = follower.seen
+    def _is_exact(self, follower: ConfigMirror[Settings]) -> None:
+        seen = follower.snapshot
         if KEYS.field_texts(seen.items.values()) != self._stored(seen.stored_revision):
             raise Violation(
                 f"a view at revision {seen.stored_revision} is not {self._stored(seen.stored_revision)}: {seen.items}"
@@ -308,8 +298,8 @@ class ConfigScenario(Scenario):
             if follower._watch is not None:
                 self._is_present(follower)
 
-    def _is_present(self, follower: ConfigFollower[Settings]) -> None:
-        seen, now = follower.seen, self._past[-1][1]
+    def _is_present(self, follower: ConfigMirror[Settings]) -> None:
+        seen, now = follower.snapshot, self._past[-1][1]
         newest = _shown(self._sides[follower], [state for _, state in self._past if _is_valid(state)][-1])
         if KEYS.field_texts(seen.items.values()) != now:
             raise Violation(f"a view waits at {seen}, stored is {now}")
@@ -354,11 +344,11 @@ class ConfigScenario(Scenario):
             return False
         going = [client for client in alive if any(not program.over for program in client.programs)]
         views = [view for client, view in self._followers if client in going]
-        return all(KEYS.field_texts(view.seen.items.values()) == self._past[-1][1] for view in views)
+        return all(KEYS.field_texts(view.snapshot.items.values()) == self._past[-1][1] for view in views)
 
     def left(self) -> str:
         """What is stored and seen."""
-        return f"stored {self._past[-1]}, views {[view.seen for _, view in self._followers]}, {self.world.net.messages}"
+        return f"stored {self._past[-1]}, views {[view.snapshot for _, view in self._followers]}, {self.world.net.messages}"
 
 
 def _count_up(found: Snapshot) -> State:
@@ -422,7 +412,7 @@ def _is_valid(state: State) -> bool:
     return int(state.get("level", "0")) < LONGEST
 
 
-def _parsed(item: KeyValue) -> Entry:
+def _parsed(item: KeyValue) -> HistoryEntry:
     entry = parse_entry(item)
     if entry is None:
         raise Violation(f"{item} is no entry of a history")

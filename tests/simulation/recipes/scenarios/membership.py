@@ -24,15 +24,15 @@ from typing import Any, Final
 from coord._core.backend import Backend
 from coord._core.model import EventKind as StoreEvent
 from coord._core.model import KeyValue, WatchEvent
-from coord.recipes._base.roster import ChangeKind
-from coord.recipes.membership.monitor import EventKind, MassExpiryDetector, MonitorEvent, MonitorFollower
+from coord.recipes._base.members import ChangeKind
+from coord.recipes.membership.monitor import MassExpiryDetector, MonitorEvent, MonitorEventKind, MonitorMirror
 from coord.recipes.membership.party import (
     AsyncMembership,
     AsyncParty,
-    Change,
-    Member,
-    Members,
-    MembersFollower,
+    PartyChange,
+    PartyMember,
+    PartyMirror,
+    PartyMirrorBase,
     new_member,
     party_prefix,
 )
@@ -42,7 +42,7 @@ from tests.simulation.recipes.simulator.world import Faults, Program, SimClient,
 
 PARTY: Final = "p"
 STRANGERS: Final = (party_prefix(PARTY) + b"!", party_prefix("p2") + b"x")
-GONE: Final = (EventKind.LEFT, EventKind.VANISHED, EventKind.MISSED)
+GONE: Final = (MonitorEventKind.LEFT, MonitorEventKind.VANISHED, MonitorEventKind.MISSED)
 
 State = dict[bytes, bytes]
 
@@ -75,7 +75,7 @@ class Shape:
     forgets: int = 0
 
 
-class SimMonitor(MonitorFollower):
+class SimMonitor(MonitorMirror):
     """A monitor that reports a mass expiry even for a single member, and counts how often it reads."""
 
     def __init__(self, backend: Backend) -> None:
@@ -87,7 +87,7 @@ class SimMonitor(MonitorFollower):
         """Read everything."""
         events = await super().read(deadline)
         self.reads += 1
-        self.began = self.began or self.seen.revision
+        self.began = self.began or self.snapshot.revision
         return events
 
 
@@ -104,12 +104,12 @@ class MembershipScenario(KeptScenario):
         self.masses = 0
         self.missed = 0
         self._past: list[tuple[int, State]] = [(0, {})]  # who was to be seen, and since which revision
-        self._happened: list[tuple[int, EventKind, bytes]] = []
+        self._happened: list[tuple[int, MonitorEventKind, bytes]] = []
         self._items: dict[bytes, KeyValue] = {}
         self._suspects: list[KeyValue] = []  # deleted without a goodbye: their lease must be gone
         self._left: set[tuple[bytes, str]] = set()  # by programs: key and cycle
         self._kept: dict[bytes, tuple[SimClient, AsyncMembership]] = {}  # the newest membership of each key
-        self._parties: list[tuple[SimClient, MembersFollower[Change]]] = []
+        self._parties: list[tuple[SimClient, PartyMirrorBase[PartyChange]]] = []
         self._monitors: list[tuple[SimClient, SimMonitor]] = []
         self._waiting: list[Program] = []
         self._forget_at = float("inf")
@@ -158,12 +158,12 @@ class MembershipScenario(KeptScenario):
                     await membership._delete()
 
     async def _follow(self, client: SimClient) -> None:
-        follower = MembersFollower(client.backend, PARTY, Members())
+        follower = PartyMirror(client.backend, PARTY)
         self._parties.append((client, follower))
-        told: dict[bytes, Member] = {}
+        told: dict[bytes, PartyMember] = {}
         try:
             while True:
-                revision = follower.seen.revision
+                revision = follower.snapshot.revision
                 for change in await follower.next(None):
                     joins, goes = change.kind is ChangeKind.JOINED, change.kind is ChangeKind.LEFT
                     _add(told, change.member, change, joins=joins, goes=goes)
@@ -174,22 +174,20 @@ class MembershipScenario(KeptScenario):
     async def _watch(self, client: SimClient) -> None:
         monitor = SimMonitor(client.backend)
         self._monitors.append((client, monitor))
-        told: dict[bytes, Member] = {}
-        heard: list[tuple[int, EventKind, bytes]] = []
-        ends: dict[bytes, EventKind] = {}
+        told: dict[bytes, PartyMember] = {}
+        heard: list[tuple[int, MonitorEventKind, bytes]] = []
+        ends: dict[bytes, MonitorEventKind] = {}
         try:
             while True:
-                revision = monitor.seen.revision
+                revision = monitor.snapshot.revision
                 for event in await monitor.next(None):
                     self._hear(event, told, ends, monitor)
-                    if event.revision > monitor.began and event.kind is not EventKind.MASS_EXPIRY:
+                    if event.revision > monitor.began and event.kind is not MonitorEventKind.MASS_EXPIRY:
                         heard.append((event.revision, event.kind, event.member.key))
                 self._is_exact(monitor, told, revision)
                 self._is_whole(monitor, heard)
-                if {each: each.revision for each in told.values()} != {
-                    each: each.revision for each in monitor.seen.entries
-                }:
-                    raise Violation(f"a monitor told {told}, those of {monitor.seen} came later")
+                if {each: each.revision for each in told.values()} != {each: each.revision for each in monitor.members}:
+                    raise Violation(f"a monitor told {told}, those of {monitor.snapshot} came later")
         finally:
             monitor.close()
 
@@ -217,18 +215,18 @@ class MembershipScenario(KeptScenario):
                 if (key, says["metadata"]["cycle"]) not in self._left:
                     raise Violation(f"{key!r} said goodbye and did not leave")
                 if before is not None:
-                    self._happened.append((revision, EventKind.LEFT, key))
+                    self._happened.append((revision, MonitorEventKind.LEFT, key))
                 continue
             state[key] = event.item.value
             if before != event.item.value:
-                kind = EventKind.JOINED if before is None else EventKind.UPDATED
+                kind = MonitorEventKind.JOINED if before is None else MonitorEventKind.UPDATED
                 self._happened.append((revision, kind, key))
         self._past.append((revision, state))
 
     def _deleted(self, revision: int, item: KeyValue, *, shown: bool) -> None:
         if shown:
             self.vanished += 1
-            self._happened.append((revision, EventKind.VANISHED, item.key))
+            self._happened.append((revision, MonitorEventKind.VANISHED, item.key))
             self._suspects.append(item)
 
     def _stored(self, revision: int) -> State:
@@ -239,35 +237,41 @@ class MembershipScenario(KeptScenario):
         return self._past[-1][1]
 
     def _hear(
-        self, event: MonitorEvent, told: dict[bytes, Member], ends: dict[bytes, EventKind], monitor: SimMonitor
+        self,
+        event: MonitorEvent,
+        told: dict[bytes, PartyMember],
+        ends: dict[bytes, MonitorEventKind],
+        monitor: SimMonitor,
     ) -> None:
         key = event.member.key
-        if event.kind is EventKind.MASS_EXPIRY:
+        if event.kind is MonitorEventKind.MASS_EXPIRY:
             self.masses += 1
-            wrong = [each for each in event.members if each.key in told or ends.get(each.key) != EventKind.VANISHED]
+            wrong = [
+                each for each in event.members if each.key in told or ends.get(each.key) != MonitorEventKind.VANISHED
+            ]
             if wrong or not event.members:
                 raise Violation(f"a mass expiry tells of {wrong}, which did not vanish")
             return
-        _add(told, event.member, event, joins=event.kind is EventKind.JOINED, goes=event.kind in GONE)
+        _add(told, event.member, event, joins=event.kind is MonitorEventKind.JOINED, goes=event.kind in GONE)
         ends[key] = event.kind
-        if event.kind is EventKind.MISSED:
+        if event.kind is MonitorEventKind.MISSED:
             self.missed += 1
             if monitor.reads == 1:
                 raise Violation(f"a monitor that saw everything missed {key!r}")
-        if event.kind is EventKind.VANISHED and (event.revision, event.kind, key) not in self._happened:
+        if event.kind is MonitorEventKind.VANISHED and (event.revision, event.kind, key) not in self._happened:
             raise Violation(f"{event} is told, and nobody saw how it went")
 
-    def _is_whole(self, monitor: SimMonitor, heard: list[tuple[int, EventKind, bytes]]) -> None:
+    def _is_whole(self, monitor: SimMonitor, heard: list[tuple[int, MonitorEventKind, bytes]]) -> None:
         if monitor.reads > 1:
             return  # what the store has forgotten nobody can tell
-        happened = [each for each in self._happened if monitor.began < each[0] <= monitor.seen.revision]
+        happened = [each for each in self._happened if monitor.began < each[0] <= monitor.snapshot.revision]
         if sorted(heard, key=_place) != sorted(happened, key=_place) or heard != sorted(
             heard, key=lambda each: each[0]
         ):
             raise Violation(f"a monitor heard {heard}, what happened was {happened}")
 
-    def _is_exact(self, follower: MembersFollower[Any], told: dict[bytes, Member], before: int) -> None:
-        known, revision = follower.seen.known, follower.seen.revision
+    def _is_exact(self, follower: PartyMirrorBase[Any], told: dict[bytes, PartyMember], before: int) -> None:
+        known, revision = follower.snapshot, follower.snapshot.revision
         if revision < before:
             raise Violation(f"a view went back to revision {revision}")
         if _values(known) != self._stored(revision):
@@ -275,7 +279,7 @@ class MembershipScenario(KeptScenario):
         if _values(told) != _values(known):
             raise Violation(f"what was told adds up to {told}, the view is {known}")
 
-    def _views(self) -> list[tuple[SimClient, MembersFollower[Any]]]:
+    def _views(self) -> list[tuple[SimClient, PartyMirrorBase[Any]]]:
         return [*self._parties, *self._monitors]
 
     def _all_is_seen(self) -> None:
@@ -283,8 +287,8 @@ class MembershipScenario(KeptScenario):
         for client, follower in self._views():
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
-            if follower._watch is not None and _values(follower.seen.known) != self._now_stored:
-                raise Violation(f"a view waits at {follower.seen}, stored is {self._now_stored}")
+            if follower._watch is not None and _values(follower.snapshot) != self._now_stored:
+                raise Violation(f"a view waits at {follower.snapshot}, stored is {self._now_stored}")
 
     def _is_there(self, membership: AsyncMembership) -> None:
         declared: Any = membership._declared
@@ -351,12 +355,12 @@ class MembershipScenario(KeptScenario):
     def up_to_date(self, alive: list[SimClient]) -> bool:
         """Every party and monitor is the present, and who waits has looked."""
         views = [view for client, view in self._views() if client in alive]
-        return all(_values(view.seen.known) == self._now_stored for view in views) and not (
+        return all(_values(view.snapshot) == self._now_stored for view in views) and not (
             len(self._now_stored) >= self.shape.waits and any(program.client in alive for program in self._waiting)
         )
 
 
-def _add(told: dict[bytes, Member], member: Member, what: object, *, joins: bool, goes: bool) -> None:
+def _add(told: dict[bytes, PartyMember], member: PartyMember, what: object, *, joins: bool, goes: bool) -> None:
     if joins != (member.key not in told):
         raise Violation(f"{what} was told of what was {told.get(member.key)}")
     if goes:
@@ -365,7 +369,7 @@ def _add(told: dict[bytes, Member], member: Member, what: object, *, joins: bool
         told[member.key] = member
 
 
-def _place(entry: tuple[int, EventKind, bytes]) -> tuple[int, bytes]:
+def _place(entry: tuple[int, MonitorEventKind, bytes]) -> tuple[int, bytes]:
     return entry[0], entry[2]
 
 

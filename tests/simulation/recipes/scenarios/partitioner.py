@@ -175,7 +175,7 @@ class PartitionerScenario(Scenario):
         if any(message.late or message.write for message in world.net.messages) or self.left_behind:
             return False
         alive = [client for client in world.clients if not client.crashed and not client.closing]
-        owned = sum(len(share.seen) for share in staying)
+        owned = sum(len(share.snapshot) for share in staying)
         if any(client.stopped for client in alive) or sum(len(client.keeper.tickets) for client in alive) != owned:
             return False
         dead = {client.index + 1 for client in world.clients if client not in alive}
@@ -183,13 +183,13 @@ class PartitionerScenario(Scenario):
             return False
         if any(not program.over for program in self.world.programs if program not in self._endless):
             return False
-        if {shard.key for share in staying for shard in share.seen.values()} != set(self._owners):
+        if {shard.key for share in staying for shard in share.snapshot.values()} != set(self._owners):
             return False
         if not staying:
             return True
         votes = Counter(share._options.shards for share in staying)
-        count = next((share._options.shards for share in staying if share.seen), 0)
-        parts = [len(share.seen) for share in staying if share._options.shards == count]
+        count = next((share._options.shards for share in staying if share.snapshot), 0)
+        parts = [len(share.snapshot) for share in staying if share._options.shards == count]
         return votes[count] == max(votes.values()) and sum(parts) == count == owned and max(parts) - min(parts) <= 1
 
     @property

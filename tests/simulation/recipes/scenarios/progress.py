@@ -13,18 +13,18 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final, cast
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CoordError
-from coord.recipes._base.live_view import RangeFollower
+from coord.recipes._base.mirror import Mirror
 from coord.recipes.jobs.progress import (
     ENDED,
     AsyncReporter,
-    Part,
     PartState,
     ProgressKeys,
-    Status,
+    ProgressPart,
+    ProgressStatus,
     StatusMirror,
     new_part,
     parse_part,
@@ -68,13 +68,13 @@ class ProgressScenario(KeptScenario):
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self.vanished = 0
-        self._said: dict[str, Part] = {}  # how workers ended, by run
-        self._written: list[Part] = []  # of those that were told so
+        self._said: dict[str, ProgressPart] = {}  # how workers ended, by run
+        self._written: list[ProgressPart] = []  # of those that were told so
         self._workers: list[tuple[SimClient, AsyncReporter]] = []
         self._items: dict[bytes, KeyValue] = {}
         self._went: set[tuple[int, bytes]] = set()  # keys that went without an end, and at which revision
         self._suspects: list[KeyValue] = []
-        self._mirrors: list[tuple[SimClient, RangeFollower[Status], StatusMirror]] = []
+        self._mirrors: list[tuple[SimClient, Mirror[ProgressStatus], StatusMirror]] = []
         self.world.server.listeners.append(self._remember)
         self.world.server.put(KEYS.start + b"x", b"?")
         self.world.idle_checks.append(self._all_is_shown)
@@ -110,7 +110,9 @@ class ProgressScenario(KeptScenario):
 
     async def _end(self, client: SimClient, worker: AsyncReporter, state: PartState) -> None:
         last = worker.part
-        self._said[last.run.id] = Part(last.job, last.name, last.done, last.total, last.message, state, run=last.run)
+        self._said[last.run.id] = ProgressPart(
+            last.job, last.name, last.done, last.total, last.message, state, run=last.run
+        )
         try:
             await worker._finish(state, "", 15.0)
         except CoordError as error:
@@ -122,10 +124,9 @@ class ProgressScenario(KeptScenario):
         self.entered.append(worker.part)
 
     async def _follow(self, client: SimClient) -> None:
-        mirror = StatusMirror(KEYS)
-        follower = RangeFollower(client.backend, KEYS.start, KEYS.end, mirror, "progress")
+        follower = mirror = StatusMirror(client.backend, KEYS)
         self._mirrors.append((client, follower, mirror))
-        ended: dict[tuple[int, str], Part] = {}
+        ended: dict[tuple[int, str], ProgressPart] = {}
         try:
             while True:
                 before = mirror.status
@@ -155,7 +156,9 @@ class ProgressScenario(KeptScenario):
                 self._went.add((revision, key))
                 self._suspects.append(gone)
 
-    def _is_true(self, seen: Status, before: Status, ended: dict[tuple[int, str], Part]) -> None:
+    def _is_true(
+        self, seen: ProgressStatus, before: ProgressStatus, ended: dict[tuple[int, str], ProgressPart]
+    ) -> None:
         known = {part.name: part for part in before.parts}
         for part in seen.parts:
             said = self._said.get(part.run.id)
@@ -175,8 +178,8 @@ class ProgressScenario(KeptScenario):
                 if (seen.revision, part.key) not in self._went:
                     raise Violation(f"{part} is shown, its key did not go at revision {seen.revision}")
 
-    def _shown_by(self, items: dict[bytes, KeyValue]) -> dict[str, Part]:
-        mirror = StatusMirror(KEYS)
+    def _shown_by(self, items: dict[bytes, KeyValue]) -> dict[str, ProgressPart]:
+        mirror = StatusMirror(cast(Any, None), KEYS)
         mirror._reported.add(KEYS.start + b"x")
         mirror.replace(items.values(), 1)
         return {part.name: part for part in mirror.status.parts}
@@ -190,7 +193,7 @@ class ProgressScenario(KeptScenario):
             if follower._watch is not None and not self._is_shown(mirror, there):
                 raise Violation(f"a follower waits at {mirror.status}, stored is {there}")
 
-    def _is_shown(self, mirror: StatusMirror, there: dict[str, Part]) -> bool:
+    def _is_shown(self, mirror: StatusMirror, there: dict[str, ProgressPart]) -> bool:
         """What is there is shown; of others only how they went."""
         shown = {part.name: part for part in mirror.status.parts}
         return all(

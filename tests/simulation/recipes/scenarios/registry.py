@@ -24,20 +24,13 @@ from coord._client.leases.renewal import SERVER_REQUEST_TIMEOUT
 from coord._core.backend import Backend
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import CheckFailed
-from coord.recipes._base.roster import ChangeKind
-from coord.recipes.registry.discover import Change, InstanceFollower, PanicMode
+from coord.recipes._base.members import ChangeKind
+from coord.recipes.registry.discover import InstanceChange, InstanceMirror
+from coord.recipes.registry.health import Check, CheckRun, HealthCheckerBase
+from coord.recipes.registry.instance import LEAVING, UP, Instance, new_instance, service_prefix
 from coord.recipes.registry.layouts import Layout
-from coord.recipes.registry.register import (
-    LEAVING,
-    UP,
-    AsyncRegistration,
-    Check,
-    CheckRun,
-    HealthCheckerBase,
-    Instance,
-    new_instance,
-    service_prefix,
-)
+from coord.recipes.registry.panic_mode import PanicMode
+from coord.recipes.registry.register import AsyncRegistration
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.kept import KeptScenario, SimOwner
 from tests.simulation.recipes.simulator.server import ELECTION_SECONDS
@@ -79,14 +72,14 @@ class Shape:
 State = dict[bytes, bytes]
 
 
-class CountingFollower(InstanceFollower):
+class CountingFollower(InstanceMirror):
     """Starts panic mode as soon as more than half have vanished, even if that is one instance. Counts its reads."""
 
     def __init__(self, backend: Backend, service: str, layout: Layout) -> None:
         super().__init__(backend, service, PanicMode(0.5, minimum=1), layout=layout)
         self.reads = 0
 
-    async def read(self, deadline: float | None) -> list[Change]:
+    async def read(self, deadline: float | None) -> list[InstanceChange]:
         """Read everything."""
         self.reads += 1
         return await super().read(deadline)
@@ -213,18 +206,18 @@ class RegistryScenario(KeptScenario):
         follower = self._make_follower(client.backend, SERVICE, self.shape.layout)
         self._followers.append((client, follower))
         if self.shape.stale:
-            follower.roster.restore([self._gone], 1)
-        told = dict(follower.seen.known)
+            follower.restore([self._gone], 1)
+        told = dict(follower.snapshot)
         revision = 0
         try:
             while True:
                 changes = await follower.next(None)
-                if follower.seen.stale:
+                if follower.from_file:
                     raise Violation("a view takes what it read for what was in its file")
                 self._adds_up(told, changes)
-                if follower.seen.revision < revision:
+                if follower.snapshot.revision < revision:
                     raise Violation(f"a view went back from revision {revision}")
-                revision = follower.seen.revision
+                revision = follower.snapshot.revision
                 self._is_exact(follower, told)
         finally:
             follower.close()
@@ -257,7 +250,7 @@ class RegistryScenario(KeptScenario):
     def _now_stored(self) -> State:
         return self._past[-1][1]
 
-    def _adds_up(self, told: dict[bytes, Instance], changes: list[Change]) -> None:
+    def _adds_up(self, told: dict[bytes, Instance], changes: list[InstanceChange]) -> None:
         for change in changes:
             key = change.instance.key
             if (change.kind is ChangeKind.JOINED) != (key not in told):
@@ -268,7 +261,7 @@ class RegistryScenario(KeptScenario):
                 told[key] = change.instance
 
     def _is_exact(self, follower: CountingFollower, told: dict[bytes, Instance]) -> None:
-        known, revision = follower.seen.known, follower.seen.revision
+        known, revision = follower.snapshot, follower.snapshot.revision
         if _values(known) != self._stored(revision):
             raise Violation(f"a view at revision {revision} is {known}, stored was {self._stored(revision)}")
         if _values(told) != _values(known):
@@ -276,11 +269,11 @@ class RegistryScenario(KeptScenario):
         self._retains_only_vanished(follower)
 
     def _retains_only_vanished(self, follower: CountingFollower) -> None:
-        retained = follower.seen.retained(self.world.clock.now())
+        retained = follower.retained
         self.panics += bool(retained)
         # Nobody can tell from a list why somebody is not in it.
-        gone = self._closed_before(follower.seen.revision) if follower.reads == 1 else frozenset()
-        wrong = [key for key in retained if key in follower.seen.known or key in gone or key == self._gone.key]
+        gone = self._closed_before(follower.snapshot.revision) if follower.reads == 1 else frozenset()
+        wrong = [key for key in retained if key in follower.snapshot or key in gone or key == self._gone.key]
         if wrong:
             raise Violation(f"a view keeps {wrong}, which did not vanish")
 
@@ -289,8 +282,8 @@ class RegistryScenario(KeptScenario):
         for client, follower in self._followers:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
-            if follower._watch is not None and _values(follower.seen.known) != self._now_stored:
-                raise Violation(f"a view waits at {follower.seen}, stored is {self._now_stored}")
+            if follower._watch is not None and _values(follower.snapshot) != self._now_stored:
+                raise Violation(f"a view waits at {follower.snapshot}, stored is {self._now_stored}")
 
     def _is_there(self, registration: SimRegistration) -> None:
         declaration: Any = registration._declared
@@ -386,11 +379,11 @@ class RegistryScenario(KeptScenario):
     def up_to_date(self, alive: list[SimClient]) -> bool:
         """Every view is the present."""
         views = [follower for client, follower in self._followers if client in alive]
-        return all(_values(view.seen.known) == self._now_stored for view in views)
+        return all(_values(view.snapshot) == self._now_stored for view in views)
 
     def left(self) -> str:
         """What is stored, registered and seen."""
-        views = [follower.seen for _, follower in self._followers]
+        views = [follower.snapshot for _, follower in self._followers]
         return f"stored {self._now_stored}, registered {self._expected()}, views {views}, {self.world.net.messages}"
 
 

@@ -9,17 +9,20 @@ import pytest
 
 from coord._core.coroutines import run_blocking
 from coord.errors import ClosedError
-from coord.recipes._base.live_view import FollowTask
+from coord.recipes._base.view import FollowTask
 
 
 class Follower:
     """Follows until it is told to do something else."""
 
-    seen = None
+    snapshot = None
     age = 0.0
 
     def __init__(self) -> None:
         self.then: Callable[[], object] = str
+
+    def diff(self, before: None, after: None) -> list[None]:
+        return []
 
     def move(self, backend: Any) -> None:
         """There is only one."""

@@ -14,9 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.recipes._base.roster import ChangeKind
-from coord.recipes.registry.discover import NO_INSTANCES, Change, Look, Roster, Seen, differences
-from coord.recipes.registry.register import new_instance, parse_instance
+from coord.recipes._base.members import ChangeKind
+from coord.recipes._base.snapshot import RangeSnapshot
+from coord.recipes.registry.discover import InstanceChange, InstanceMirror
+from coord.recipes.registry.instance import new_instance, parse_instance
+from tests.support.direct_backend import Place
 
 NAMES = "abcd"
 
@@ -32,12 +34,7 @@ def event(name: str, says: int | None, revision: int) -> WatchEvent:
     return WatchEvent(EventKind.PUT, item(name, says, revision))
 
 
-def whole(before: Seen, after: Seen) -> list[Change]:
-    """The difference, found by comparing all instances."""
-    return differences(Seen(before.known, before.revision), Seen(after.known, after.revision))
-
-
-def adds_up(told: dict[bytes, str], changes: list[Change]) -> None:
+def adds_up(told: dict[bytes, str], changes: list[InstanceChange]) -> None:
     for change in changes:
         if change.kind is ChangeKind.LEFT:
             del told[change.instance.key]
@@ -58,14 +55,14 @@ revisions = st.lists(
 
 @given(revisions)
 def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bool]]) -> None:
-    roster = Roster()
+    mirror = InstanceMirror(Place().client(), "s")
     model: dict[bytes, str] = {}
     told: dict[bytes, str] = {}
-    looks: list[tuple[Seen, dict[bytes, str]]] = [(NO_INSTANCES, {})]
+    snapshots: list[tuple[RangeSnapshot[Any], dict[bytes, str]]] = []
     for number, (verb, news, looks_now) in enumerate(steps):
         revision = number + 1
         if verb == "apply":
-            adds_up(told, roster.apply([event(name, says, revision) for name, says in news.items()], revision))
+            adds_up(told, mirror.apply([event(name, says, revision) for name, says in news.items()], revision))
             for name, says in news.items():
                 key = item(name, 0, 0).key
                 model.pop(key, None)
@@ -73,46 +70,46 @@ def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bo
                     model[key] = f"{name}:{says}"
         else:
             items = [item(name, says, revision) for name, says in news.items() if says is not None]
-            adds_up(told, roster.replace(items, revision))
+            adds_up(told, mirror.replace(items, revision))
             model = {item(name, 0, 0).key: f"{name}:{says}" for name, says in news.items() if says is not None}
         assert told == model
         if looks_now:
-            looks.append((roster.seen, dict(model)))
-    quick = [[differences(before, after) for after, _ in looks[at:]] for at, (before, _) in enumerate(looks)]
-    for look, was in looks:
-        assert {key: instance.address for key, instance in look.known.items()} == was
-    slow = [[whole(before, after) for after, _ in looks[at:]] for at, (before, _) in enumerate(looks)]
-    assert quick == slow
+            snapshots.append((mirror.snapshot, dict(model)))
+    for at, (before, was) in enumerate(snapshots):
+        for after, expected in snapshots[at:]:
+            replayed = dict(was)
+            adds_up(replayed, mirror.diff(before, after))
+            assert replayed == expected
+        assert {key: instance.address for key, instance in before.items()} == was
 
 
 def test_events_and_differences_touch_only_what_changed() -> None:
-    roster = Roster()
-    roster.replace([item(f"i{number}", 0, 1) for number in range(1000)], 1)
-    with patch.object(Look, "known", property(lambda self: 1 / 0)):
+    mirror = InstanceMirror(Place().client(), "s")
+    mirror.replace([item(f"i{number}", 0, 1) for number in range(1000)], 1)
+    with patch.object(RangeSnapshot, "_copy", side_effect=AssertionError):
         for revision in range(2, 100):
-            before = roster.seen
-            assert len(roster.apply([event("i7", revision, revision)], revision)) == 1
-            assert [change.instance.address for change in differences(before, roster.seen)] == [f"i7:{revision}"]
+            before = mirror.snapshot
+            assert len(mirror.apply([event("i7", revision, revision)], revision)) == 1
+            assert [change.instance.address for change in mirror.diff(before, mirror.snapshot)] == [f"i7:{revision}"]
 
 
 def test_a_snapshot_keeps_at_most_one_old_value_for_each_key() -> None:
-    roster = Roster()
-    roster.replace([item("a", 0, 1)], 1)
-    look = roster.seen
-    assert isinstance(look, Look)
+    mirror = InstanceMirror(Place().client(), "s")
+    mirror.replace([item("a", 0, 1)], 1)
+    snapshot = mirror.snapshot
     for revision in range(2, 200):
-        roster.apply([event("a", revision, revision), event(f"n{revision}", 0, revision)], revision)
-        roster.apply([event(f"n{revision}", None, revision)], revision)
-    assert list(look._old_values) == [item("a", 0, 1).key], "short-lived keys leave nothing behind"
+        mirror.apply([event("a", revision, revision), event(f"n{revision}", 0, revision)], revision)
+        mirror.apply([event(f"n{revision}", None, revision)], revision)
+    assert list(snapshot._old) == [item("a", 0, 1).key], "short-lived keys leave nothing behind"
 
 
 def test_unused_snapshots_are_freed() -> None:
-    roster = Roster()
+    mirror = InstanceMirror(Place().client(), "s")
     for revision in range(1, 20):
-        roster.apply([event("a", revision, revision)], revision)
-        _ = roster.seen
+        mirror.apply([event("a", revision, revision)], revision)
+        _ = mirror.snapshot
     gc.collect()
-    assert len(roster._snapshots) == 1
+    assert len(mirror._snapshots) == 1
 
 
 @pytest.fixture
@@ -125,27 +122,27 @@ def _threads_take_turns_often() -> Iterator[None]:
 
 @pytest.mark.usefixtures("_threads_take_turns_often")
 def test_other_threads_see_complete_revisions() -> None:
-    roster = Roster()
-    roster.replace([item(name, 0, 1) for name in NAMES], 1)
+    mirror = InstanceMirror(Place().client(), "s")
+    mirror.replace([item(name, 0, 1) for name in NAMES], 1)
     over = threading.Event()
-    mixed: list[Seen] = []
+    mixed: list[RangeSnapshot[Any]] = []
 
-    def look() -> None:
-        before = roster.seen
-        told: dict[bytes, str] = {key: instance.address for key, instance in before.known.items()}
+    def read() -> None:
+        before = mirror.snapshot
+        told: dict[bytes, str] = {key: instance.address for key, instance in before.items()}
         while not over.is_set():
-            seen = roster.seen
-            adds_up(told, differences(before, seen))
+            seen = mirror.snapshot
+            adds_up(told, mirror.diff(before, seen))
             before = seen
-            known = {key: instance.address for key, instance in seen.known.items()}
+            known = {key: instance.address for key, instance in seen.items()}
             if known != told or len({address.partition(":")[2] for address in told.values()}) > 1:
                 mixed.append(seen)
 
-    threads = [threading.Thread(target=look) for _ in range(3)]
+    threads = [threading.Thread(target=read) for _ in range(3)]
     for thread in threads:
         thread.start()
     for revision in range(2, 3000):
-        roster.apply([event(name, revision, revision) for name in NAMES], revision)
+        mirror.apply([event(name, revision, revision) for name in NAMES], revision)
     over.set()
     for thread in threads:
         thread.join()
@@ -159,19 +156,19 @@ def test_equal_instances_are_parsed_once() -> None:
 
 
 def test_a_reader_waits_until_a_revision_is_applied() -> None:
-    roster = Roster()
-    roster.replace([item("a", 0, 1)], 1)
-    look = roster.seen
+    mirror = InstanceMirror(Place().client(), "s")
+    mirror.replace([item("a", 0, 1)], 1)
+    snapshot = mirror.snapshot
     found: list[list[str]] = []
-    other = threading.Thread(target=lambda: found.append([each.address for each in look.known.values()]))
-    plain = Look.remember
+    other = threading.Thread(target=lambda: found.append([each.address for each in snapshot.values()]))
+    plain = RangeSnapshot._remember
 
-    def remember(self: Look, *arguments: Any) -> None:
+    def remember(self: Any, *arguments: Any) -> None:
         other.start()
         other.join(0.1)  # without waiting it would have finished by now
         plain(self, *arguments)
 
-    with patch.object(Look, "remember", remember):
-        roster.apply([event("a", 1, 2)], 2)
+    with patch.object(RangeSnapshot, "_remember", remember):
+        mirror.apply([event("a", 1, 2)], 2)
     other.join()
     assert found == [["a:0"]]

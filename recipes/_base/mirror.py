@@ -1,0 +1,132 @@
+"""Mirrors: in-memory copies of a key range, kept current by a watch."""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
+from math import inf
+from typing import ClassVar, Generic, TypeVar
+
+from coord._core.backend import Backend, Watching, WatchTarget
+from coord._core.error_groups import TRANSIENT
+from coord._core.model import KeyValue, WatchEvent
+from coord.errors import CallTimeout, Compacted, CoordError, HistoryLost
+from coord.ops import Get
+from coord.recipes._base.retry import ATTEMPT_SECONDS
+
+C = TypeVar("C")
+
+logger = logging.getLogger("coord.live")
+
+PAUSE_SECONDS = 0.5
+"""Delay between attempts while the server is unreachable."""
+
+
+class Mirror(ABC, Generic[C]):
+    """Reads a key range at one revision and watches it from the next. Only one task may drive it at a time.
+
+    Subclasses hold the state, and turn keys and events into changes of type `C`.
+
+    Args:
+        backend: Backend for reads and watches.
+        start: First key of the range.
+        end: End of the range, exclusive.
+        label: Description for log messages, such as "the registered instances".
+    """
+
+    _reports_every_revision: ClassVar[bool] = False
+    """Whether `next` also returns, with an empty list, after a write that changes nothing visible."""
+
+    def __init__(self, backend: Backend, start: bytes, end: bytes, label: str) -> None:
+        self._backend = backend
+        self._start = start
+        self._end = end
+        self._label = label
+        self._since = 0  # where the watch starts; 0 if the range must be read first
+        self._newest: KeyValue | None = None  # the most recently modified key of that read
+        self._watch: Watching | None = None
+        self._read_at = -inf
+        self._started = False
+
+    @abstractmethod
+    def replace(self, items: Iterable[KeyValue], revision: int) -> list[C]:
+        """Replace the whole state with the keys at `revision`, and return the changes."""
+
+    @abstractmethod
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[C]:
+        """Apply the events of one revision, and return the changes."""
+
+    def move(self, backend: Backend) -> None:
+        """Switch to another backend of the same client. No call may be in progress."""
+        self._backend = backend
+
+    @property
+    def age(self) -> float:
+        """Seconds since the server last confirmed the state."""
+        watch = self._watch  # read once: any thread may call this
+        silence = None if watch is None else watch.silence
+        return self._backend.now() - self._read_at if silence is None else silence
+
+    async def next(self, deadline: float | None) -> list[C]:
+        """Wait for the next changes. The first call returns the existing entries, if any.
+
+        After a compaction or a restore from a backup, the range is read again and the difference is returned.
+
+        Raises:
+            CallTimeout: If the deadline passed.
+            RequestRefused: If the server denied access to the range.
+            ClosedError: If the client was closed.
+        """
+        while True:
+            try:
+                changes = await self._step(deadline)
+            except TRANSIENT as error:
+                await self._pause(deadline, error)
+            except HistoryLost as error:
+                logger.warning("reading %s again: %s", self._label, error)
+                self.close()
+                await self._pause(deadline, error)
+            else:
+                if changes or self._reports_every_revision or not self._started:
+                    self._started = True
+                    return changes
+
+    async def _step(self, deadline: float | None) -> list[C]:
+        if not self._since:
+            attempt = self._backend.now() + ATTEMPT_SECONDS
+            return await self.read(attempt if deadline is None else min(attempt, deadline))
+        watch = self._watch  # read once: another thread may call `close`
+        if watch is None:
+            # Not opened by `read`: a watch is tied to its backend, and must use that of the background task, which
+            # `move` sets later, or stopping the task would not wake it.
+            target = WatchTarget(self._start, self._end, newest=self._newest)
+            watch = self._watch = self._backend.watch([target], from_revision=self._since)
+        try:
+            batch = await watch.next(deadline=deadline)
+        except Compacted:
+            self.close()
+            return []
+        return self.apply(batch.events, batch.revision)
+
+    async def read(self, deadline: float | None) -> list[C]:
+        """Read the whole range once, without retrying, and return the changes."""
+        self.close()
+        found = await self._backend.range(Get(self._start, self._end), deadline=deadline)
+        self._read_at = self._backend.now()
+        self._since = found.header.revision + 1
+        self._newest = found.newest
+        return self.replace(found.items, found.header.revision)
+
+    async def _pause(self, deadline: float | None, error: CoordError) -> None:
+        until = self._backend.now() + PAUSE_SECONDS
+        if deadline is not None and until >= deadline:
+            raise CallTimeout(f"timed out reading {self._label}") from error
+        await self._backend.sleep(until=until)
+
+    def close(self) -> None:
+        """Cancel the watch. The next call to `next` reads the range again."""
+        self._since = 0
+        watch, self._watch = self._watch, None
+        if watch is not None:
+            watch.close()

@@ -1,0 +1,155 @@
+"""Immutable snapshots of a mirrored key range.
+
+Taking a snapshot copies nothing. It shares the mirror's dictionary, records the old value of every key that changes
+afterwards, and makes a copy only when it is first read. The cost of an event, and of comparing two snapshots, is
+therefore independent of the number of keys.
+"""
+
+from __future__ import annotations
+
+import threading
+from abc import abstractmethod
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Generic, TypeVar
+from weakref import WeakSet
+
+from coord._core.backend import Backend
+from coord._core.keys import to_bytes
+from coord._core.model import EventKind, KeyValue, WatchEvent
+from coord.recipes._base.mirror import Mirror, logger
+
+V = TypeVar("V")
+C = TypeVar("C")
+
+Pairs = Sequence[tuple[V | None, V | None]]
+"""The old and new value of each changed key; None if the key did not exist."""
+
+
+class RangeSnapshot(Mapping[bytes, V]):
+    """An immutable mapping of all keys in a range at one revision, in key order.
+
+    Attributes:
+        revision: The revision of the store.
+    """
+
+    __hash__ = object.__hash__
+    __eq__ = object.__eq__
+
+    def __init__(self, mirror: SnapshotMirror[V, Any]) -> None:
+        self.revision = mirror.revision
+        self._lock = mirror._lock
+        self._current = mirror._values
+        self._old: dict[bytes, V | None] = {}
+        self._copied: dict[bytes, V] | None = None
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} revision={self.revision}>"
+
+    def __getitem__(self, key: str | bytes) -> V:
+        return self._copy()[to_bytes(key)]
+
+    def __contains__(self, key: object) -> bool:
+        return isinstance(key, (str, bytes)) and to_bytes(key) in self._copy()
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(sorted(self._copy()))
+
+    def __len__(self) -> int:
+        return len(self._copy())
+
+    def _remember(self, key: bytes, before: V | None, after: V | None) -> None:
+        if self._old.setdefault(key, before) is None and after is None:
+            del self._old[key]  # otherwise short-lived keys would accumulate
+
+    def _copy(self) -> dict[bytes, V]:
+        if self._copied is None:
+            with self._lock:
+                merged: dict[bytes, V | None] = {**self._current, **self._old}
+                self._copied = {key: value for key, value in merged.items() if value is not None}
+        return self._copied
+
+
+class SnapshotMirror(Mirror[C], Generic[V, C]):
+    """A mirror that parses each key into a value. Any thread may take a snapshot."""
+
+    def __init__(self, backend: Backend, start: bytes, end: bytes, label: str) -> None:
+        super().__init__(backend, start, end, label)
+        self.revision = 0
+        self._lock = threading.Lock()
+        self._values: dict[bytes, V] = {}
+        self._invalid: set[bytes] = set()  # already logged
+        self._snapshot: RangeSnapshot[V] | None = None
+        self._snapshots: WeakSet[RangeSnapshot[V]] = WeakSet()
+
+    @abstractmethod
+    def _parse(self, item: KeyValue) -> V | None:
+        """The value stored in a key, or None if it is invalid."""
+
+    @abstractmethod
+    def _changes(self, changed: Pairs[V], revision: int) -> list[C]:
+        """The changes to report."""
+
+    def _is_visible(self, value: V) -> bool:
+        """False to hide a stored value, such as a member that is leaving."""
+        return True
+
+    def _on_update(self, changed: Pairs[V], stored: Mapping[bytes, V | None]) -> None:
+        """Called with the lock held after an update. `stored` has the new values, including hidden ones."""
+
+    @property
+    def snapshot(self) -> RangeSnapshot[V]:
+        """The latest state."""
+        with self._lock:
+            if self._snapshot is None:
+                self._snapshot = RangeSnapshot(self)
+                self._snapshots.add(self._snapshot)
+            return self._snapshot
+
+    def diff(self, before: RangeSnapshot[V] | None, after: RangeSnapshot[V]) -> list[C]:
+        """The changes between two snapshots of this mirror. Without `before`, every entry is new."""
+        if before is None:
+            return self._changes([(None, value) for value in after._copy().values()], after.revision)
+        old, newer = before._old, after._old
+        with self._lock:
+            # A key that only `after` recorded was created between the two snapshots and deleted later.
+            changed = [(old.get(key), newer.get(key, self._values.get(key))) for key in old.keys() | newer.keys()]
+        return self._changes(changed, after.revision)
+
+    def replace(self, items: Iterable[KeyValue], revision: int) -> list[C]:
+        """Replace the whole state with the keys at `revision`, and return the changes."""
+        stored = {item.key: self._load(item) for item in items}
+        deleted = dict.fromkeys(self._values.keys() - stored.keys())
+        return self._update({**deleted, **stored}, revision)
+
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[C]:
+        """Apply the events of one revision, and return the changes."""
+        stored = {event.item.key: self._load(event.item) if event.kind is EventKind.PUT else None for event in events}
+        return self._update(stored, revision)
+
+    def _load(self, item: KeyValue) -> V | None:
+        value = self._parse(item)
+        if value is None and item.key not in self._invalid:
+            self._invalid.add(item.key)
+            logger.warning("ignoring invalid key %r among %s", item.key, self._label)
+        return value
+
+    def _update(self, stored: Mapping[bytes, V | None], revision: int) -> list[C]:
+        with self._lock:
+            self._snapshot = None  # first, so that an unused snapshot is freed rather than updated
+            snapshots = list(self._snapshots)
+            changed = []
+            for key, value in stored.items():
+                before = self._values.get(key)
+                after = value if value is not None and self._is_visible(value) else None
+                if before == after:
+                    continue
+                if after is None:
+                    del self._values[key]
+                else:
+                    self._values[key] = after
+                for snapshot in snapshots:
+                    snapshot._remember(key, before, after)
+                changed.append((before, after))
+            self.revision = revision
+            self._on_update(changed, stored)
+        return self._changes(changed, revision)

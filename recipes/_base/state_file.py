@@ -1,0 +1,86 @@
+"""The last known state of a view, kept on disk for startups while the server is unreachable."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from coord.recipes._base.failures import PARSE_ERRORS
+
+T = TypeVar("T")
+
+FORMAT: Final = 1
+"""Version of the format of state files."""
+
+
+class StateFile:
+    """A file with the last state that was seen, used when no server answers at the start of a program.
+
+    The file is replaced atomically. Only its owner can read it, because the state may contain secrets.
+
+    Args:
+        path: Path of the file. Its directory must exist.
+        of: Describes the view, as JSON. A file that was written for another view is not used.
+        logger: Receives warnings about the file.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], of: Any, logger: logging.Logger) -> None:
+        self.path = Path(path)
+        self._of = of
+        self._logger = logger
+        self._error_logged = False
+
+    def save(self, state: Any, revision: int) -> bool:
+        """Write the state at a revision; False if that failed.
+
+        The program works without the file, so consecutive errors are logged only once.
+        """
+        document = {"format": FORMAT, "of": self._of, "revision": revision, "state": state}
+        try:
+            self._write(json.dumps(document, indent=1).encode())
+        except OSError as error:
+            if not self._error_logged:
+                self._logger.error("cannot write the last known state to %s: %s", self.path, error)
+            self._error_logged = True
+            return False
+        self._error_logged = False
+        return True
+
+    def _write(self, content: bytes) -> None:
+        descriptor, name = tempfile.mkstemp(prefix=f".{self.path.name}.", dir=self.path.parent)
+        try:
+            with os.fdopen(descriptor, "wb") as file:
+                file.write(content)
+                file.flush()
+                os.fsync(file.fileno())
+            os.replace(name, self.path)
+        except BaseException:
+            os.unlink(name)
+            raise
+        directory = os.open(self.path.parent, os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+
+    def load(self, parse: Callable[[Any], T]) -> tuple[T, int] | None:
+        """The parsed state and its revision; None if there is no usable file."""
+        try:
+            document: Any = json.loads(self.path.read_bytes())
+            if document["format"] != FORMAT:
+                problem = f"its format is {document['format']!r}, not {FORMAT}"
+            elif document["of"] != self._of:
+                problem = f"it belongs to {document['of']!r}, not to {self._of!r}"
+            else:
+                return parse(document["state"]), int(document["revision"])
+        except FileNotFoundError:
+            return None
+        except (OSError, *PARSE_ERRORS) as error:
+            problem = repr(error)
+        self._logger.warning("ignoring the last known state in %s: %s", self.path, problem)
+        return None

@@ -1,0 +1,157 @@
+"""The history of a configuration. Each entry holds the complete state after one change."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from coord._core.backend import Backend
+from coord._core.model import KeyValue
+from coord.errors import RevisionNotFound
+from coord.ops import Get
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.frozen import freeze_fields
+from coord.recipes._base.retry import Retrier
+from coord.recipes.config.keys import KeyRanges, changed_fields
+
+
+@dataclass(frozen=True, slots=True)
+class StoredConfig:
+    """The stored fields of a configuration, without defaults and without validation.
+
+    Attributes:
+        revision: Revision of the store at which they were read.
+        texts: The stored text of each field, by path. A rollout in progress has the path "/rollout".
+    """
+
+    revision: int
+    texts: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryEntry:
+    """One state of a configuration in its history.
+
+    Attributes:
+        revision: Revision of the store at which the configuration got this state.
+        time: Wall clock time of the writer in seconds since 1970. It is informative only and never compared.
+        author: Who made the change; empty for a state that was not written by coord.
+        changed: Paths of the changed fields.
+        texts: The stored text of every field, by path.
+    """
+
+    revision: int
+    time: float
+    author: str
+    changed: tuple[str, ...]
+    texts: Mapping[str, str]
+
+    def __post_init__(self) -> None:
+        freeze_fields(self, "texts")
+
+    def __hash__(self) -> int:
+        return hash(self.revision)
+
+
+@dataclass(frozen=True, slots=True)
+class ChangeMetadata:
+    """Who makes a change, and when. `id` is unique for each change."""
+
+    id: str
+    author: str
+    time: float
+
+
+def new_metadata(author: str | None) -> ChangeMetadata:
+    """The metadata of a change that is made now. The default author is this process."""
+    return ChangeMetadata(secrets.token_hex(8), author or f"pid {os.getpid()} on {os.uname().nodename}", time.time())
+
+
+def encode_entry(
+    metadata: ChangeMetadata, changed: Iterable[str], texts: Mapping[str, str], found_at: int = 0
+) -> bytes:
+    """The stored value of a history entry.
+
+    `found_at` is for a state that others wrote without coord: the revision at which it was read. For all other entries
+    the revision is that of the key itself.
+    """
+    facts: dict[str, Any] = {
+        "id": metadata.id,
+        "time": round(metadata.time, 3),
+        "author": metadata.author,
+        "changed": sorted(changed),
+        "state": dict(texts),
+    }
+    if found_at:
+        facts |= {"id": "", "author": "", "found": found_at}
+    return json.dumps(facts, separators=(",", ":")).encode()
+
+
+def parse_entry(item: KeyValue) -> HistoryEntry | None:
+    """The history entry stored in a key; None if the value is not one, since anyone may write there."""
+    try:
+        facts = json.loads(item.value)
+        texts, changed = facts["state"], facts["changed"]
+        if not all(isinstance(text, str) for text in (*texts.values(), *changed, facts["author"])):
+            return None
+        revision = int(facts.get("found", 0)) or item.mod_revision
+        return HistoryEntry(revision, float(facts["time"]), facts["author"], tuple(changed), dict(texts))
+    except PARSE_ERRORS:
+        return None
+
+
+def is_written_by(item: KeyValue, metadata: ChangeMetadata) -> bool:
+    """True if this history entry was written by the change with this metadata."""
+    try:
+        return bool(json.loads(item.value)["id"] == metadata.id)
+    except PARSE_ERRORS:
+        return False
+
+
+async def read_history(backend: Backend, keys: KeyRanges, deadline: float | None) -> tuple[HistoryEntry, ...]:
+    """Read the history, oldest entry first.
+
+    Raises:
+        CallTimeout, RequestRefused, HistoryLost, ClosedError.
+    """
+    found = await Retrier(backend, deadline).read(Get(keys.entry_key(0), keys.history_end))
+    kept = [parse_entry(item) for item in found.items if keys.entry_number(item.key)]
+    return tuple(entry for entry in kept if entry is not None)
+
+
+def find_entry(history: tuple[HistoryEntry, ...], revision: int) -> HistoryEntry:
+    """The history entry of a revision.
+
+    Raises:
+        RevisionNotFound: If there is none.
+    """
+    for entry in history:
+        if entry.revision == revision:
+            return entry
+    known = tuple(entry.revision for entry in history)
+    raise RevisionNotFound(f"the history has no revision {revision}; it has {known}", revision=revision, known=known)
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigDifference:
+    """A field that differs between two states of a configuration.
+
+    Attributes:
+        field: Its path.
+        before: Its stored text in the first state; None if it was not stored.
+        after: Its stored text in the second state; None if it was not stored.
+    """
+
+    field: str
+    before: str | None
+    after: str | None
+
+
+def text_differences(before: Mapping[str, str], after: Mapping[str, str]) -> tuple[ConfigDifference, ...]:
+    """The fields that differ between two states, by path."""
+    return tuple(ConfigDifference(path, before.get(path), after.get(path)) for path in changed_fields(before, after))

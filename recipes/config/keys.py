@@ -1,0 +1,94 @@
+"""The keys of a configuration: one per field below its prefix, and a separate range for its history."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import quote
+
+from coord._core.keys import prefix_end, to_bytes
+from coord._core.model import KeyValue
+from coord.errors import UsageError
+from coord.recipes._base.keys import ROOT, is_reserved
+
+HISTORY_PREFIX: Final = ROOT + b"config/"
+ROLLOUT_PATH: Final = "/rollout"
+"""The path of a staged roll-out among the stored texts. The path of a field never has an empty part."""
+
+_DIGITS: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class KeyRanges:
+    """The two key ranges of a configuration.
+
+    Attributes:
+        prefix: Prefix of the keys of its fields.
+        history: Prefix of the keys of its history.
+    """
+
+    prefix: bytes
+    history: bytes
+
+    @property
+    def end(self) -> bytes:
+        """End of the range of fields."""
+        return prefix_end(self.prefix)
+
+    @property
+    def history_end(self) -> bytes:
+        """End of the range of history entries, whose keys end in digits."""
+        return self.history + b":"
+
+    def field_key(self, path: str) -> bytes:
+        """The key of a field."""
+        return self.prefix + path.encode("utf-8", "surrogateescape")
+
+    def field_path(self, key: bytes) -> str | None:
+        """The path of the field with this key, or `ROLLOUT_PATH`; None for any other key, which anyone may write."""
+        try:
+            path = key.removeprefix(self.prefix).decode()
+        except UnicodeDecodeError:
+            return None
+        return path if path == ROLLOUT_PATH or all(path.split("/")) else None
+
+    def field_texts(self, items: Iterable[KeyValue]) -> dict[str, str]:
+        """The stored texts by path, including that of a roll-out.
+
+        A key with a lease is not a field. It belongs to a lock, an election or a service, and a rollback would restore
+        it without its lease. Bytes that are not UTF-8 are kept; the model rejects them.
+        """
+        return {
+            path: item.value.decode("utf-8", "surrogateescape")
+            for item in items
+            if not item.lease and (path := self.field_path(item.key)) is not None
+        }
+
+    def entry_key(self, number: int) -> bytes:
+        """The key of a history entry. Keys sort by number."""
+        return self.history + f"{number:0{_DIGITS}d}".encode()
+
+    def entry_number(self, key: bytes) -> int:
+        """The number of a history entry, 0 if the key is not that of an entry."""
+        digits = key.removeprefix(self.history)
+        return int(digits) if len(digits) == _DIGITS and digits.isdigit() else 0
+
+
+def key_ranges_of(prefix: str | bytes) -> KeyRanges:
+    """The key ranges of the configuration with this prefix. A missing slash at its end is added.
+
+    Raises:
+        UsageError: If the prefix is empty, or belongs to the recipes' own keys.
+    """
+    found = to_bytes(prefix).rstrip(b"/") + b"/"
+    if found == b"/":
+        raise UsageError("the prefix of a configuration is empty: all keys of the store would be its fields")
+    if is_reserved(found):
+        raise UsageError(f"the prefix of a configuration is {prefix!r}: names below coord/ are reserved")
+    return KeyRanges(found, HISTORY_PREFIX + quote(found, safe="").encode() + b"/")
+
+
+def changed_fields(before: Mapping[str, str], after: Mapping[str, str]) -> tuple[str, ...]:
+    """The paths at which two states differ."""
+    return tuple(sorted(path for path in before.keys() | after.keys() if before.get(path) != after.get(path)))

@@ -1,0 +1,201 @@
+"""The live state of a configuration: the latest valid value, and pending calls to `on_change`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, Generic, TypeVar
+
+from coord._core.backend import Backend
+from coord._core.model import EventKind, KeyValue, WatchEvent
+from coord.errors import ConfigInvalid
+from coord.recipes._base.mirror import Mirror
+from coord.recipes.config.history import ConfigDifference
+from coord.recipes.config.keys import ROLLOUT_PATH, KeyRanges, changed_fields
+from coord.recipes.config.rollout import Process, Rollout, parse_rollout, visible_texts
+from coord.recipes.config.sources import Layers
+
+logger = logging.getLogger("coord.config")
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigChange(Generic[T]):
+    """A change of a configuration.
+
+    Attributes:
+        old: The previous value; None for the first change.
+        new: The current value.
+        fields: Paths of the stored fields that differ; empty if only `error` changed.
+        revision: Revision of the store at which the change was seen.
+        error: Why the newest stored state is invalid and not shown; None if it is valid.
+        differences: The stored texts that were written. Only set in the result of a write.
+    """
+
+    old: T | None
+    new: T
+    fields: tuple[str, ...]
+    revision: int
+    error: ConfigInvalid | None = None
+    differences: tuple[ConfigDifference, ...] = field(default=(), compare=False)
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class ConfigState(Generic[T]):
+    """All that is known about a configuration. It is replaced as a whole, so that any thread may read it.
+
+    Attributes:
+        value: The newest valid value; undefined while `valid` is False.
+        valid: True once there was a valid state.
+        texts: The texts of `value` by path, as this process sees them: with the values staged for it.
+        origins: The source of each field.
+        revision: Revision of the store at which `value` was seen.
+        items: The newest stored keys, valid or not.
+        stored_revision: Revision of the store at which `items` were seen.
+        error: Why `items` are invalid and not shown; None if they are valid.
+        stale: True if `value` was loaded from the last-good-state file and no server has confirmed it yet.
+        rollout: The roll-out in progress, whether it includes this process or not.
+    """
+
+    value: T
+    valid: bool
+    texts: Mapping[str, str]
+    origins: Mapping[str, str]
+    revision: int
+    items: Mapping[bytes, KeyValue]
+    stored_revision: int
+    error: ConfigInvalid | None = None
+    stale: bool = False
+    rollout: Rollout | None = None
+
+
+class ConfigMirror(Mirror[ConfigChange[T]]):
+    """Mirrors the keys of a configuration. An invalid state never replaces a valid one."""
+
+    _reports_every_revision = True  # a writer waits for its revision even if the change is invisible to it
+
+    def __init__(self, backend: Backend, keys: KeyRanges, layers: Layers, process: Process) -> None:
+        super().__init__(backend, keys.prefix, keys.end, "a configuration")
+        self._layers = layers
+        self._process = process
+        self._keys = keys
+        nothing: Any = None
+        self.snapshot: ConfigState[T] = ConfigState(nothing, False, {}, {}, 0, {}, 0)
+
+    def replace(self, items: Iterable[KeyValue], revision: int) -> list[ConfigChange[T]]:
+        """Set the complete state at `revision`; returns what changed."""
+        return self._update_state({item.key: item for item in items}, revision)
+
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[ConfigChange[T]]:
+        """Apply the events of one revision; returns what changed."""
+        items = dict(self.snapshot.items)
+        for event in events:
+            items.pop(event.item.key, None)
+            if event.kind is EventKind.PUT:
+                items[event.item.key] = event.item
+        return self._update_state(items, revision)
+
+    def _update_state(self, items: Mapping[bytes, KeyValue], revision: int) -> list[ConfigChange[T]]:
+        before = self.snapshot
+        stored = self._keys.field_texts(items.values())
+        texts, rollout = visible_texts(self._process, stored), parse_rollout(stored.get(ROLLOUT_PATH))
+        if rollout is None and ROLLOUT_PATH in stored:
+            rollout_key = self._keys.field_key(ROLLOUT_PATH)
+            if before.stored_revision < items[rollout_key].mod_revision:
+                logger.error("the value of %r is not a valid roll-out and is ignored", rollout_key)
+        try:
+            built = self._layers.build(texts)
+        except ConfigInvalid as error:
+            refusal = ConfigInvalid(str(error), revision=revision)
+            refusal.__cause__ = error.__cause__
+            self.snapshot = replace(before, items=items, stored_revision=revision, error=refusal, rollout=rollout)
+            if before.error is None or str(before.error) != str(error):
+                logger.error("the configuration below %r is invalid and not shown: %s", self._keys.prefix, error)
+        else:
+            self.snapshot = ConfigState(
+                built.value, True, texts, built.origins, revision, items, revision, rollout=rollout
+            )
+        return self.diff(before, self.snapshot)
+
+    def restore(self, texts: Mapping[str, str], revision: int) -> None:
+        """Show the last good state, which was loaded from its file.
+
+        Raises:
+            ConfigInvalid: If it no longer fits the model.
+        """
+        built = self._layers.build(texts)
+        self.snapshot = replace(
+            self.snapshot,
+            value=built.value,
+            valid=True,
+            texts=texts,
+            origins=built.origins,
+            revision=revision,
+            stale=True,
+        )
+
+    def diff(self, before: ConfigState[T] | None, after: ConfigState[T]) -> list[ConfigChange[T]]:
+        """The change between two states, if any. Without a valid earlier state, all fields count as changed."""
+        if not after.valid:
+            return []
+        if before is None or not before.valid:
+            return [ConfigChange(None, after.value, tuple(sorted(after.texts)), after.stored_revision, after.error)]
+        fields = changed_fields(before.texts, after.texts)
+        if not fields and _error_text(before) == _error_text(after):
+            return []
+        return [ConfigChange(before.value, after.value, fields, after.stored_revision, after.error)]
+
+
+def _error_text(state: ConfigState[Any]) -> str | None:
+    return None if state.error is None else str(state.error)
+
+
+# --- Calling on_change
+
+FIRST_RETRY_SECONDS: Final = 0.5
+"""Pause before `on_change` is called again after it failed. The pause doubles after each further failure."""
+
+LAST_RETRY_SECONDS: Final = 60.0
+
+
+class PendingChange(Generic[T]):
+    """The change that `on_change` still has to handle: a new one, or one for which it failed.
+
+    Changes that follow a failure are merged into it. `old` stays the last value that was handled, so a callback that
+    looks at `fields` misses none.
+    """
+
+    def __init__(self, label: str) -> None:
+        self._label = label
+        self._failures = 0
+        self._logged = ""
+        self._retry_at = float("-inf")
+        self.change: ConfigChange[T] | None = None
+
+    def add(self, changes: Iterable[ConfigChange[T]]) -> None:
+        """Add newer changes. They are due at once, even after a failure."""
+        for change in changes:
+            failed, self.change, self._retry_at = self.change, change, float("-inf")
+            if failed is not None:
+                fields = tuple(sorted({*failed.fields, *change.fields}))
+                self.change = replace(change, old=failed.old, fields=fields)
+
+    def delay(self, now: float) -> float | None:
+        """Seconds until the callback is due: 0 for now, None if there is no change."""
+        return None if self.change is None else max(0.0, self._retry_at - now)
+
+    def succeeded(self) -> None:
+        """Note that the callback returned."""
+        if self._failures:
+            logger.warning("%s: on_change succeeded after it had failed %d times", self._label, self._failures)
+        self.change, self._failures, self._logged = None, 0, ""
+
+    def failed(self, error: BaseException, now: float) -> None:
+        """Note that the callback raised `error`. Repetitions of the same error are logged only once."""
+        pause = min(FIRST_RETRY_SECONDS * 2 ** min(self._failures, 10), LAST_RETRY_SECONDS)
+        self._failures += 1
+        self._retry_at = now + pause
+        if self._logged != repr(error):
+            self._logged = repr(error)
+            logger.error("%s: on_change failed; coord calls it again until it succeeds", self._label, exc_info=error)

@@ -1,0 +1,240 @@
+"""Health checks of registered instances.
+
+The check runs periodically in its own thread or task, so a check that hangs cannot delay lease renewals. An instance
+starts as UNHEALTHY, as with Kubernetes readiness probes, and receives no requests until its first check passes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import threading
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from coord._core.backend import Backend
+from coord._core.callables import async_check_callback, is_async
+from coord._core.durations import Duration, seconds
+from coord._core.validation import check_int
+from coord.errors import CallTimeout, CheckFailed, UsageError
+
+logger = logging.getLogger("coord.registry")
+
+CHECK_EVERY_SECONDS: Final = 10.0
+CHECK_TIMEOUT_SECONDS: Final = 5.0
+CHECK_FAILURES: Final = 3
+"""Failures in a row that make an instance unhealthy, as in Kubernetes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """A health check.
+
+    Attributes:
+        call: The function. It fails by raising, by returning False, or by taking too long.
+        every: Seconds from the start of one call to the start of the next.
+        timeout: Seconds after which a call has failed.
+        failures: Number of failures in a row that make the instance unhealthy.
+    """
+
+    call: Callable[[], Any]
+    every: float
+    timeout: float
+    failures: int
+
+
+def make_check(call: Callable[[], Any] | None, every: Duration, timeout: Duration, failures: int) -> Check | None:
+    """Validate the arguments of a health check; None if there is no function.
+
+    Raises:
+        UsageError: If an argument is invalid.
+    """
+    period, limit = seconds(every, "check_every"), seconds(timeout, "check_timeout")
+    if not 0 < limit <= period:
+        raise UsageError(f"check_timeout must be above 0 and at most check_every ({period:g} s), not {timeout!r}")
+    check_int(failures, "check_failures", minimum=1)
+    if call is None:
+        return None
+    if not callable(call):
+        raise UsageError(f"check must be a function without arguments, not {call!r}")
+    async_check_callback(call)
+    return Check(call, period, limit, failures)
+
+
+class CheckRun:
+    """One call of the check function.
+
+    Attributes:
+        finished: The function has returned or raised.
+        counted: The result was recorded. After a timeout, what the function returns later is ignored.
+        task: The task that awaits a coroutine function.
+    """
+
+    def __init__(self) -> None:
+        self.finished = False
+        self.counted = False
+        self.task: asyncio.Task[None] | None = None
+
+
+class HealthCheckerBase:
+    """Calls the check periodically and records the results. Shared by the blocking and asyncio classes.
+
+    The instance begins unhealthy. One check that passes makes it healthy; several failures in a row make it unhealthy.
+    A check that hangs is not called again until it returns. Meanwhile it fails once in each period.
+
+    Args:
+        check: The check.
+        label: Description of the instance, for log messages.
+
+    Attributes:
+        healthy: True if the instance is healthy, according to its checks.
+        error: The error of the last check; None if it passed, or if no check has finished yet.
+        target: Returns the callback for changes of `healthy`, or None once the registration is gone.
+    """
+
+    def __init__(self, check: Check, label: str) -> None:
+        self._check = check
+        self._label = label
+        self.target: Callable[[], Callable[[bool], object] | None] = lambda: bool
+        self.healthy = False
+        self.error: Exception | None = None
+        self._failures = 0  # in a row
+        self._lock = threading.Lock()
+        self._stopped = False
+
+    async def run(self, backend: Backend) -> None:
+        """The background program. It ends when it is stopped, or when `target` returns None.
+
+        Raises:
+            ClosedError: If the client was closed, or the program was stopped.
+        """
+        run: CheckRun | None = None
+        try:
+            while self.target() is not None:
+                started = backend.now()
+                if run is None or run.finished:
+                    run = CheckRun()
+                    self._begin(run)
+                await backend.sleep(until=started + self._check.timeout)
+                self._overdue(run)
+                await backend.sleep(until=started + self._check.every)
+        finally:
+            with self._lock:
+                self._stopped = True
+            if run is not None:
+                self._abandon(run)
+
+    def _begin(self, run: CheckRun) -> None:
+        """Start the check without waiting for it. `_ended` is called with the result."""
+        # A daemon thread and not an executor, whose threads would keep the process alive while a check hangs.
+        threading.Thread(target=self._call, args=(run,), name=f"coord-check {self._label}", daemon=True).start()
+
+    def _call(self, run: CheckRun) -> None:
+        try:
+            answer = self._check.call()
+        except Exception as error:  # noqa: BLE001 - any error of the function is the result of the check
+            self._ended(run, error)
+        except BaseException as error:
+            self._ended(run, CheckFailed(f"the check ended with {error!r}"))
+            raise
+        else:
+            self._returned(run, answer)
+
+    def _returned(self, run: CheckRun, answer: object) -> None:
+        """Take the value that the function returned in its thread."""
+        self._ended(run, failure_of(answer))
+
+    def _abandon(self, run: CheckRun) -> None:
+        """Cancel a call whose result is no longer needed, where that is possible. A thread cannot be cancelled."""
+
+    def _ended(self, run: CheckRun, error: Exception | None) -> None:
+        with self._lock:
+            run.finished = True
+            if not run.counted:
+                self._record(run, error)
+
+    def _overdue(self, run: CheckRun) -> None:
+        """Record a failure if the check has not finished by its timeout."""
+        with self._lock:
+            if run.finished:
+                return
+            self._record(run, CallTimeout(f"the check did not finish within {self._check.timeout:g} s"))
+        self._abandon(run)
+
+    def _record(self, run: CheckRun, error: Exception | None) -> None:
+        run.counted = True
+        if self._stopped:
+            return
+        was_healthy, had_failed = self.healthy, self.error is not None
+        self._failures = 0 if error is None else self._failures + 1
+        self.healthy = error is None or (was_healthy and self._failures < self._check.failures)
+        self.error = error
+        if self.healthy is not was_healthy:
+            if self.healthy:
+                logger.info("%s is healthy: its check passed", self._label)
+            else:
+                logger.error("%s is unhealthy: its check failed", self._label, exc_info=error)
+            if (on_change := self.target()) is not None:
+                on_change(self.healthy)
+        elif error is not None and not had_failed:
+            # Only the first failure in a row: a check may fail for days.
+            logger.warning("the check of %s failed", self._label, exc_info=error)
+
+
+class HealthChecker(HealthCheckerBase):
+    """Runs the checks of a registration in blocking code."""
+
+    def __init__(self, check: Check, label: str) -> None:
+        if is_async(check.call):
+            raise UsageError(f"{check.call!r} is a coroutine function; register with coord.aio instead")
+        super().__init__(check, label)
+
+
+class AsyncHealthChecker(HealthCheckerBase):
+    """Runs the checks of a registration in asyncio: coroutine functions on the event loop, others in threads."""
+
+    def _begin(self, run: CheckRun) -> None:
+        self._loop = asyncio.get_running_loop()
+        if is_async(self._check.call):
+            self._start_task(run, self._check.call)
+        else:
+            super()._begin(run)
+
+    def _returned(self, run: CheckRun, answer: object) -> None:
+        if not inspect.iscoroutine(answer):
+            super()._returned(run, answer)
+            return
+        # For example a lambda that calls a coroutine function.
+        try:
+            self._loop.call_soon_threadsafe(self._start_task, run, lambda: answer)
+        except RuntimeError:
+            answer.close()  # the event loop was closed
+
+    def _start_task(self, run: CheckRun, call: Callable[[], Awaitable[object]]) -> None:
+        run.task = asyncio.create_task(self._await(run, call), name=f"coord-check {self._label}")
+
+    async def _await(self, run: CheckRun, call: Callable[[], Awaitable[object]]) -> None:
+        error: Exception | None = CheckFailed("the check was cancelled")
+        try:
+            error = failure_of(await call())
+        except Exception as raised:  # noqa: BLE001 - any error of the function is the result of the check
+            error = raised
+        finally:
+            self._ended(run, error)
+
+    def _abandon(self, run: CheckRun) -> None:
+        if run.task is not None:
+            run.task.cancel()
+
+
+def failure_of(answer: object) -> CheckFailed | None:
+    """The error of a check that returned `answer`; None if it passed.
+
+    Only False is a failure. None passes, because many functions only raise when something is wrong.
+    """
+    if inspect.iscoroutine(answer):
+        answer.close()
+        return CheckFailed("the check returned a coroutine, which has to be awaited: register with coord.aio")
+    return CheckFailed("the check returned False") if answer is False else None

@@ -1,0 +1,255 @@
+"""Service instances and their stored form.
+
+An instance is one key, ``coord/services/<service>/<id>``, with a JSON value. Its state is set to LEAVING before the key
+is deleted, so that views can tell a deregistration from an expired lease. See layouts.py for other formats.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Final, get_args
+from urllib.parse import quote, unquote
+from weakref import WeakValueDictionary
+
+from coord._core.model import KeyValue
+from coord._core.validation import check_int
+from coord.errors import UsageError
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.frozen import freeze_fields
+from coord.recipes._base.names import check_stable
+from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
+
+UP: Final = "up"
+UNHEALTHY: Final = "unhealthy"
+LEAVING: Final = "leaving"
+
+SERVICES_PREFIX: Final = b"coord/services/"
+
+_ID: Final = re.compile(r"[A-Za-z0-9._~-]{1,128}")
+
+
+@dataclass(frozen=True, slots=True, weakref_slot=True)
+class Instance:
+    """One running instance of a service.
+
+    Attributes:
+        service: Name of the service.
+        id: Unique among the instances of the service.
+        address: Where the instance can be reached. coord does not interpret it.
+        metadata: Further information that the instance registered.
+        weight: Relative share of the calls that it takes; 0 for none.
+        zone: Where it runs; empty if unknown.
+        revision: Create revision of its key; 0 before it is stored.
+        state: UP, or the reason why it takes no calls: UNHEALTHY, LEAVING, or a state of another version of coord.
+        layout: How it is stored.
+    """
+
+    service: str
+    id: str
+    address: str
+    metadata: Mapping[str, str] = field(default_factory=dict)
+    weight: int = 1
+    zone: str = ""
+    revision: int = 0
+    state: str = UP
+    layout: Layout = "coord"
+    _report: Callable[[Instance], None] | None = field(default=None, repr=False, compare=False)
+
+    def __post_init__(self) -> None:
+        freeze_fields(self, "metadata")
+
+    def __hash__(self) -> int:
+        return hash((self.service, self.id))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Without `_report`, which belongs to a view of this process.
+        return (Instance, tuple(getattr(self, each.name) for each in fields(self) if each.compare))
+
+    @property
+    def available(self) -> bool:
+        """True if the instance is up and its weight is not 0."""
+        return self.state == UP and self.weight > 0
+
+    def failed(self) -> None:
+        """Report a failed call to the view that picked this instance, which then does not pick it for a while.
+
+        Raises:
+            UsageError: If the instance does not come from a view's `pick`.
+        """
+        if self._report is None:
+            raise UsageError("no view picked this instance; use view.failed(instance)")
+        self._report(self)
+
+    @property
+    def key(self) -> bytes:
+        """The key that the instance is stored at."""
+        suffix = "" if self.layout == "coord" else FOREIGN_LAYOUTS[self.layout].suffix
+        return service_prefix(self.service, self.layout) + f"{self.id}{suffix}".encode()
+
+    def _encode(self) -> bytes:
+        """The value as it is stored."""
+        if self.layout != "coord":
+            return FOREIGN_LAYOUTS[self.layout].encode(self.address, self.metadata)
+        stored: dict[str, object] = {
+            "address": self.address,
+            "metadata": dict(self.metadata),
+            "weight": self.weight,
+            "zone": self.zone,
+        }
+        if self.state != UP:
+            stored["state"] = self.state
+        return json.dumps(stored, separators=(",", ":"), ensure_ascii=False).encode()
+
+
+def new_instance(
+    service: str,
+    address: str,
+    *,
+    metadata: Mapping[str, str] | None = None,
+    weight: int = 1,
+    zone: str = "",
+    id: str | None = None,  # noqa: A002  # the name of the field
+    state: str = UP,
+    layout: Layout = "coord",
+) -> Instance:
+    """An instance with validated fields. The default id is random, except that Go's layout uses the address.
+
+    Raises:
+        UsageError: If a field is invalid.
+    """
+    _check_text("the name of a service", service)
+    _check_text("an address", address)
+    if not isinstance(zone, str):
+        raise UsageError(f"a zone is text, not {zone!r}")
+    _check_text("a state", state)
+    check_int(weight, "weight", minimum=0)
+    copied = checked_metadata(metadata)
+    foreign = FOREIGN_LAYOUTS.get(layout)
+    if foreign is not None and (weight != 1 or zone):
+        raise UsageError(f'layout="{layout}" cannot store a weight or a zone')
+    if id is None:
+        id = secrets.token_hex(8) if foreign is None else foreign.new_id(address)  # noqa: A001  # the argument
+    elif not (isinstance(id, str) and re.fullmatch(_ID if foreign is None else foreign.id, id)):
+        allowed = "1 to 128 letters, digits, '.', '_', '~' and '-'" if foreign is None else f"the form {foreign.id}"
+        raise UsageError(f"an id has {allowed}, not {id!r}")
+    instance = Instance(service, id, address, copied, weight, zone, 0, state, layout)
+    try:
+        instance.key, instance._encode()  # only to check that both can be encoded
+    except UnicodeEncodeError as error:
+        raise UsageError(f"a field cannot be encoded as UTF-8: {error}") from error
+    return instance
+
+
+def checked_metadata(metadata: Mapping[str, str] | None) -> dict[str, str]:
+    """A validated copy of metadata or tags.
+
+    Raises:
+        UsageError: If it does not map text to text.
+    """
+    if not isinstance(metadata, Mapping | None):
+        raise UsageError(f"metadata must map text to text, not be {metadata!r}")
+    for name, value in (metadata or {}).items():
+        if not isinstance(name, str) or not isinstance(value, str):
+            raise UsageError(f"metadata must map text to text, not {name!r} to {value!r}")
+    return dict(metadata or {})
+
+
+def _check_text(what: str, value: object) -> None:
+    if not isinstance(value, str):
+        raise UsageError(f"{what} is text, not {value!r}")
+    if not value:
+        raise UsageError(f"{what} is empty")
+
+
+def service_prefix(service: str, layout: Layout = "coord") -> bytes:
+    """The common prefix of the keys of a service's instances; that of all services if the name is empty.
+
+    The name is quoted, so "orders" and "orders/eu" are separate services. Other layouts store it unquoted.
+
+    Raises:
+        UsageError: If the name is not text, or the layout does not exist.
+    """
+    if not isinstance(service, str):
+        raise UsageError(f"the name of a service is text, not {service!r}")
+    check_stable(service)
+    if layout not in get_args(Layout):
+        raise UsageError(f"layout is one of {', '.join(get_args(Layout))}, not {layout!r}")
+    try:
+        if layout != "coord":
+            return FOREIGN_LAYOUTS[layout].prefix(service).encode()
+        return SERVICES_PREFIX + (quote(service, safe="").encode() + b"/" if service else b"")
+    except UnicodeEncodeError as error:
+        raise UsageError(f"the name of a service must be valid UTF-8, which {service!r} is not") from error
+
+
+_parsed: Final[WeakValueDictionary[tuple[Any, ...], Instance]] = WeakValueDictionary()
+
+
+def parse_instance(item: KeyValue, service: str = "", layout: Layout = "coord") -> Instance | None:
+    """The instance of a stored key, or None if the key holds none: any client can write there.
+
+    Missing fields have their defaults and unknown fields are ignored, because other versions of coord may have written
+    the value. Equal items give the same object while it is referenced, so a hundred views of ten thousand instances
+    store each instance once. Other layouts need the name of the service, which cannot be read from the key.
+    """
+    identity = (item.key, item.value, item.create_revision, "" if layout == "coord" else service, layout)
+    found = _parsed.get(identity)
+    if found is None:
+        try:
+            found = _parse(item) if layout == "coord" else _parse_foreign(item, service, layout)
+        except PARSE_ERRORS:
+            return None
+        if found is not None:
+            found = _parsed[identity] = replace(found, revision=item.create_revision)
+    return found
+
+
+def _parse(item: KeyValue) -> Instance | None:
+    if not item.key.startswith(SERVICES_PREFIX):
+        return None
+    service, slash, name = item.key.removeprefix(SERVICES_PREFIX).decode("ascii").partition("/")
+    if not slash or not _ID.fullmatch(name):
+        return None
+    stored: Any = json.loads(item.value)
+    found = new_instance(
+        unquote(service, errors="strict"),
+        stored["address"],
+        metadata=stored.get("metadata", {}),
+        weight=stored.get("weight", 1),
+        zone=stored.get("zone", ""),
+        id=name,
+        state=stored.get("state", UP),
+    )
+    # A name that is quoted in another way would give two keys for one instance.
+    return found if found.key == item.key else None
+
+
+def _parse_foreign(item: KeyValue, service: str, layout: Layout) -> Instance | None:
+    foreign = FOREIGN_LAYOUTS[layout]
+    address, metadata = foreign.decode(item.value)
+    name = item.key.removeprefix(service_prefix(service, layout)).decode().removesuffix(foreign.suffix)
+    found = new_instance(service, address, metadata=metadata, id=name, layout=layout)
+    return found if found.key == item.key else None
+
+
+def to_json(instance: Instance) -> dict[str, Any]:
+    """An instance as JSON, for the state file of a view."""
+    return {"key": instance.key.decode(), "value": instance._encode().decode(), "revision": instance.revision}
+
+
+def from_json(stored: Any, service: str, layout: Layout) -> Instance:
+    """The instance that `to_json` encoded.
+
+    Raises:
+        ValueError, KeyError, TypeError, AttributeError: If it is something else.
+    """
+    revision = int(stored["revision"])
+    item = KeyValue(stored["key"].encode(), stored["value"].encode(), revision, revision, 1, 0)
+    found = parse_instance(item, service, layout)
+    if found is None:
+        raise ValueError(f"{item.key!r} holds no instance")
+    return found

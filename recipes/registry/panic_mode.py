@@ -1,0 +1,116 @@
+"""Panic mode: keeps using instances that disappeared all at the same time.
+
+If most instances disappear within seconds without deregistering, the cause is more likely the store or the network than
+the instances themselves.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from types import MappingProxyType
+from typing import Final
+
+from coord._core.validation import check_number
+from coord.errors import UsageError
+from coord.recipes.registry.instance import (
+    Instance,
+)
+
+logger = logging.getLogger("coord.registry")
+
+
+NONE_RETAINED: Final[Mapping[bytes, Instance]] = MappingProxyType({})
+
+
+PANIC_THRESHOLD: Final = 0.5
+PANIC_WINDOW_SECONDS: Final = 15.0
+"""Leases of 10 s that are not renewed any more expire within 5 s of each other."""
+
+PANIC_SECONDS: Final = 60.0
+PANIC_MINIMUM: Final = 3
+"""With two instances, one that crashes would be half of them."""
+
+
+class PanicMode:
+    """Retains instances that vanished together with most of the others.
+
+    An instance vanishes when its key is deleted without a LEAVING state before. An instance that was closed is never
+    retained, so scaling a service down does not start panic mode.
+
+    Args:
+        threshold: Panic mode starts when less than this share of the instances is left; 0 disables it.
+        window: Seconds within which the others must have vanished.
+        duration: Seconds after which panic mode ends.
+        minimum: Minimum number of vanished instances.
+
+    Attributes:
+        until: When panic mode ends.
+    """
+
+    def __init__(
+        self,
+        threshold: float,
+        *,
+        window: float = PANIC_WINDOW_SECONDS,
+        duration: float = PANIC_SECONDS,
+        minimum: int = PANIC_MINIMUM,
+    ) -> None:
+        if check_number(threshold, "panic_threshold", minimum=0) >= 1:
+            raise UsageError(f"panic_threshold must be less than 1, got {threshold}")
+        self._threshold = threshold
+        self._window = window
+        self._duration = duration
+        self._minimum = minimum
+        self._vanished: dict[bytes, tuple[float, Instance]] = {}  # oldest first, with the time of each
+        self._retained: Mapping[bytes, Instance] = NONE_RETAINED
+        self._total = 0  # number of instances when panic mode started
+        self.until = float("inf")
+
+    def retained(self, now: float) -> Mapping[bytes, Instance]:
+        """The retained instances by key. The same object is returned until they change."""
+        if self._retained and now >= self.until:
+            self._stop("they have been gone for too long")
+        return self._retained
+
+    def on_change(self, vanished: Collection[Instance], stored: Collection[bytes], present: int, now: float) -> None:
+        """Take note of a change.
+
+        Args:
+            vanished: Instances that vanished.
+            stored: Keys with a new value: of instances that are present, or that said that they leave.
+            present: Number of instances that are present.
+            now: The time.
+        """
+        self.retained(now)
+        self._vanished = {
+            key: entry
+            for key, entry in self._vanished.items()
+            if key not in stored and (self._retained or now - entry[0] < self._window)
+        }
+        self._vanished |= {instance.key: (now, instance) for instance in vanished}
+        gone = len(self._vanished)
+        if self._retained:
+            if present > self._threshold * self._total:
+                self._stop("enough instances are registered again")
+            elif not gone:
+                self._stop("none of them is missing any more")
+            else:
+                self._retain()
+        elif gone >= self._minimum and present < self._threshold * (present + gone):
+            self._total, self.until = present + gone, now + self._duration
+            self._retain()
+            logger.warning(
+                "%d of %d instances vanished within %g s and none was closed; they stay in use for %g s",
+                gone,
+                self._total,
+                self._window,
+                self._duration,
+            )
+
+    def _retain(self) -> None:
+        self._retained = MappingProxyType({key: instance for key, (_, instance) in self._vanished.items()})
+
+    def _stop(self, reason: str) -> None:
+        logger.warning("instances that vanished are not used any more: %s", reason)
+        self._retained, self._vanished, self.until = NONE_RETAINED, {}, float("inf")

@@ -1,0 +1,227 @@
+"""Mirrors, tested with the instances of a service."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+import pytest
+
+from coord._core.coroutines import run_blocking
+from coord._core.model import EventKind, KeyValue, WatchEvent
+from coord.errors import CallTimeout, ClosedError, HistoryLost, PermissionDenied, Unavailable
+from coord.ops import Delete, Put, Txn
+from coord.recipes._base.members import ChangeKind
+from coord.recipes.registry.discover import InstanceChange, InstanceMirror
+from coord.recipes.registry.instance import Instance, new_instance
+from coord.recipes.registry.panic_mode import PanicMode
+from tests.support.direct_backend import DirectBackend, Place
+
+JOINED, UPDATED, LEFT = ChangeKind.JOINED, ChangeKind.UPDATED, ChangeKind.LEFT
+
+
+def stored(instance: Instance, revision: int, value: bytes | None = None) -> KeyValue:
+    data = instance._encode() if value is None else value
+    return KeyValue(instance.key, data, create_revision=revision, mod_revision=revision)
+
+
+def put(instance: Instance, revision: int, value: bytes | None = None) -> WatchEvent:
+    return WatchEvent(EventKind.PUT, stored(instance, revision, value))
+
+
+def gone(instance: Instance, revision: int) -> WatchEvent:
+    return WatchEvent(EventKind.DELETE, KeyValue(instance.key, mod_revision=revision))
+
+
+def told(changes: list[InstanceChange]) -> list[tuple[ChangeKind, str]]:
+    return [(change.kind, change.instance.id) for change in changes]
+
+
+A = new_instance("s", "a:1", id="a")
+B = new_instance("s", "b:1", id="b")
+
+
+# --- what events make of it
+
+
+def test_a_new_lease_is_no_change() -> None:
+    mirror = InstanceMirror(Place().client(), "s")
+    mirror.replace([stored(A, 2)], 2)
+    assert mirror.apply([put(A, 9)], 9) == []
+    assert mirror.members[0].revision == 9
+
+
+def test_an_instance_overwritten_with_something_else_has_left() -> None:
+    mirror = InstanceMirror(Place().client(), "s")
+    mirror.replace([stored(A, 2)], 2)
+    assert told(mirror.apply([put(A, 3, b"broken")], 3)) == [(LEFT, "a")]
+
+
+def test_an_invalid_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.WARNING, logger="coord.registry")
+    mirror = InstanceMirror(Place().client(), "s")
+    stranger = KeyValue(b"coord/services/s/!", b"?")
+    mirror.replace([stranger, stored(A, 2)], 2)
+    mirror.apply([WatchEvent(EventKind.PUT, stranger)], 3)
+    mirror.replace([stranger], 4)
+    assert [record.getMessage() for record in caplog.records] == [
+        "ignoring invalid key b'coord/services/s/!' among the registered instances"
+    ]
+
+
+# --- following
+
+
+def register(place: Place, *instances: Instance) -> None:
+    for each in instances:
+        place.server.txn(Txn(then=(Put(each.key, each._encode()),)))
+
+
+def leave(place: Place, instance: Instance) -> None:
+    place.server.txn(Txn(then=(Delete(instance.key),)))
+
+
+def following(place: Place) -> tuple[DirectBackend, InstanceMirror]:
+    client = place.client()
+    return client, InstanceMirror(client, "s")
+
+
+def step(follower: InstanceMirror, deadline: float | None = None) -> list[tuple[ChangeKind, str]]:
+    return told(run_blocking(follower.next(deadline)))
+
+
+def test_the_first_changes_are_the_existing_instances() -> None:
+    place = Place()
+    register(place, A, new_instance("s2", "x", id="other"))
+    _, follower = following(place)
+    assert step(follower) == [(JOINED, "a")]
+    register(place, B)
+    leave(place, A)
+    assert step(follower) == [(JOINED, "b")]
+    assert step(follower) == [(LEFT, "a")]
+
+
+def test_an_empty_service_is_reported_once() -> None:
+    place = Place()
+    client, follower = following(place)
+    assert step(follower) == []
+    client.while_waiting.append(lambda: register(place, A))
+    assert step(follower) == [(JOINED, "a")]
+
+
+def test_services_with_a_common_prefix_are_separate() -> None:
+    place = Place()
+    register(place, new_instance("s/x", "x", id="1"), new_instance("sx", "x", id="2"), A)
+    assert step(following(place)[1]) == [(JOINED, "a")]
+    assert len(step(InstanceMirror(place.client(), ""))) == 3
+
+
+def test_changes_between_the_read_and_the_watch_are_seen() -> None:
+    place = Place()
+    _, follower = following(place)
+    plain = place.server.range
+
+    def range_(request: Any) -> Any:
+        found = plain(request)
+        register(place, A)
+        return found
+
+    place.server.range = range_  # type: ignore[method-assign]  # somebody registers at this very moment
+    assert step(follower) == []
+    assert step(follower) == [(JOINED, "a")]
+
+
+def test_after_a_compaction_the_difference_is_reported() -> None:
+    place = Place()
+    register(place, A)
+    _, follower = following(place)
+    step(follower)
+    register(place, B)
+    leave(place, A)
+    place.server.compact()
+    assert step(follower) == [(LEFT, "a"), (JOINED, "b")]
+    register(place, A)
+    assert step(follower) == [(JOINED, "a")]
+
+
+def test_a_restored_cluster_is_read_again(caplog: pytest.LogCaptureFixture) -> None:
+    place = Place()
+    register(place, A)
+    client, follower = following(place)
+    step(follower)
+    leave(place, A)
+    assert step(follower) == [(LEFT, "a")]
+    (watcher,) = client.hub.watchers.values()
+    watcher.inbox.fail(HistoryLost("another cluster answers"))
+    client.hub.watchers.clear()
+    register(place, B)
+    assert not follower.snapshot
+    assert step(follower) == [(JOINED, "b")]
+    assert "reading the registered instances again" in caplog.text
+
+
+def test_an_unreachable_server_is_retried() -> None:
+    place = Place()
+    register(place, A)
+    client, follower = following(place)
+    client.troubles += [Unavailable("down"), CallTimeout("slow"), Unavailable("down")]
+    before = client.now()
+    assert step(follower) == [(JOINED, "a")]
+    assert client.now() > before
+
+
+def test_following_has_a_deadline() -> None:
+    place = Place()
+    client, follower = following(place)
+    client.troubles += [Unavailable("down")] * 9
+    with pytest.raises(CallTimeout) as caught:
+        step(follower, client.now() + 2.0)
+    assert isinstance(caught.value.__cause__, Unavailable)
+    client.troubles.clear()
+    step(follower, client.now() + 2.0)
+    with pytest.raises(CallTimeout):
+        step(follower, client.now() + 2.0)
+
+
+def test_a_refused_read_is_an_error() -> None:
+    client, follower = following(Place())
+    client.troubles.append(PermissionDenied("no", code=7, text="no"))
+    with pytest.raises(PermissionDenied):
+        step(follower)
+
+
+def test_closing_ends_the_watch() -> None:
+    place = Place()
+    client, follower = following(place)
+    step(follower)
+    register(place, A)
+    step(follower)
+    assert len(client.hub.watchers) == 1
+    follower.close()
+    follower.close()
+    assert not client.hub.watchers
+    client.troubles.append(ClosedError("closed"))
+    with pytest.raises(ClosedError):
+        step(follower)
+    assert not client.hub.watchers
+
+
+# --- tags
+
+
+def test_only_instances_with_all_tags_are_shown() -> None:
+    mirror = InstanceMirror(Place().client(), "s", tags={"v": "3", "x": "y"})
+    both, one = ({"v": "3", "x": "y", "more": ""}, {"v": "3"})
+    first, second = (new_instance("s", "a", id=name, metadata=both) for name in "ab")
+    other = new_instance("s", "a", id="b", metadata=one)
+    assert told(mirror.replace([stored(first, 2), stored(other, 3)], 3)) == [(JOINED, "a")]
+    assert told(mirror.apply([put(second, 4)], 4)) == [(JOINED, "b")]
+    assert told(mirror.apply([put(other, 5)], 5)) == [(LEFT, "b")]
+
+
+def test_an_instance_whose_tags_changed_has_not_vanished() -> None:
+    panic_mode = PanicMode(0.5, minimum=1)
+    mirror = InstanceMirror(Place().client(), "s", panic_mode, tags={"v": "3"})
+    mirror.apply([put(new_instance("s", "a", id="a", metadata={"v": "3"}), 2)], 2)
+    assert told(mirror.apply([put(A, 3)], 3)) == [(LEFT, "a")]
+    assert not mirror.retained
