@@ -246,7 +246,9 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
                 if mirror.revision >= revision:
                     return mirror.snapshot
                 if not await news.wait(self._left(deadline)):
-                    raise WaitTimeout(f"timed out waiting for {self._label} to reach revision {revision}")
+                    raise WaitTimeout(
+                        f"timed out waiting for {self._label} to reach revision {revision}", revision=revision
+                    )
             finally:
                 forget()
 

@@ -126,7 +126,9 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
                 if mirror.revision >= revision:
                     return mirror.snapshot
                 if not news.wait(self._left(deadline)):
-                    raise WaitTimeout(f"timed out waiting for {self._label} to reach revision {revision}")
+                    raise WaitTimeout(
+                        f"timed out waiting for {self._label} to reach revision {revision}", revision=revision
+                    )
             finally:
                 forget()
 

@@ -32,6 +32,7 @@ from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.frozen import freeze_fields
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.members import ChangeKind, MemberMirror, member_changes
+from coord.recipes._base.retry import timeout_error
 from coord.recipes._base.snapshot import Pairs
 from coord.recipes._base.view import AsyncLiveView
 from coord.recipes.registry.instance import checked_metadata
@@ -298,13 +299,11 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
         with closing(self._follow()) as mirror:
             await run_async(mirror.next(deadline))
             while len(mirror.members) < count:
+                late = WaitTimeout(f"timed out with {len(mirror.members)} of {count} members", name=self._name)
+                if not waits(timeout):
+                    raise late
                 try:
-                    if waits(timeout):
-                        await run_async(mirror.next(deadline))
-                        continue
+                    await run_async(mirror.next(deadline))
                 except CallTimeout as error:
-                    if error.__cause__ is not None or not backend.healthy:
-                        raise
-                message = f"timed out with {len(mirror.members)} of {count} members in party {self._name!r}"
-                raise WaitTimeout(message, name=self._name)
+                    raise await run_async(timeout_error(backend, error, late, wait=True)) from error
             return mirror.members

@@ -66,7 +66,7 @@ def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
             coord.aio.connect(server.endpoint, namespace=prefix) as other,
             other.party("workers") as party,
         ):
-            events = aiter(other.monitor("workers"))
+            events = other.monitor("workers").changes()
             async with client.party("workers").join({"role": "x"}, ttl=TTL, id="a") as me:
                 event = await anext(events)
                 assert (event.kind, event.member.metadata) == (JOINED, {"role": "x"})

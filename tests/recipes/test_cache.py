@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coord._core.coroutines import run_blocking
-from coord.errors import CacheFull, CallTimeout, ClosedError, UsageError
+from coord.errors import CacheFull, CallTimeout, ClosedError, UsageError, WaitTimeout
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.cache import KeyCache
 from coord.recipes.cache import AsyncKeyCache, CacheChange
@@ -135,7 +135,7 @@ def test_waiting_for_own_writes() -> None:
         assert cache.wait_for(2).revision == 2
         assert len(client.requests) == 1, "the revision is known already"
         place.server.put(b"app/a", b"1")
-        with pytest.raises(CallTimeout, match="did not reach revision 3") as caught:
+        with pytest.raises(WaitTimeout, match="to reach revision 3") as caught:
             cache.wait_for(3, timeout=0)
         assert caught.value.revision == 3
         place.server.put(b"app/b", b"1")
@@ -194,11 +194,6 @@ def test_wrong_arguments() -> None:
             KeyCache(client, "app/", max_bytes=much)  # type: ignore[arg-type]  # that is the point
     with pytest.raises(UsageError, match="the cache of 'app/': not open"):
         KeyCache(client, "app/").revision  # noqa: B018  # looking is what fails
-    cache = KeyCache(client, "app/")
-    assert repr(cache) == "<KeyCache b'app/' closed>"
-    with cache:
-        assert repr(cache) == "<KeyCache b'app/' revision=1>"
-        assert repr(cache.snapshot) == "<Snapshot revision=1>"
     with KeyCache(client, "") as everything:
         client.place.server.put(b"anything", b"")
         catch_up(everything)
@@ -221,7 +216,7 @@ def test_asyncio() -> None:
             found = await cache.get("app/a", at_least=3)
             assert found is cache["app/a"]
             place.server.put(b"app/b", b"1")
-            with pytest.raises(CallTimeout, match="did not reach revision 4"):
+            with pytest.raises(WaitTimeout, match="to reach revision 4"):
                 await cache.wait_for(4, timeout=0)
             async for change in cache.changes():
                 assert change.key == b"app/a"

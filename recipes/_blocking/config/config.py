@@ -462,7 +462,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         try:
             return run_blocking(read_history(self._client._backend, self._keys, client_deadline(self._client, timeout)))
         except CallTimeout as late:
-            raise CallTimeout(f"the history of {self._label} could not be read in time") from late.__cause__
+            raise CallTimeout(f"timed out reading the history of {self._label}") from late.__cause__
 
     def diff(
         self, before: int, after: int | None = None, *, timeout: Timeout = DEFAULT

@@ -13,6 +13,7 @@ from coord._core.model import DEFAULT, Default
 from coord._core.validation import check_int
 from coord.errors import CallTimeout, WaitTimeout
 from coord.recipes._base.client import RecipeClient, call_deadline
+from coord.recipes._base.retry import timeout_error
 from coord.recipes._blocking._base.ephemeral import Ephemeral
 from coord.recipes._blocking._base.view import LiveView
 from coord.recipes.membership.party import PartyChange, PartyMember, PartyMirror, new_member, party_prefix
@@ -146,13 +147,11 @@ class Party(LiveView[PartyMirror, PartyChange]):
         with closing(self._follow()) as mirror:
             run_blocking(mirror.next(deadline))
             while len(mirror.members) < count:
+                late = WaitTimeout(f"timed out with {len(mirror.members)} of {count} members", name=self._name)
+                if not waits(timeout):
+                    raise late
                 try:
-                    if waits(timeout):
-                        run_blocking(mirror.next(deadline))
-                        continue
+                    run_blocking(mirror.next(deadline))
                 except CallTimeout as error:
-                    if error.__cause__ is not None or not backend.healthy:
-                        raise
-                message = f"timed out with {len(mirror.members)} of {count} members in party {self._name!r}"
-                raise WaitTimeout(message, name=self._name)
+                    raise run_blocking(timeout_error(backend, error, late, wait=True)) from error
             return mirror.members

@@ -215,7 +215,7 @@ async def party(stage: Stage) -> None:
 
 @waits(lambda other: other.party("x").join().open())
 async def monitor(stage: Stage) -> None:
-    await _all_of(stage, stage.iter(stage.client.monitor("x")))
+    await _all_of(stage, stage.client.monitor("x").changes())
 
 
 @waits(lambda other: other.topic("x").publish("old"))

@@ -173,7 +173,7 @@ def test_opening_fails_without_server_and_last_good_state(
     if content is not None:
         file.write_bytes(content)
     client.troubles = [Unavailable("no server")] * 20
-    with pytest.raises(CallTimeout, match="could not be read in time"), config(client, cache=file):
+    with pytest.raises(CallTimeout, match="timed out reading"), config(client, cache=file):
         pass
 
 

@@ -27,6 +27,7 @@ from coord.recipes.config.history import ChangeMetadata, parse_entry, read_histo
 from coord.recipes.config.state import ConfigChange
 from coord.recipes.config.update import MAX_OPERATIONS, Update, group_operations
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, key_ranges, stored
+from tests.support.direct_backend import Place
 from tests.support.direct_backend import Place as Server
 
 

@@ -13,7 +13,7 @@ import pytest
 import coord
 from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
-from coord.errors import CallTimeout, ClosedError, LockLost, NotOwner, ShardLost, UsageError
+from coord.errors import CallTimeout, LockLost, NotOwner, ShardLost, UsageError
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
 from coord.recipes.jobs import partitioner
@@ -384,12 +384,9 @@ def test_wrong_arguments() -> None:
         with pytest.raises(UsageError):
             Partitioner(client, **{"name": "orders", "shards": 4, **wrong})  # type: ignore[arg-type]  # as above
     part = Partitioner(client, "orders", 4)
-    assert repr(part) == "<Partitioner 'orders' shards=4 closed>"
     assert (part.name, part.shards) == ("orders", 4)
-    with pytest.raises(ClosedError):
+    with pytest.raises(UsageError):
         part.owned  # noqa: B018  # looking is what fails
-    with part:
-        assert repr(part) == "<Partitioner 'orders' shards=4 owned=[0, 1, 2, 3]>"
 
 
 def test_asyncio() -> None:

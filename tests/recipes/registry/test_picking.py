@@ -83,7 +83,7 @@ def test_no_instances(place: Place, client: Moved) -> None:
         assert caught.value.retryable
         with pytest.raises(NoInstances), view.picked():
             raise AssertionError("entered")
-    with pytest.raises(UsageError, match="not open"):
+    with pytest.raises(ClosedError, match="closed"):
         view.pick()
 
 

@@ -418,7 +418,7 @@ def test_a_bug_in_the_follower_does_not_leave_a_stale_state() -> None:
 def test_opening_a_view_has_a_timeout(client: Moved) -> None:
     client.troubles += [Unavailable("down")] * 400
     before = client.now()
-    with pytest.raises(CallTimeout, match="timed out reading .*'s'") as caught, View(client, "s", timeout=3):
+    with pytest.raises(CallTimeout, match=r"timed out reading .*'s'") as caught, View(client, "s", timeout=3):
         raise AssertionError("entered")
     assert isinstance(caught.value.__cause__, Unavailable)
     assert 2 <= client.now() - before <= 3

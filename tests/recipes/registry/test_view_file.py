@@ -200,7 +200,7 @@ def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFi
     if content is not None:
         file.write_text(content)
     client.troubles = list(DOWN)
-    with pytest.raises(CallTimeout, match="could not be read in time"), View(client, "s", cache=file):
+    with pytest.raises(CallTimeout, match="timed out reading"), View(client, "s", cache=file):
         pass
     warned = [record for record in caplog.records if "ignoring the last known state" in record.getMessage()]
     assert len(warned) == (content is not None)

@@ -30,7 +30,7 @@ async def work() -> None:
     async with aio.progress("import", total=3) as share:
         share.report(1.5)
     assert_type((await aio.progress("import").status()).done, float)
-    async for event in aio.monitor("workers"):
+    async for event in aio.monitor("workers").changes():
         assert_type(event.members, tuple[PartyMember, ...])
     async with aio.queue("mail").take() as job:
         assert_type(job.tries, int)

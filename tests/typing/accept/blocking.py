@@ -72,7 +72,7 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
     with client.party("workers").join({"role": "x"}) as me:
         assert_type(me.update({"role": "y"}).metadata, Mapping[str, str])
     assert_type(client.party("workers").wait(1, timeout=5)[0].id, str)
-    for happened in client.monitor("workers"):
+    for happened in client.monitor("workers").changes():
         assert_type(happened.member.revision, int)
 
     @client.every("1h30m", name="cleanup", grace=60)

@@ -348,7 +348,7 @@ class ConfigScenario(Scenario):
 
     def left(self) -> str:
         """What is stored and seen."""
-        return f"stored {self._past[-1]}, views {[view.snapshot for _, view in self._followers]}, {self.world.net.messages}"
+        return f"stored {self._past[-1]}, views {[v.snapshot for _, v in self._followers]}, {self.world.net.messages}"
 
 
 def _count_up(found: Snapshot) -> State:
