@@ -65,9 +65,15 @@ if TYPE_CHECKING:
     )
     from coord._client._blocking.client import Client
     from coord._client._blocking.watch import Watch
-    from coord._client.address import Tls
-    from coord._client.default_client.blocking import configure, connect, default_client, use_as_default
-    from coord._client.leases.renewal import Session
+    from coord._client.default_client.blocking import (
+        configure,
+        connect,
+        connect_as_default,
+        default_client,
+        use_as_default,
+    )
+    from coord._client.leases.session import Session
+    from coord._client.tls import Tls
     from coord._core.model import (
         DEFAULT,
         ConnectionState,
@@ -272,6 +278,7 @@ if TYPE_CHECKING:
         "config",
         "configure",
         "connect",
+        "connect_as_default",
         "counter",
         "cyclic_barrier",
         "default_client",

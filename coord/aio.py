@@ -42,11 +42,11 @@ if TYPE_CHECKING:
         topic,
         unique,
     )
-    from coord._client.address import Tls
     from coord._client.client import AsyncClient as Client
-    from coord._client.default_client.aio import connect, default_client, use_as_default
+    from coord._client.default_client.aio import connect, connect_as_default, default_client, use_as_default
     from coord._client.default_client.blocking import configure
-    from coord._client.leases.renewal import Session
+    from coord._client.leases.session import Session
+    from coord._client.tls import Tls
     from coord._client.watch import AsyncWatch as Watch
     from coord._core.model import (
         DEFAULT,
@@ -263,6 +263,7 @@ if TYPE_CHECKING:
         "config",
         "configure",
         "connect",
+        "connect_as_default",
         "counter",
         "cyclic_barrier",
         "default_client",

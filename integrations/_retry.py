@@ -10,8 +10,7 @@ import random
 from typing import Any, Final
 
 import coord
-from coord import aio
-from coord.recipes.registry.instance import Instance
+from coord import Instance, aio
 
 DOMAIN: Final = ".coord.internal"
 

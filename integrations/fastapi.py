@@ -15,7 +15,6 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar, cast
 
 from coord import aio
-from coord._client.default_client.aio import application_client
 from coord._core.callables import is_async
 from coord._core.waiting import async_in_thread
 from coord.errors import CoordError, LockTimeout, UsageError
@@ -78,7 +77,7 @@ class Coord:
         Raises:
             UsageError: If the program already uses a default client with another server or namespace.
         """
-        async with application_client(self._url or None, self._namespace) as client:
+        async with aio.connect_as_default(self._url or None, namespace=self._namespace) as client:
             self._client = client
             try:
                 for follow in self._configs:

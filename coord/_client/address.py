@@ -7,11 +7,7 @@ precede a host.
 
 from __future__ import annotations
 
-import os
-import ssl
-from collections.abc import Callable
-from dataclasses import dataclass, field
-from pathlib import Path
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -21,7 +17,15 @@ DEFAULT_PORT: Final = 2379
 
 _UNIX_PATH_MAX: Final = 107  # on Linux
 
-_SECURE: Final = {"": False, "http": False, "https": True, "etcd": False, "etcds": True, "unix": False, "unixs": True}
+SCHEME_USES_TLS: Final = {
+    "": False,
+    "http": False,
+    "https": True,
+    "etcd": False,
+    "etcds": True,
+    "unix": False,
+    "unixs": True,
+}
 
 
 class Endpoint(NamedTuple):
@@ -73,12 +77,12 @@ def parse(url: str) -> Target:
             raise UsageError(f"an endpoint is empty in {_safe(url)!r}")
         scheme, rest = _split_scheme(piece, scheme)
         if scheme.startswith("unix"):
-            endpoints.append(Endpoint(_unix(rest), _SECURE[scheme]))
+            endpoints.append(Endpoint(_unix(rest), SCHEME_USES_TLS[scheme]))
             continue
         user, rest = _split_user(rest)
         if user:
             users.add(user)
-        endpoints.append(Endpoint(_host_port(rest), _SECURE[scheme]))
+        endpoints.append(Endpoint(_host_port(rest), SCHEME_USES_TLS[scheme]))
     if len(users) > 1:
         raise UsageError("the endpoints name different users")
     name, password = users.pop() if users else (None, None)
@@ -93,7 +97,7 @@ def _split_scheme(piece: str, inherited: str) -> tuple[str, str]:
             return "unix", piece[len("unix:") :]
         return ("" if inherited.startswith("unix") else inherited), piece
     scheme = scheme.lower()
-    if scheme not in _SECURE or not scheme:
+    if scheme not in SCHEME_USES_TLS or not scheme:
         raise UsageError(f"unknown scheme {scheme!r}; use http, https, unix, etcd, etcds, memory or embedded")
     return scheme, rest
 
@@ -142,148 +146,3 @@ def _host_port(rest: str) -> str:
 def _safe(url: str) -> str:
     """The URL without user and password, for messages."""
     return url.rpartition("@")[2]
-
-
-PathOrPem = str | os.PathLike[str] | bytes
-
-Password = str | Path | Callable[[], str]
-"""A password, a file that contains it, or a function that returns it. These are asked again before each login."""
-
-
-@dataclass(frozen=True, slots=True)
-class Tls:
-    """TLS settings: ``coord.connect("https://db:2379", tls=coord.Tls(ca="ca.pem"))``.
-
-    Each certificate or key is the path of a PEM file, or its content as bytes. Changed files are read again, so the
-    next connection uses a renewed certificate.
-
-    Attributes:
-        ca: Certificate authorities to trust instead of those of the system.
-        cert: Client certificate, for servers that require one.
-        key: Private key of `cert`.
-        server_name: Expected name in the server's certificate; by default the host of the URL.
-        insecure_skip_verify: Accept any certificate, such as that of a server with ``--auto-tls``. The connection is
-            still encrypted, but anyone who can redirect it can pose as the server.
-    """
-
-    ca: PathOrPem | None = None
-    cert: PathOrPem | None = None
-    key: PathOrPem | None = None
-    server_name: str | None = None
-    insecure_skip_verify: bool = False
-
-    def __post_init__(self) -> None:
-        if (self.cert is None) != (self.key is None):
-            raise UsageError("Tls needs both cert and key, or neither")
-
-    def __repr__(self) -> str:
-        shown = [f"{name}=…" for name in ("ca", "cert", "key") if getattr(self, name) is not None]
-        if self.insecure_skip_verify:
-            shown.append("insecure_skip_verify=True")
-        return f"Tls({', '.join(shown)})"
-
-    @property
-    def stamps(self) -> tuple[int, ...]:
-        """Modification times of the files."""
-        return tuple(_stamp(each) for each in (self.ca, self.cert, self.key))
-
-    def context(self) -> ssl.SSLContext:
-        """A new `ssl.SSLContext` from the present files.
-
-        Raises:
-            UsageError: If a file cannot be read, or is no valid certificate or key.
-        """
-        made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        made.set_alpn_protocols(["h2"])
-        # As in etcdctl, a trusted CA need not be a root, and only alternative names count as host names.
-        made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-        made.hostname_checks_common_name = False
-        if self.insecure_skip_verify:
-            made.check_hostname, made.verify_mode = False, ssl.CERT_NONE
-        elif self.ca is None:
-            made.load_default_certs()
-        else:
-            try:
-                made.load_verify_locations(cadata=_pem(self.ca).decode("ascii", "ignore"))  # comments may be UTF-8
-            except (ssl.SSLError, ValueError) as error:
-                raise UsageError(f"ca is not a certificate in PEM format: {error}") from error
-        if self.cert is not None and self.key is not None:
-            _load_client_certificate(made, _pem(self.cert), _pem(self.key))
-        return made
-
-
-def _load_client_certificate(context: ssl.SSLContext, cert: bytes, key: bytes) -> None:
-    # OpenSSL only reads certificates from files. This one exists in memory until it is closed.
-    with open(os.memfd_create("coord-certificate"), "wb") as file:
-        file.write(key + b"\n" + cert)
-        file.flush()
-        try:
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=_no_passphrase)
-        except ssl.SSLError as error:
-            raise UsageError(f"cert and key cannot be used: {error.reason or error}") from error
-
-
-def _no_passphrase() -> str:
-    """Called by OpenSSL for an encrypted key. Without a callback it would prompt in the terminal."""
-    raise UsageError("the private key is encrypted; coord needs one without a passphrase")
-
-
-def _stamp(source: PathOrPem | None) -> int:
-    if source is None or isinstance(source, bytes):
-        return 0
-    try:
-        return os.stat(source).st_mtime_ns
-    except OSError:
-        return 0  # the file is being replaced
-
-
-def _pem(source: PathOrPem) -> bytes:
-    if isinstance(source, bytes):
-        return source
-    try:
-        return Path(source).read_bytes()
-    except OSError as error:
-        raise UsageError(f"cannot read {os.fspath(source)!r}: {error.strerror}") from error
-
-
-@dataclass(frozen=True, slots=True)
-class Credentials:
-    """The options of etcdctl for the user and for TLS, with its names. `user` is NAME or NAME:PASSWORD."""
-
-    user: str | None = field(default=None, repr=False)
-    password: str | None = field(default=None, repr=False)
-    cacert: str | None = None
-    cert: str | None = None
-    key: str | None = None
-    insecure_skip_tls_verify: bool = False
-
-    @classmethod
-    def from_environment(cls) -> Credentials:
-        """Read etcdctl's variables, such as ETCDCTL_USER. Empty ones count as unset."""
-        names = ("user", "password", "cacert", "cert", "key")
-        texts = {name: os.environ.get(f"ETCDCTL_{name.upper()}") or None for name in names}
-        insecure = os.environ.get("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "").lower() in ("1", "t", "true")
-        return cls(**texts, insecure_skip_tls_verify=insecure)
-
-    @property
-    def login(self) -> tuple[str | None, str | None]:
-        """The name of the user, and the password."""
-        name, _, password = (self.user or "").partition(":")
-        return name or None, self.password if self.password is not None else password or None
-
-    def secure(self, endpoints: str) -> tuple[str, Tls | None]:
-        """Return the endpoints and their TLS settings.
-
-        As in etcdctl, endpoints without a scheme use TLS if there are TLS options. Endpoints with ``http://`` ignore
-        these options, since they are often set in the environment of a shell.
-
-        Raises:
-            UsageError: If only one of `cert` and `key` is set.
-        """
-        if not (self.cacert or self.cert or self.key or self.insecure_skip_tls_verify):
-            return endpoints, None
-        if "://" not in endpoints.partition(",")[0] and not endpoints.startswith("unix:"):
-            endpoints = f"https://{endpoints}"
-        if not any(f"{scheme}://" in endpoints for scheme, secure in _SECURE.items() if secure):
-            return endpoints, None
-        return endpoints, Tls(self.cacert, self.cert, self.key, insecure_skip_verify=self.insecure_skip_tls_verify)

@@ -5,39 +5,31 @@ Keys in permissions are absolute: the namespace of the client is not prepended.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from coord._client.calls import Call
+from coord._client.caller import AsyncCaller
+from coord._client.calls import Call, no_result
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
 from coord._core.ops import span
 from coord._wire import methods, users
 
-if TYPE_CHECKING:
-    from coord._client.client import AsyncClient
-
 
 def _change(method: methods.Method, **fields: Any) -> Call[None]:
     """A call that changes users or roles. It is never retried, because others may have changed them meanwhile."""
-    return Call(method, method.request(**fields), _nothing, write=True)
-
-
-def _nothing(response: Any) -> None:
-    return None
+    return Call(method, method.request(**fields), no_result, write=True)
 
 
 def _grant(role: str, access: Access, start: bytes, end: bytes) -> Call[None]:
     request = users.grant(role, Permission(access, start, end))
-    return Call(methods.ROLE_GRANT_PERMISSION, request, _nothing, write=True)
+    return Call(methods.ROLE_GRANT_PERMISSION, request, no_result, write=True)
 
 
 class AsyncAuth:
     """Manages users, roles and permissions: ``await client.auth.add_user("alice", "secret")``."""
 
-    __slots__ = ("_client",)
-
-    def __init__(self, client: AsyncClient) -> None:
-        self._client = client
+    def __init__(self, caller: AsyncCaller) -> None:
+        self._caller = caller
 
     async def enable(self, *, timeout: Timeout = DEFAULT) -> None:
         """Enable authentication. The user ``root`` with the role ``root`` must exist.
@@ -45,7 +37,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._client.run(_change(methods.AUTH_ENABLE), timeout)
+        await self._caller.run(_change(methods.AUTH_ENABLE), timeout)
 
     async def disable(self, *, timeout: Timeout = DEFAULT) -> None:
         """Disable authentication: every client may do everything.
@@ -53,7 +45,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._client.run(_change(methods.AUTH_DISABLE), timeout)
+        await self._caller.run(_change(methods.AUTH_DISABLE), timeout)
 
     async def status(self, *, timeout: Timeout = DEFAULT) -> AuthStatus:
         """Whether authentication is enabled.
@@ -62,7 +54,7 @@ class AsyncAuth:
             Unsupported: If the server is older than etcd 3.5.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._client.run(
+        return await self._caller.run(
             Call(methods.AUTH_STATUS, methods.AUTH_STATUS.request(), users.auth_status), timeout
         )
 
@@ -73,7 +65,7 @@ class AsyncAuth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         request = users.user_add(name, password)
-        await self._client.run(Call(methods.USER_ADD, request, _nothing, write=True), timeout)
+        await self._caller.run(Call(methods.USER_ADD, request, no_result, write=True), timeout)
 
     async def delete_user(self, name: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a user.
@@ -81,7 +73,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._client.run(_change(methods.USER_DELETE, name=name), timeout)
+        await self._caller.run(_change(methods.USER_DELETE, name=name), timeout)
 
     async def change_password(self, name: str, password: str, *, timeout: Timeout = DEFAULT) -> None:
         """Change the password of a user. Its tokens become invalid.
@@ -89,7 +81,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._client.run(_change(methods.USER_CHANGE_PASSWORD, name=name, password=password), timeout)
+        await self._caller.run(_change(methods.USER_CHANGE_PASSWORD, name=name, password=password), timeout)
 
     async def user_roles(self, name: str, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the roles of a user.
@@ -97,7 +89,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._client.run(Call(methods.USER_GET, methods.USER_GET.request(name=name), users.roles), timeout)
+        return await self._caller.run(Call(methods.USER_GET, methods.USER_GET.request(name=name), users.roles), timeout)
 
     async def users(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all users.
@@ -105,7 +97,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._client.run(Call(methods.USER_LIST, methods.USER_LIST.request(), users.users), timeout)
+        return await self._caller.run(Call(methods.USER_LIST, methods.USER_LIST.request(), users.users), timeout)
 
     async def grant_role(self, user: str, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Grant a role to a user.
@@ -113,7 +105,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._client.run(_change(methods.USER_GRANT_ROLE, user=user, role=role), timeout)
+        await self._caller.run(_change(methods.USER_GRANT_ROLE, user=user, role=role), timeout)
 
     async def revoke_role(self, user: str, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Revoke a role from a user.
@@ -121,7 +113,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._client.run(_change(methods.USER_REVOKE_ROLE, name=user, role=role), timeout)
+        await self._caller.run(_change(methods.USER_REVOKE_ROLE, name=user, role=role), timeout)
 
     async def add_role(self, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Add a role.
@@ -129,7 +121,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._client.run(_change(methods.ROLE_ADD, name=role), timeout)
+        await self._caller.run(_change(methods.ROLE_ADD, name=role), timeout)
 
     async def delete_role(self, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a role. It is revoked from all users.
@@ -137,7 +129,7 @@ class AsyncAuth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._client.run(_change(methods.ROLE_DELETE, role=role), timeout)
+        await self._caller.run(_change(methods.ROLE_DELETE, role=role), timeout)
 
     async def permissions(self, role: str, *, timeout: Timeout = DEFAULT) -> tuple[Permission, ...]:
         """Return the permissions of a role.
@@ -145,7 +137,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._client.run(
+        return await self._caller.run(
             Call(methods.ROLE_GET, methods.ROLE_GET.request(role=role), users.permissions), timeout
         )
 
@@ -155,7 +147,7 @@ class AsyncAuth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._client.run(Call(methods.ROLE_LIST, methods.ROLE_LIST.request(), users.roles), timeout)
+        return await self._caller.run(Call(methods.ROLE_LIST, methods.ROLE_LIST.request(), users.roles), timeout)
 
     async def grant(
         self,
@@ -175,7 +167,7 @@ class AsyncAuth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
-        await self._client.run(_grant(role, access, start, end), timeout)
+        await self._caller.run(_grant(role, access, start, end), timeout)
 
     async def revoke(
         self,
@@ -194,4 +186,4 @@ class AsyncAuth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         request = users.revoke(role, *span(key, prefix=prefix, from_key=from_key, range_end=range_end))
-        await self._client.run(Call(methods.ROLE_REVOKE_PERMISSION, request, _nothing, write=True), timeout)
+        await self._caller.run(Call(methods.ROLE_REVOKE_PERMISSION, request, no_result, write=True), timeout)

@@ -17,15 +17,17 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from coord._client.backend import BackendBase, BlockingBackend
-from coord._client.connection.history import HealthMonitor
+from coord._client.backend import BackendBase
+from coord._client.connection.health import HealthMonitor
+from coord._client.network_backend import BlockingBackend
 from coord._core import fork
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
+from coord._core.durations import Duration, timeout_seconds
 from coord._core.model import Health
 from coord._core.shutdown import ExitStage, at_exit, is_exiting
 from coord._core.waiting import OneShotEvent, join
-from coord.errors import CallTimeout, ClosedError, ForkedError
+from coord.errors import ClosedError, ForkedError, WaitTimeout
 
 logger = logging.getLogger("coord.background")
 
@@ -51,13 +53,13 @@ class BackgroundTask:
 
     outlasts_close = False
 
-    def __init__(self, backend: BlockingBackend, program: TaskFunction, name: str) -> None:
+    def __init__(self, backend: BlockingBackend, function: TaskFunction, name: str) -> None:
         self.name = name
         self._stop = OneShotEvent()
         self._error: BaseException | None = None
         self._generation = fork.generation
         scoped = backend.scoped(self._stop)
-        self._thread = threading.Thread(target=self._run, args=(program, scoped), name=f"coord-{name}", daemon=True)
+        self._thread = threading.Thread(target=self._run, args=(function, scoped), name=f"coord-{name}", daemon=True)
         self._thread.start()
 
     def __repr__(self) -> str:
@@ -77,34 +79,34 @@ class BackgroundTask:
         """Stop the program without waiting."""
         self._stop.fire()
 
-    def stop(self, *, timeout: float | None = STOP_SECONDS) -> bool:
+    def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
         """Stop the program: what it waits for raises `ClosedError`. True if it ended within `timeout` seconds."""
         self.end()
         if self._thread is not threading.current_thread():
-            join(self._thread, timeout)
+            join(self._thread, timeout_seconds(timeout, None))
         return not self._thread.is_alive()
 
     def abandon(self) -> None:
         """Like `end`. May be called in a garbage collection."""
         self.end()
 
-    def wait(self, *, timeout: float | None = None) -> None:
+    def wait(self, *, timeout: Duration | None = None) -> None:
         """Wait until the program has ended.
 
         Raises:
-            CallTimeout: If it is still running after `timeout` seconds.
+            WaitTimeout: If it is still running after `timeout` seconds.
             ForkedError: If it runs in the parent process.
             BaseException: The error that ended it.
         """
         _check_process(self._generation)
-        if not join(self._thread, timeout):
-            raise CallTimeout(f"the background program {self.name!r} has not ended")
+        if not join(self._thread, timeout_seconds(timeout, None)):
+            raise WaitTimeout(f"the background task {self.name!r} is still running", name=self.name)
         if self._error is not None:
             raise self._error
 
-    def _run(self, program: TaskFunction, backend: Backend) -> None:
+    def _run(self, function: TaskFunction, backend: Backend) -> None:
         try:
-            run_blocking(program(backend))
+            run_blocking(function(backend))
         except ClosedError as error:
             if not self._stop.fired and not _is_closed(backend):
                 self._failed(error)
@@ -128,15 +130,15 @@ class BackgroundTasks:
         self._closed = False
         _groups.add(self)
 
-    def start(self, program: TaskFunction, *, name: str) -> BackgroundTask:
-        """Run `program` in a thread until it ends, is stopped, or the client is closed.
+    def start(self, function: TaskFunction, *, name: str) -> BackgroundTask:
+        """Run `function` in a thread until it ends, is stopped, or the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
         """
         if self._closed:
             raise ClosedError("the client was closed")
-        handle = BackgroundTask(self._backend, program, name)
+        handle = BackgroundTask(self._backend, function, name)
         self._add(handle)
         return handle
 
@@ -200,13 +202,13 @@ class AsyncBackgroundTask:
 
     outlasts_close = False
 
-    def __init__(self, backend: Backend, program: TaskFunction, name: str) -> None:
+    def __init__(self, backend: Backend, function: TaskFunction, name: str) -> None:
         self.name = name
         self._backend = backend
         self._error: BaseException | None = None
         self._generation = fork.generation
         self._stopping = False
-        self._task = asyncio.create_task(self._run(program, backend), name=f"coord-{name}")
+        self._task = asyncio.create_task(self._run(function, backend), name=f"coord-{name}")
 
     def __repr__(self) -> str:
         return f"<Background {self.name!r} {_state(self.running, self._error)}>"
@@ -221,13 +223,13 @@ class AsyncBackgroundTask:
         """The error that ended the program; None while it runs, and if it returned or was stopped."""
         return self._error
 
-    async def stop(self, *, timeout: float | None = STOP_SECONDS) -> bool:
+    async def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
         """Cancel the program. True if it has ended within `timeout` seconds."""
         if self._generation != fork.generation:
             return True  # it runs in the event loop of the parent process
         self.end()
         if self._task is not asyncio.current_task():
-            await asyncio.wait([self._task], timeout=timeout)
+            await asyncio.wait([self._task], timeout=timeout_seconds(timeout, None))
         return self._task.done()
 
     def abandon(self) -> None:
@@ -236,18 +238,18 @@ class AsyncBackgroundTask:
             with contextlib.suppress(RuntimeError):  # the loop was closed
                 self._task.get_loop().call_soon_threadsafe(self.end)
 
-    async def wait(self, *, timeout: float | None = None) -> None:
+    async def wait(self, *, timeout: Duration | None = None) -> None:
         """Wait until the program has ended.
 
         Raises:
-            CallTimeout: If it is still running after `timeout` seconds.
+            WaitTimeout: If it is still running after `timeout` seconds.
             ForkedError: If it runs in the parent process.
             BaseException: The error that ended it.
         """
         _check_process(self._generation)
-        await asyncio.wait([self._task], timeout=timeout)
+        await asyncio.wait([self._task], timeout=timeout_seconds(timeout, None))
         if not self._task.done():
-            raise CallTimeout(f"the background program {self.name!r} has not ended")
+            raise WaitTimeout(f"the background task {self.name!r} is still running", name=self.name)
         if self._error is not None:
             raise self._error
 
@@ -256,9 +258,9 @@ class AsyncBackgroundTask:
         self._stopping = True
         self._task.cancel()
 
-    async def _run(self, program: TaskFunction, backend: Backend) -> None:
+    async def _run(self, function: TaskFunction, backend: Backend) -> None:
         try:
-            await program(backend)
+            await function(backend)
         except asyncio.CancelledError:
             if not self._stopping:
                 logger.warning("the background program %r was cancelled, but not by its client", self.name)
@@ -282,8 +284,8 @@ class AsyncBackgroundTasks:
         self._handles: list[AsyncBackgroundTask] = []
         self._closed = False
 
-    def start(self, program: TaskFunction, *, name: str) -> AsyncBackgroundTask:
-        """Run `program` in a task until it ends, is stopped, or the client is closed.
+    def start(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
+        """Run `function` in a task until it ends, is stopped, or the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
@@ -291,7 +293,7 @@ class AsyncBackgroundTasks:
         if self._closed:
             raise ClosedError("the client was closed")
         self._handles = [each for each in self._handles if each.running]
-        handle = AsyncBackgroundTask(self._backend, program, name)
+        handle = AsyncBackgroundTask(self._backend, function, name)
         self._handles.append(handle)
         return handle
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Any, Generic, NamedTuple, TypeVar, overload
 
 from coord._core.model import (
@@ -24,13 +25,17 @@ from coord._core.model import (
     TxnResult,
 )
 from coord._core.ops import Join
+from coord._core.validation import check_int
 from coord._wire import convert, methods
+from coord._wire import rpc_pb2 as pb
 from coord._wire.methods import Method
 from coord._wire.statuses import LEASE_NOT_FOUND
-from coord.errors import CallTimeout, Compacted, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable, UsageError
+from coord.errors import CallTimeout, Compacted, CoordError, LeaseNotFound, OutcomeUnknown, Unavailable
 from coord.ops import Delete, Get, Op, Put, Txn
 
 T = TypeVar("T")
+
+_DELETED: Callable[[Any], int] = attrgetter("deleted")
 
 
 class Call(NamedTuple, Generic[T]):
@@ -73,24 +78,23 @@ def fetch(op: Get, namespace: bytes = b"") -> Call[RangeResult]:
     return Call(
         methods.KV_RANGE,
         convert.range_request(op, namespace),
-        partial(convert.range_result, namespace=namespace) if namespace else convert.range_result,
+        partial(convert.range_result, namespace=namespace),
         linearizable=not op.serializable,
     )
 
 
 def fetch_one(op: Get, namespace: bytes = b"") -> Call[KeyValue | None]:
     """Read one key."""
-    strip = namespace
 
     def read(response: Any) -> KeyValue | None:
-        return convert.key_value(response.kvs[0], strip) if response.kvs else None
+        return convert.key_value(response.kvs[0], namespace) if response.kvs else None
 
     return Call(methods.KV_RANGE, convert.range_request(op, namespace), read, linearizable=not op.serializable)
 
 
 def put(op: Put, namespace: bytes = b"") -> Call[PutResult]:
     """Write one key."""
-    read = partial(convert.put_result, namespace=namespace) if namespace else convert.put_result
+    read = partial(convert.put_result, namespace=namespace)
     return Call(methods.KV_PUT, convert.put_request(op, namespace), read, write=True, linearizable=True)
 
 
@@ -99,7 +103,7 @@ def delete(op: Delete, namespace: bytes = b"") -> Call[DeleteResult]:
     return Call(
         methods.KV_DELETE_RANGE,
         convert.delete_request(op, namespace),
-        partial(convert.delete_result, namespace=namespace) if namespace else convert.delete_result,
+        partial(convert.delete_result, namespace=namespace),
         write=True,
         linearizable=True,
     )
@@ -108,8 +112,8 @@ def delete(op: Delete, namespace: bytes = b"") -> Call[DeleteResult]:
 def delete_each(keys: Sequence[bytes], namespace: bytes = b"") -> Call[int]:
     """Delete these keys in one transaction; the result is how many of them existed."""
     if len(keys) == 1:
-        request: Any = convert.delete_request(Delete(keys[0]), namespace)
-        return Call(methods.KV_DELETE_RANGE, request, _deleted, write=True, linearizable=True)
+        request: Any = pb.DeleteRangeRequest(key=namespace + keys[0])
+        return Call(methods.KV_DELETE_RANGE, request, _DELETED, write=True, linearizable=True)
     request = convert.txn_request(Txn(then=tuple(map(Delete, keys))), namespace)
     return Call(methods.KV_TXN, request, _deleted_together, write=True, linearizable=True)
 
@@ -130,7 +134,7 @@ def txn(op: Txn | Join, namespace: bytes = b"") -> Call[Any]:
     return Call(
         methods.KV_TXN,
         convert.txn_request(op, namespace),
-        partial(convert.txn_result, namespace=namespace) if namespace else convert.txn_result,
+        partial(convert.txn_result, namespace=namespace),
         write=writes,
         linearizable=writes or any(_linearizable(o) for o in op.then + op.otherwise),
     )
@@ -150,95 +154,87 @@ def compact(revision: int, *, physical: bool) -> Call[None]:
     Raises:
         UsageError: If the revision is not positive.
     """
-    if revision <= 0:
-        raise UsageError("the revision to compact at must be positive")
-    return Call(methods.KV_COMPACT, convert.compact_request(revision, physical), _nothing, done_error=Compacted)
+    check_int(revision, "revision", minimum=1)
+    return Call(
+        methods.KV_COMPACT, pb.CompactionRequest(revision=revision, physical=physical), no_result, done_error=Compacted
+    )
 
 
 def grant(ttl: int, lease: int) -> Call[LeaseGrant]:
-    """Grant a lease; id 0 lets the server choose one. Then it may be repeated: an unused lease expires.
-
-    Raises:
-        UsageError: If the time to live is not positive.
-    """
-    if ttl <= 0:
-        raise UsageError("ttl must be positive")
-    return Call(methods.LEASE_GRANT, convert.grant_request(ttl, lease), convert.lease_grant, write=lease != 0)
+    """Grant a lease; id 0 lets the server choose one. Then it may be repeated: an unused lease expires."""
+    return Call(methods.LEASE_GRANT, pb.LeaseGrantRequest(TTL=ttl, ID=lease), convert.lease_grant, write=lease != 0)
 
 
 def revoke(lease: int) -> Call[None]:
     """Revoke a lease. It may be repeated."""
-    return Call(methods.LEASE_REVOKE, convert.revoke_request(lease), _nothing, done_error=LeaseNotFound)
+    return Call(methods.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease), no_result, done_error=LeaseNotFound)
 
 
 def keep_alive(lease: int) -> Call[LeaseGrant]:
     """Renew a lease once."""
-    return Call(methods.LEASE_KEEP_ALIVE, convert.keep_alive_request(lease), partial(_renewed, lease))
+    return Call(methods.LEASE_KEEP_ALIVE, pb.LeaseKeepAliveRequest(ID=lease), partial(_renewed, lease))
 
 
 def time_to_live(lease: int, *, keys: bool, namespace: bytes = b"") -> Call[LeaseInfo]:
     """How long a lease has left."""
     read = partial(convert.lease_info, namespace=namespace)
-    return Call(methods.LEASE_TIME_TO_LIVE, convert.time_to_live_request(lease, keys), read)
+    return Call(methods.LEASE_TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(ID=lease, keys=keys), read)
 
 
 def leases() -> Call[tuple[int, ...]]:
     """All lease ids."""
-    return Call(methods.LEASE_LEASES, convert.leases_request(), convert.lease_ids)
+    return Call(methods.LEASE_LEASES, pb.LeaseLeasesRequest(), convert.lease_ids)
 
 
 def status(endpoint: str) -> Call[ServerStatus]:
     """The status of one endpoint."""
-    return Call(methods.STATUS, convert.status_request(), partial(convert.server_status, endpoint=endpoint))
+    return Call(methods.STATUS, pb.StatusRequest(), partial(convert.server_status, endpoint=endpoint))
 
 
 def members(*, linearizable: bool) -> Call[tuple[ClusterMember, ...]]:
     """The members of the cluster."""
-    return Call(methods.MEMBER_LIST, convert.members_request(linearizable), convert.members)
+    return Call(methods.MEMBER_LIST, pb.MemberListRequest(linearizable=linearizable), convert.members)
 
 
 def add_member(peer_urls: Sequence[str], *, learner: bool) -> Call[ClusterMember]:
     """Add a member."""
-    return Call(methods.MEMBER_ADD, convert.member_add_request(peer_urls, learner), _added, write=True)
+    return Call(methods.MEMBER_ADD, pb.MemberAddRequest(peerURLs=peer_urls, isLearner=learner), _added, write=True)
 
 
 def remove_member(member_id: int) -> Call[tuple[ClusterMember, ...]]:
     """Remove a member."""
-    return Call(methods.MEMBER_REMOVE, convert.member_remove_request(member_id), convert.members, write=True)
+    return Call(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member_id), convert.members, write=True)
 
 
 def promote_member(member_id: int) -> Call[tuple[ClusterMember, ...]]:
     """Make a learner a voting member."""
-    return Call(methods.MEMBER_PROMOTE, convert.member_promote_request(member_id), convert.members, write=True)
+    return Call(methods.MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=member_id), convert.members, write=True)
 
 
 def alarms() -> Call[tuple[Alarm, ...]]:
     """The active alarms."""
-    return Call(methods.ALARM, convert.alarms_request(), convert.alarms)
+    return Call(methods.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET), convert.alarms)
 
 
 def disarm(alarm: Alarm) -> Call[tuple[Alarm, ...]]:
     """Disarm an alarm. It may be repeated."""
-    return Call(methods.ALARM, convert.disarm_request(alarm), convert.alarms)
+    request = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=alarm.member_id, alarm=alarm.kind)
+    return Call(methods.ALARM, request, convert.alarms)
 
 
 def defragment() -> Call[None]:
     """Defragment the database of one member. It is not repeated, since it blocks that member for a while."""
-    return Call(methods.DEFRAGMENT, convert.defragment_request(), _nothing, write=True)
+    return Call(methods.DEFRAGMENT, pb.DefragmentRequest(), no_result, write=True)
 
 
 def hash_kv(revision: int) -> Call[KeyspaceHash]:
     """The hash of one member's key space at a revision; 0 for the current one."""
-    return Call(methods.HASH_KV, convert.hash_kv_request(revision), convert.keyspace_hash)
+    return Call(methods.HASH_KV, pb.HashKVRequest(revision=revision), convert.keyspace_hash)
 
 
 def move_leader(member_id: int) -> Call[None]:
     """Transfer the leadership to a member. Only the leader accepts this call."""
-    return Call(methods.MOVE_LEADER, convert.move_leader_request(member_id), _nothing, write=True)
-
-
-def _deleted(response: Any) -> int:
-    return int(response.deleted)
+    return Call(methods.MOVE_LEADER, pb.MoveLeaderRequest(targetID=member_id), no_result, write=True)
 
 
 def _deleted_together(response: Any) -> int:
@@ -249,8 +245,8 @@ def _added(response: Any) -> ClusterMember:
     return convert.member(response.member)
 
 
-def _nothing(response: Any) -> None:
-    return None
+def no_result(response: Any) -> None:
+    """Ignore the response."""
 
 
 def _renewed(lease: int, response: Any) -> LeaseGrant:

@@ -10,30 +10,29 @@ from __future__ import annotations
 import threading
 import warnings
 from collections.abc import AsyncIterator, Callable, Sequence
-from datetime import timedelta
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from coord import ops
-from coord._client import address, calls, server_address
-from coord._client.address import Credentials, Endpoint, Password, Tls
+from coord._client import calls, server_address
 from coord._client.auth import AsyncAuth
-from coord._client.backend import AsyncBackend
 from coord._client.background import AsyncBackgroundTask, AsyncBackgroundTasks, TaskFunction, health_listener
-from coord._client.calls import Call
-from coord._client.connection import retry
+from coord._client.caller import AsyncCaller
 from coord._client.connection.connection import AsyncConnection
-from coord._client.connection.endpoints import Core, Settings
 from coord._client.connection.history import History
 from coord._client.connection.probe import start_probe
-from coord._client.leases.api import AsyncLeases, whole_seconds
-from coord._client.leases.renewal import Session
+from coord._client.connection.state import Core
+from coord._client.leases.api import AsyncLeases
+from coord._client.leases.session import Session
 from coord._client.maintenance import AsyncMaintenance
-from coord._client.watch import AsyncWatch, OnCompacted, watch_spec
+from coord._client.network_backend import AsyncBackend
+from coord._client.settings import Password, connection_settings
+from coord._client.tls import Tls
+from coord._client.watch import AsyncWatch, OnCompacted
+from coord._client.watch_stream.machine import WatchSpec
 from coord._core.builder import TxnBuilder
-from coord._core.clock import now
 from coord._core.coroutines import run_async
-from coord._core.durations import CALL_SECONDS, Timeout, timeout_seconds
+from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.keys import to_bytes
 from coord._core.model import (
     DEFAULT,
@@ -47,22 +46,16 @@ from coord._core.model import (
     TxnResult,
 )
 from coord._core.ops import span
+from coord._core.validation import check_int
 from coord._core.waiting import async_in_thread
-from coord._wire import methods
-from coord._wire.methods import Method
-from coord.errors import CoordError, Unavailable, UsageError
 from coord.ops import Get, Order, Target
 from coord.recipes._methods import AsyncRecipes
-
-T = TypeVar("T")
 
 SESSION_TTL: Final = 10.0
 """Default time to live of a session in seconds. The leases of a client that crashed expire after that."""
 
 PAGE_SIZE: Final = 1000
 """Default number of keys that `scan` reads at once. Usually that is well below a megabyte and 10 ms for the server."""
-
-MIN_TIMEOUT: Final = 0.001  # 0 would mean one attempt that may take a second
 
 
 class ClientBase:
@@ -126,41 +119,6 @@ class ClientBase:
             self._probe = start_probe(self._core.settings, self._history, revive)
         return health
 
-    def _limits(self, timeout: Timeout) -> tuple[float | None, bool]:
-        return retry.limits(timeout, self._timeout, now())
-
-    def _shared_timeout(self, timeout: Timeout) -> Callable[[], float | None]:
-        """Returns a function for the timeout of each of several calls, which together may take `timeout`.
-
-        If it is None or 0, that applies to each call.
-        """
-        seconds = timeout_seconds(timeout, self._timeout)
-        if not seconds:
-            return lambda: seconds
-        end = now() + seconds
-        return lambda: max(end - now(), MIN_TIMEOUT)
-
-    def endpoint(self, url: str | None) -> Endpoint:
-        """The endpoint with this URL or address; by default the one that calls go to.
-
-        For the address of a known endpoint, that endpoint is returned with its TLS settings.
-
-        Raises:
-            UsageError: If the URL is malformed.
-        """
-        if url is None:
-            return self._core.choose()
-        parsed = address.parse(url).endpoints[0]
-        return next((known for known in self._core.endpoints if known.address == parsed.address), parsed)
-
-    def _leader_among(self, status: ServerStatus, members: Sequence[ClusterMember]) -> Endpoint:
-        if status.leader and status.leader == status.header.member_id:
-            return self.endpoint(status.endpoint)
-        for member in members:
-            if member.id == status.leader and member.client_urls:
-                return address.parse(member.client_urls[0]).endpoints[0]
-        raise Unavailable("the cluster has no leader, or no member publishes its address", endpoint=status.endpoint)
-
 
 class AsyncClient(ClientBase, AsyncRecipes):
     """A client of an etcd cluster or of coord's own server, with etcd's calls, watches, sessions and all recipes.
@@ -211,6 +169,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             revive = self._place.async_revive if self._place.local is not None else None
             self._connection = AsyncConnection(settings, self._history, unreachable=revive)
             self._core = self._connection.core
+            self._caller = AsyncCaller(self._connection, self._place, self._namespace, self._timeout)
         except BaseException:
             self._place.leave()
             raise
@@ -224,7 +183,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         await self.close()
 
     async def close(self) -> None:
-        """Close the client: stop background programs, deregister instances, revoke the leases and end all calls.
+        """Close the client: stop background tasks, deregister instances, revoke the leases and end all calls.
 
         Calls that wait raise `ClosedError`. Writes that were sent and not answered raise `OutcomeUnknown`. This takes a
         few seconds at most, whatever the servers do, and continues if it is interrupted. Only a running function of
@@ -261,8 +220,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
             Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        wanted = ops.get(key, revision=revision, serializable=serializable)
-        return await self.run(calls.fetch_one(wanted, self._namespace), timeout)
+        request = ops.get(key, revision=revision, serializable=serializable)
+        return await self._caller.run(calls.fetch_one(request, self._namespace), timeout)
 
     async def range(
         self,
@@ -286,20 +245,11 @@ class AsyncClient(ClientBase, AsyncRecipes):
             Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        wanted = ops.get(
-            key,
-            prefix=prefix,
-            from_key=from_key,
-            range_end=range_end,
-            limit=limit,
-            revision=revision,
-            order=order,
-            target=target,
-            serializable=serializable,
-            keys_only=keys_only,
-            count_only=count_only,
-        )
-        return await self.read(wanted, timeout=timeout)
+        check_int(limit, "limit", minimum=0)
+        check_int(revision, "revision", minimum=0)
+        start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
+        request = Get(start, end, limit, revision, order, target, serializable, keys_only, count_only)
+        return await self.read(request, timeout=timeout)
 
     async def read(self, request: ops.Get, *, timeout: Timeout = DEFAULT) -> RangeResult:
         """Like `range`, for a request that was made with `coord.ops`, which has all filters of etcd.
@@ -308,7 +258,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return await self.run(calls.fetch(request, self._namespace), timeout)
+        return await self._caller.run(calls.fetch(request, self._namespace), timeout)
 
     async def scan(
         self,
@@ -329,13 +279,13 @@ class AsyncClient(ClientBase, AsyncRecipes):
             Compacted: If the revision was compacted before the last page was read.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        if page <= 0 or revision < 0:
-            raise UsageError("page must be positive, and revision cannot be negative")
+        check_int(page, "page", minimum=1)
+        check_int(revision, "revision", minimum=0)
         start, end = span(prefix, prefix=True)
         more = True
         while more:
-            wanted = Get(start, end, limit=page, revision=revision, serializable=serializable, keys_only=keys_only)
-            found = await self.read(wanted, timeout=timeout)
+            request = Get(start, end, limit=page, revision=revision, serializable=serializable, keys_only=keys_only)
+            found = await self.read(request, timeout=timeout)
             revision = revision or found.header.revision
             more = found.more
             for item in found.items:
@@ -359,8 +309,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
             LeaseNotFound: If the lease does not exist.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        wanted = ops.put(key, value, lease=lease, previous=previous, keep_lease=keep_lease)
-        return await self.write(wanted, timeout=timeout)
+        request = ops.put(key, value, lease=lease, previous=previous, keep_lease=keep_lease)
+        return await self.write(request, timeout=timeout)
 
     async def write(self, request: ops.Put, *, timeout: Timeout = DEFAULT) -> PutResult:
         """Like `put`, for a request that was made with `coord.ops`.
@@ -369,7 +319,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             OutcomeUnknown: If it was sent and no answer came.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return await self.run(calls.put(request, self._namespace), timeout)
+        return await self._caller.run(calls.put(request, self._namespace), timeout)
 
     async def delete(
         self,
@@ -387,12 +337,12 @@ class AsyncClient(ClientBase, AsyncRecipes):
             OutcomeUnknown: If it was sent and no answer came.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        wanted = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
-        return await self.run(calls.delete(wanted, self._namespace), timeout)
+        request = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
+        return await self._caller.run(calls.delete(request, self._namespace), timeout)
 
     def txn(self) -> AsyncClientTxn:
         """Begin a transaction: ``await client.txn().when(missing("k")).put("k", "v").commit()``."""
-        return AsyncClientTxn(self)
+        return AsyncClientTxn(self._caller)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: Timeout = DEFAULT) -> None:
         """Discard the history before `revision`. With `physical`, wait until the server has removed it.
@@ -402,7 +352,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
             OutcomeUnknown: If it was sent and no answer came.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        await self.run(calls.compact(revision, physical=physical), timeout)
+        await self._caller.run(calls.compact(revision, physical=physical), timeout)
 
     # --- watches and sessions
 
@@ -418,7 +368,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         deletes: bool = True,
         on_compacted: OnCompacted = "resync",
         progress: bool = False,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
     ) -> AsyncWatch:
         """Watch a key or a range: ``async for batch in client.watch("cfg/", prefix=True): …``.
 
@@ -438,22 +388,14 @@ class AsyncClient(ClientBase, AsyncRecipes):
             timeout: Seconds that each wait may take; None waits forever.
 
         Raises:
-            UsageError: If the range or the revision is invalid, or neither puts nor deletions are wanted.
+            UsageError: If the range or the revision is invalid, or neither puts nor deletions are request.
             ClosedError: If the client was closed.
         """
-        spec = watch_spec(
-            key,
-            prefix=prefix,
-            range_end=range_end,
-            from_revision=from_revision,
-            previous=previous,
-            puts=puts,
-            deletes=deletes,
-            progress=progress,
-        )
+        start, end = span(key, prefix=prefix, range_end=range_end)
+        spec = WatchSpec(start, end, from_revision, puts, deletes, previous, progress)
         return AsyncWatch(self._backend, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
 
-    async def session(self, ttl: float | timedelta = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
+    async def session(self, ttl: Duration = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
         """A lease that is kept alive until the client closes. Callers with the same `ttl` share it.
 
         Keys put with ``lease=session.lease`` live as long as this client does.
@@ -463,9 +405,9 @@ class AsyncClient(ClientBase, AsyncRecipes):
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         backend = self._backend
-        wanted = timeout_seconds(timeout, self._timeout)
-        deadline = None if wanted is None else backend.now() + wanted
-        return await run_async(backend.session(whole_seconds(ttl), deadline=deadline))
+        seconds = timeout_seconds(timeout, self._timeout)
+        deadline = None if seconds is None else backend.now() + seconds
+        return Session(await run_async(backend.session(ttl_seconds(ttl), deadline=deadline)))
 
     @property
     def _backend(self) -> AsyncBackend:
@@ -481,24 +423,24 @@ class AsyncClient(ClientBase, AsyncRecipes):
     def _ensure_backend(self) -> AsyncBackend:
         if self._created_backend is not None:
             return self._created_backend
-        made = AsyncBackend(
+        created = AsyncBackend(
             self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive
         )
         # Two threads may come here at the same time, or a thread and a signal handler that interrupted it and must not
         # wait for a lock. `setdefault` is atomic. With two backends there would be two keepers, one of them never
         # closed.
-        backend: AsyncBackend = vars(self).setdefault("_created_backend", made)
+        backend: AsyncBackend = vars(self).setdefault("_created_backend", created)
         return backend
 
-    def _background(self, program: TaskFunction, *, name: str) -> AsyncBackgroundTask:
+    def _background(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
         """Run a program, a coroutine function that takes the backend, in the background until the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
         """
         backend = self._backend  # each time, since it raises ForkedError in some forked children
-        programs = self._tasks or vars(self).setdefault("_tasks", AsyncBackgroundTasks(backend))
-        return programs.start(program, name=name)
+        tasks = self._tasks or vars(self).setdefault("_tasks", AsyncBackgroundTasks(backend))
+        return tasks.start(function, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:
         """Call `callback` with the new `health` whenever the state of the connection changes.
@@ -522,8 +464,8 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        chosen = self.endpoint(endpoint)
-        return await self.run(calls.status(chosen.address), timeout, endpoint=chosen)
+        chosen = self._caller.endpoint(endpoint)
+        return await self._caller.run(calls.status(chosen.address), timeout, endpoint=chosen)
 
     async def members(self, *, linearizable: bool = True, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """The members of the cluster.
@@ -531,87 +473,39 @@ class AsyncClient(ClientBase, AsyncRecipes):
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self.run(calls.members(linearizable=linearizable), timeout)
+        return await self._caller.run(calls.members(linearizable=linearizable), timeout)
 
-    async def leader(self, timeout: Timeout = DEFAULT) -> Endpoint:
+    async def leader(self, *, timeout: Timeout = DEFAULT) -> str:
         """The endpoint of the leader.
 
         Raises:
             Unavailable: If there is none at present, or no member publishes its address.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        remaining = self._shared_timeout(timeout)
-        members = await self.members(timeout=remaining())  # first, since it finds an endpoint that answers
-        return self._leader_among(await self.status(timeout=remaining()), members)
+        return (await self._caller.leader(timeout)).address
 
     @property
     def lease(self) -> AsyncLeases:
         """The calls for leases: grant, renew, revoke and list them."""
-        return AsyncLeases(self)
+        return AsyncLeases(self._caller)
 
     @property
     def auth(self) -> AsyncAuth:
         """Users, roles and permissions."""
-        return AsyncAuth(self)
+        return AsyncAuth(self._caller)
 
     @property
     def maintenance(self) -> AsyncMaintenance:
         """Alarms, members, defragmentation and snapshots."""
-        return AsyncMaintenance(self)
-
-    # --- any method of etcd
-
-    async def run(self, call: Call[T], timeout: Timeout = DEFAULT, *, endpoint: Endpoint | None = None) -> T:
-        """Make a call of `coord._client.calls`.
-
-        Raises:
-            CoordError: See `coord._client.connection.connection.AsyncConnection.unary`.
-        """
-        self._place.check_process()
-        deadline, once = self._limits(timeout)
-        try:
-            return await self._connection.unary(call, deadline=deadline, once=once, endpoint=endpoint)
-        except CoordError as error:
-            call.raise_unless_done(error)
-            return call.read(None)
-
-    async def call(self, method: Method | str, request: Any, *, write: bool = True, timeout: Timeout = DEFAULT) -> Any:
-        """Call any unary method with its own protobuf message and return the response message.
-
-        The namespace is not added to keys. With ``write=False`` the call may be repeated.
-
-        Raises:
-            UsageError: If there is no such method, or it takes another message.
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
-        """
-        return await self.run(raw_call(method, request, write), timeout)
-
-    async def stream(
-        self, method: Method, request: Any, endpoint: str | None = None, timeout: Timeout = None
-    ) -> AsyncIterator[Any]:
-        """Iterate over the messages of a server stream. It is not resumed if the connection breaks.
-
-        Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
-        """
-        self._place.check_process()
-        deadline, _ = self._limits(timeout)
-        opened = await self._connection.open_stream(
-            method, request, deadline=deadline, until=deadline, endpoint=self.endpoint(endpoint)
-        )
-        try:
-            async for message in opened:
-                yield message
-        finally:
-            opened.cancel()
+        return AsyncMaintenance(self._caller)
 
 
 class AsyncClientTxn(TxnBuilder):
     """A transaction of a client: conditions and operations, then `commit`."""
 
-    def __init__(self, client: AsyncClient) -> None:
+    def __init__(self, caller: AsyncCaller) -> None:
         super().__init__()
-        self._client = client
+        self._caller = caller
 
     async def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
         """Send the transaction. The result is true if all conditions held, and has one result for each operation.
@@ -620,46 +514,4 @@ class AsyncClientTxn(TxnBuilder):
             OutcomeUnknown: If it was sent and no answer came.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return await self._client.run(calls.txn(self.op, self._client.namespace), timeout)
-
-
-def connection_settings(
-    urls: str | Sequence[str], user: str | None, password: Password | None, tls: Tls | None, variables: bool = False
-) -> Settings:
-    """The settings of a connection. Arguments override the URL. With `variables`, those of etcdctl fill the rest.
-
-    Raises:
-        UsageError: If the endpoints are malformed, or contradict the other arguments.
-    """
-    defaults = Credentials.from_environment() if variables else Credentials()
-    if tls is None and isinstance(urls, str):
-        urls, tls = defaults.secure(urls)
-    found: list[Endpoint] = []
-    for url in (urls,) if isinstance(urls, str) else urls:
-        target = address.parse(url)
-        found.extend(target.endpoints)
-        if user is None and target.user is not None:
-            user, password = target.user, password if password is not None else target.password
-    default_user, default_password = defaults.login
-    user = default_user if user is None else user
-    if password is None and user is not None and default_user in (None, user):
-        password = default_password
-    if tls is not None and not any(endpoint.secure for endpoint in found):
-        raise UsageError("tls was given, but no endpoint is https://")
-    return Settings(tuple(dict.fromkeys(found)), tls, user, password)
-
-
-def raw_call(method: Method | str, request: Any, write: bool) -> Call[Any]:
-    """A call of any unary method with its own protobuf message.
-
-    Raises:
-        UsageError: If there is no such method, it is a stream, or it takes another message.
-    """
-    row = methods.METHODS.get(method) if isinstance(method, str) else method
-    if row is None:
-        raise UsageError(f"unknown method {method!r}")
-    if row.kind is not methods.Kind.UNARY:
-        raise UsageError(f"{row.path} is a stream")
-    if not isinstance(request, row.request):
-        raise UsageError(f"{row.path} takes a {row.request.__name__}, not a {type(request).__name__}")
-    return Call(row, request, lambda response: response, write=write)
+        return await self._caller.run(calls.txn(self.op, self._caller.namespace), timeout)

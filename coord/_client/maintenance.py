@@ -5,16 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from coord._client import calls
+from coord._client.caller import AsyncCaller
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
 from coord._core.waiting import async_in_thread
-from coord._wire import convert, methods
-
-if TYPE_CHECKING:
-    from coord._client.client import AsyncClient
+from coord._wire import methods
 
 
 class _PartialFile:
@@ -43,10 +40,8 @@ class _PartialFile:
 class AsyncMaintenance:
     """Manages members, alarms and snapshots: ``await client.maintenance.snapshot("backup.db")``."""
 
-    __slots__ = ("_client",)
-
-    def __init__(self, client: AsyncClient) -> None:
-        self._client = client
+    def __init__(self, caller: AsyncCaller) -> None:
+        self._caller = caller
 
     async def alarms(self, *, timeout: Timeout = DEFAULT) -> tuple[Alarm, ...]:
         """Return the active alarms.
@@ -54,7 +49,7 @@ class AsyncMaintenance:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._client.run(calls.alarms(), timeout)
+        return await self._caller.run(calls.alarms(), timeout)
 
     async def disarm(self, *, timeout: Timeout = DEFAULT) -> tuple[Alarm, ...]:
         """Disarm all alarms and return them. Free some space first, otherwise NOSPACE is raised again.
@@ -62,10 +57,10 @@ class AsyncMaintenance:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        left = self._client._shared_timeout(timeout)
-        found = await self._client.run(calls.alarms(), left())
+        left = self._caller.shared_timeout(timeout)
+        found = await self._caller.run(calls.alarms(), left())
         for alarm in found:
-            await self._client.run(calls.disarm(alarm), left())
+            await self._caller.run(calls.disarm(alarm), left())
         return found
 
     async def defragment(self, endpoint: str, *, timeout: Timeout = None) -> None:
@@ -74,7 +69,7 @@ class AsyncMaintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        await self._client.run(calls.defragment(), timeout, endpoint=self._client.endpoint(endpoint))
+        await self._caller.run(calls.defragment(), timeout, endpoint=self._caller.endpoint(endpoint))
 
     async def hash_kv(
         self, endpoint: str | None = None, *, revision: int = 0, timeout: Timeout = DEFAULT
@@ -85,7 +80,7 @@ class AsyncMaintenance:
             Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._client.run(calls.hash_kv(revision), timeout, endpoint=self._client.endpoint(endpoint))
+        return await self._caller.run(calls.hash_kv(revision), timeout, endpoint=self._caller.endpoint(endpoint))
 
     async def move_leader(self, member_id: int, *, timeout: Timeout = DEFAULT) -> None:
         """Transfer the leadership to another member.
@@ -94,9 +89,9 @@ class AsyncMaintenance:
             RequestRefused: If it is not a voting member of the cluster.
             OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
         """
-        left = self._client._shared_timeout(timeout)
-        leader = await self._client.leader(left())
-        await self._client.run(calls.move_leader(member_id), left(), endpoint=leader)
+        left = self._caller.shared_timeout(timeout)
+        leader = await self._caller.leader(left())
+        await self._caller.run(calls.move_leader(member_id), left(), endpoint=leader)
 
     async def add_member(
         self, peer_urls: Sequence[str], *, learner: bool = True, timeout: Timeout = DEFAULT
@@ -109,7 +104,7 @@ class AsyncMaintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._client.run(calls.add_member(peer_urls, learner=learner), timeout)
+        return await self._caller.run(calls.add_member(peer_urls, learner=learner), timeout)
 
     async def remove_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Remove a member and return the remaining ones.
@@ -117,7 +112,7 @@ class AsyncMaintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return await self._client.run(calls.remove_member(member_id), timeout)
+        return await self._caller.run(calls.remove_member(member_id), timeout)
 
     async def promote_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Make a learner a voting member, and return all members.
@@ -126,7 +121,7 @@ class AsyncMaintenance:
             RequestRefused: If it is not a learner, or is not up to date yet.
             OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
         """
-        return await self._client.run(calls.promote_member(member_id), timeout)
+        return await self._caller.run(calls.promote_member(member_id), timeout)
 
     async def snapshot(
         self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: Timeout = None
@@ -140,7 +135,7 @@ class AsyncMaintenance:
         """
         file = await async_in_thread(_PartialFile, path)
         try:
-            async for chunk in self._client.stream(methods.SNAPSHOT, convert.snapshot_request(), endpoint, timeout):
+            async for chunk in self._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request(), endpoint, timeout):
                 await async_in_thread(file.write, chunk.blob)
             await async_in_thread(file.finish)
         finally:

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from dataclasses import replace
-from datetime import timedelta
-from types import TracebackType
-from typing import Final, Literal, Self
+from typing import Literal, Self
 
 from coord._client.backend import BackendBase, Watching
 from coord._client.watch_stream.machine import WatchSpec
@@ -15,78 +13,70 @@ from coord._core.coroutines import run_async
 from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._core.keys import EVERYTHING
 from coord._core.model import DEFAULT, EventKind, WatchBatch, WatchEvent
-from coord._core.ops import span
-from coord.errors import ClosedError, Compacted, UsageError
+from coord._core.validation import check_int
+from coord.errors import CallTimeout, ClosedError, Compacted, UsageError, WaitTimeout
 from coord.ops import Get
 
 OnCompacted = Literal["resync", "raise"]
 
-REVISION_LIMIT: Final = 2**63  # revisions are signed 64-bit integers
-
-_POLICIES: Final = ("resync", "raise")
-
-
-def watch_spec(
-    key: str | bytes,
-    *,
-    prefix: bool,
-    range_end: str | bytes | None,
-    from_revision: int,
-    previous: bool,
-    puts: bool,
-    deletes: bool,
-    progress: bool,
-) -> WatchSpec:
-    """Validate the arguments of `Client.watch`.
-
-    Raises:
-        UsageError: If an argument is invalid, the range is empty, or neither puts nor deletions are wanted.
-    """
-    start, end = span(key, prefix=prefix, range_end=range_end)
-    if end and end != EVERYTHING and end <= start:
-        raise UsageError("the range is empty: range_end must be greater than key")
-    if not 0 <= from_revision < REVISION_LIMIT:
-        raise UsageError(f"from_revision must be a revision, or 0 for now, not {from_revision!r}")
-    if not puts and not deletes:
-        raise UsageError("puts and deletes are both False: the watch would never deliver anything")
-    return WatchSpec(start, end, from_revision, puts, deletes, previous, progress)
-
 
 class WatchReader:
-    """Reads a watch, and handles compactions. Used by one thread or task at a time.
+    """Reads a watch and handles compaction. Used by one thread or task at a time.
 
     Attributes:
-        revision: The revision up to which everything was delivered.
-        closed: `close` was called.
-        wants_puts: Puts are to be delivered.
+        revision: The revision up to which all changes were delivered.
+        closed: Whether `close` was called.
     """
 
     def __init__(self, backend: BackendBase, spec: WatchSpec, on_compacted: OnCompacted) -> None:
-        if on_compacted not in _POLICIES:
-            raise UsageError(f"on_compacted is one of {', '.join(_POLICIES)}, not {on_compacted!r}")
+        if on_compacted not in ("resync", "raise"):
+            raise UsageError(f"on_compacted must be 'resync' or 'raise', got {on_compacted!r}")
+        if spec.range_end and spec.range_end != EVERYTHING and spec.range_end <= spec.key:
+            raise UsageError("range_end must be greater than key")
+        if not spec.puts and not spec.deletes:
+            raise UsageError("at least one of puts and deletes must be True")
+        check_int(spec.from_revision, "from_revision", minimum=0, maximum=2**63 - 1)
         self._backend = backend
         self._spec = spec
         self._resyncs = on_compacted == "resync"
-        self._stale = False  # the next revision was compacted: the range must be read again
-        self._watching: Watching = backend.watching([spec])
+        self._stale = False  # the next revision was compacted, so the range must be read again
+        self._watching: Watching | None = None
         self.revision = max(0, spec.from_revision - 1)
         self.closed = False
-        self.wants_puts = spec.puts
+
+    def _opened(self) -> Watching:
+        if self._watching is not None:
+            return self._watching
+        if self.closed:
+            raise ClosedError("the watch was closed")
+        raise UsageError("the watch is not open; use it in a with block, or call open()")
+
+    def _watch(self, spec: WatchSpec) -> None:
+        self._watching = self._backend.watching([spec])
+        if self.closed:  # perhaps by another thread in the meantime
+            self._watching.close()
+            raise ClosedError("the watch was closed")
 
     async def start(self, deadline: float | None) -> None:
-        """Wait until the server has confirmed the watch. Every later change is delivered."""
+        """Create the watch and wait for the server to confirm it."""
+        if self._watching is None or self.closed:
+            self._watch(self._spec)
         try:
-            self.revision = max(self.revision, await self._watching.confirmed(deadline=deadline))
+            self.revision = max(self.revision, await self._opened().confirmed(deadline=deadline))
         except Compacted:
             if not self._resyncs:
                 raise
             self._stale = True
 
     async def next(self, deadline: float | None) -> WatchBatch:
-        """The next batch; see `Watch.next`."""
+        """Return the next batch; see `Watch.next`."""
         if not self._stale:
             try:
-                batch = await self._watching.next(deadline=deadline)
+                batch = await self._opened().next(deadline=deadline)
+            except CallTimeout as error:
+                if error.__cause__ is not None:  # the stream is down
+                    raise
+                raise WaitTimeout("timed out waiting for an event") from None
             except Compacted:
                 if not self._resyncs:
                     raise
@@ -102,28 +92,31 @@ class WatchReader:
             deadline = clock.now() + NO_WAIT
         found = await self._backend.range(Get(self._spec.key, self._spec.range_end), deadline=deadline)
         revision = found.header.revision
-        self._watching.close()
-        self._watching = self._backend.watching([replace(self._spec, from_revision=revision + 1, newest=found.newest)])
-        if self.closed:
-            self._watching.close()
-            raise ClosedError("the watch was closed")
+        self._opened().close()
+        self._watch(replace(self._spec, from_revision=revision + 1, newest=found.newest))
         self._stale = False
         self.revision = revision
         return WatchBatch(revision, resync=True, items=found.items)
 
     def close(self) -> None:
-        """End the watch. Thread-safe."""
+        """Stop the watch. Thread-safe."""
         self.closed = True
-        self._watching.close()
+        if self._watching is not None:
+            self._watching.close()
 
     @property
     def lag(self) -> float:
-        """Seconds since the server last replied."""
-        return self._watching.lag
+        """Seconds since the last message from the server."""
+        return self._opened().lag
 
 
-class WatchBase:
-    """Shared by the blocking and asyncio classes."""
+class AsyncWatch:
+    """A watch on a key or a range: ``async with client.watch("key") as watch: ...``.
+
+    Iterating yields one batch of events per revision. The block is entered once the server has confirmed the watch,
+    so every change made inside it is delivered. After a restart or failover, the watch resumes without missing or
+    repeating events. Use it from one thread or task at a time; only `close` is thread-safe.
+    """
 
     def __init__(
         self,
@@ -131,57 +124,57 @@ class WatchBase:
         spec: WatchSpec,
         *,
         on_compacted: OnCompacted,
-        timeout: float | timedelta | None,
+        timeout: Timeout,
         opening: float | None,
     ) -> None:
-        self._silence = timeout_seconds(timeout, None)
-        self._opening = opening if self._silence is None else self._silence
+        self._timeout = timeout_seconds(timeout, None)
+        self._opening = opening if self._timeout is None else self._timeout
         self._spec = spec
         self._reader = WatchReader(backend, spec, on_compacted)
 
     def __repr__(self) -> str:
-        state = "closed" if self._reader.closed else "open"
-        return f"<{type(self).__name__} {self._spec.key!r} {state} revision={self.revision}>"
+        return f"<{type(self).__name__} {self._spec.key!r} revision={self.revision}{' closed' * self.closed}>"
 
     @property
     def revision(self) -> int:
-        """The revision up to which every change was delivered, or happened before the watch."""
+        """The revision up to which all changes have been delivered."""
         return self._reader.revision
 
     @property
     def lag(self) -> float:
-        """Seconds since the server last replied. Above about 15 s, no server can be reached."""
+        """Seconds since the last message from the server. More than about 15 means that it is unreachable."""
         return self._reader.lag
 
-    def _until(self, timeout: Timeout) -> float | None:
-        wanted = timeout_seconds(timeout, self._silence)
-        return None if wanted is None else clock.now() + wanted
+    @property
+    def closed(self) -> bool:
+        """Whether the watch has been closed."""
+        return self._reader.closed
 
+    async def open(self) -> Self:
+        """Start the watch and wait for the server to confirm it. If that fails, the watch is closed.
 
-class AsyncWatch(WatchBase):
-    """A watch on a key or a range: ``async with client.watch("key") as watch: ...``.
-
-    Iterating over it yields batches, each with all events of one revision. The ``with`` block is entered when the
-    server has confirmed the watch, so it sees every change that happens in the block. The watch continues after
-    restarts and failovers without missing or repeating an event. Use it from one thread or task at a time; `close` is
-    thread-safe.
-    """
-
-    async def __aenter__(self) -> Self:
-        until = None if self._opening is None else clock.now() + self._opening
+        Raises:
+            Compacted: If `from_revision` has been compacted, with ``on_compacted="raise"``.
+            CallTimeout, RequestRefused, ClosedError.
+        """
         try:
-            await run_async(self._reader.start(until))
+            await run_async(self._reader.start(None if self._opening is None else clock.now() + self._opening))
         except BaseException:
             self._reader.close()
             raise
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def close(self) -> None:
+        """Stop the watch and wake its reader. Idempotent, and never blocks."""
         self._reader.close()
 
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
+    async def __aenter__(self) -> Self:
+        return await self.open()
+
+    async def __aexit__(self, *_: object) -> None:
+        self._reader.close()
+
+    __contains__ = None  # `in` would fall back to iteration and consume events
 
     def __aiter__(self) -> AsyncIterator[WatchBatch]:
         return self
@@ -190,7 +183,7 @@ class AsyncWatch(WatchBase):
         try:
             return await self.next()
         except ClosedError:
-            if self._reader.closed:
+            if self.closed:
                 raise StopAsyncIteration from None
             raise
 
@@ -198,34 +191,28 @@ class AsyncWatch(WatchBase):
         """Wait for the next batch.
 
         Args:
-            timeout: Seconds to wait; by default the timeout that was given to `Client.watch`.
+            timeout: How long to wait. Defaults to the timeout passed to `Client.watch`.
 
         Raises:
-            CallTimeout: If nothing happened in time. The watch stays open.
-            Compacted: If the next revision was compacted, with ``on_compacted="raise"``. The watch has ended.
-            HistoryLost: If the cluster was replaced, or restored from a backup. The watch has ended.
-            PermissionDenied, AuthenticationFailed, RequestError: If the server ended the watch.
-            ClosedError: If the watch or the client was closed.
+            WaitTimeout: If nothing changed in time. The watch stays open.
+            CallTimeout: If the server was unreachable when the timeout expired. The watch stays open.
+            Compacted: If the next revision has been compacted, with ``on_compacted="raise"``.
+            HistoryLost: If the cluster was replaced or restored from a backup.
+            RequestError: If the server cancelled the watch, for example with `PermissionDenied`.
+            UsageError: If the watch has not been opened.
+            ClosedError: If the watch or the client is closed.
         """
-        return await run_async(self._reader.next(self._until(timeout)))
+        seconds = timeout_seconds(timeout, self._timeout)
+        return await run_async(self._reader.next(None if seconds is None else clock.now() + seconds))
 
     async def events(self) -> AsyncIterator[WatchEvent]:
-        """Iterate over single events instead of batches.
+        """Iterate over individual events instead of batches.
 
-        After a compaction, each existing key is reported as one PUT, unless the watch has ``puts=False``. Keys that
-        were deleted meanwhile are not reported; iterate over batches if you need to know about them.
+        After a compaction, each existing key is reported as a PUT, unless the watch has ``puts=False``. Keys deleted
+        in the meantime are not reported; iterate over batches to detect them.
         """
         async for batch in self:
-            for event in _events_of(batch, self._reader):
+            for event in batch.events:
                 yield event
-
-    async def close(self) -> None:
-        """End the watch and wake its reader. This never blocks, and closing again is harmless."""
-        self._reader.close()
-
-
-def _events_of(batch: WatchBatch, reader: WatchReader) -> Iterator[WatchEvent]:
-    yield from batch.events
-    if reader.wants_puts:  # existing keys, after a compaction
-        for item in batch.items:
-            yield WatchEvent(EventKind.PUT, item)
+            for item in batch.items if self._spec.puts else ():
+                yield WatchEvent(EventKind.PUT, item)

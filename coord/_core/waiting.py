@@ -115,38 +115,48 @@ class AsyncMailbox:
         return True
 
 
-class OneShotEvent:
-    """An event that happens once, such as the close of a client, with its listeners.
+class Listeners(dict[object, Post]):
+    """A set of callbacks. Every change is one atomic dict operation, so it is safe in threads and signal handlers."""
 
-    There is no lock, since a forked child could inherit it locked. Each step is one atomic operation of the dict, and a
-    listener is registered before `fired` is checked.
+    __slots__ = ()
+
+    def add(self, callback: Post) -> Callable[[], None]:
+        """Add a callback, and return a function that removes it."""
+        token = object()
+        self[token] = callback
+        remove: Callable[[], Any] = partial(self.pop, token, None)
+        return remove
+
+    def notify(self) -> None:
+        """Call all callbacks."""
+        for callback in self.copy().values():
+            callback()
+
+
+class OneShotEvent:
+    """An event that fires once, such as closing a client. It has no lock that a forked child could inherit.
 
     Attributes:
-        fired: Whether the event has happened.
+        fired: Whether the event has fired.
     """
 
     __slots__ = ("_listeners", "fired")
 
     def __init__(self) -> None:
-        self._listeners: dict[object, Post] = {}
+        self._listeners = Listeners()
         self.fired = False
 
     def listen(self, post: Post) -> Callable[[], None]:
-        """Call `post` when the event happens; at once if it has. Returns a function that removes the listener."""
-        token = object()
-        self._listeners[token] = post
+        """Call `post` when the event fires, or now if it already has. Returns a function that removes it."""
+        remove = self._listeners.add(post)  # before checking `fired`, so that a concurrent `fire` is not missed
         if self.fired:
             post()
-        return partial(self._remove, token)
-
-    def _remove(self, token: object) -> None:
-        self._listeners.pop(token, None)
+        return remove
 
     def fire(self) -> None:
-        """Call all listeners. Firing again is harmless."""
+        """Call all listeners."""
         self.fired = True
-        for post in self._listeners.copy().values():
-            post()
+        self._listeners.notify()
 
 
 # --- pairs of functions for threads and for tasks

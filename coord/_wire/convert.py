@@ -5,7 +5,7 @@ Functions with a parameter `namespace` add it to the keys of a request and remov
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from coord._core.keys import namespaced
@@ -243,34 +243,9 @@ def joined(message: rpc_pb2.TxnResponse) -> Joined:
     return Joined(found.kvs[0].create_revision if found.kvs else 0, False)
 
 
-def compact_request(revision: int, physical: bool) -> rpc_pb2.CompactionRequest:
-    """Create the request to compact all revisions before `revision`."""
-    return rpc_pb2.CompactionRequest(revision=revision, physical=physical)
-
-
-def grant_request(ttl: int, lease: int) -> rpc_pb2.LeaseGrantRequest:
-    """Create the request for a lease. If `lease` is 0, the server chooses the id."""
-    return rpc_pb2.LeaseGrantRequest(TTL=ttl, ID=lease)
-
-
 def lease_grant(message: rpc_pb2.LeaseGrantResponse | rpc_pb2.LeaseKeepAliveResponse) -> LeaseGrant:
     """Convert the response to granting or renewing a lease."""
     return LeaseGrant(message.ID, message.TTL, header(message.header))
-
-
-def revoke_request(lease: int) -> rpc_pb2.LeaseRevokeRequest:
-    """Create the request to revoke a lease, which deletes its keys."""
-    return rpc_pb2.LeaseRevokeRequest(ID=lease)
-
-
-def keep_alive_request(lease: int) -> rpc_pb2.LeaseKeepAliveRequest:
-    """Create the request to renew a lease."""
-    return rpc_pb2.LeaseKeepAliveRequest(ID=lease)
-
-
-def time_to_live_request(lease: int, keys: bool) -> rpc_pb2.LeaseTimeToLiveRequest:
-    """Create the request for the state of a lease."""
-    return rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=keys)
 
 
 def lease_info(message: rpc_pb2.LeaseTimeToLiveResponse, namespace: bytes = b"") -> LeaseInfo:
@@ -280,19 +255,9 @@ def lease_info(message: rpc_pb2.LeaseTimeToLiveResponse, namespace: bytes = b"")
     return LeaseInfo(message.ID, message.TTL, message.grantedTTL, keys)
 
 
-def leases_request() -> rpc_pb2.LeaseLeasesRequest:
-    """Create the request for the ids of all leases."""
-    return rpc_pb2.LeaseLeasesRequest()
-
-
 def lease_ids(message: rpc_pb2.LeaseLeasesResponse) -> tuple[int, ...]:
     """Convert the ids of all leases."""
     return tuple([lease.ID for lease in message.leases])
-
-
-def members_request(linearizable: bool) -> rpc_pb2.MemberListRequest:
-    """Create the request for the members of the cluster."""
-    return rpc_pb2.MemberListRequest(linearizable=linearizable)
 
 
 def member(message: rpc_pb2.Member) -> ClusterMember:
@@ -305,26 +270,6 @@ def member(message: rpc_pb2.Member) -> ClusterMember:
 def members(message: Any) -> tuple[ClusterMember, ...]:
     """Convert the members in any response of the cluster service."""
     return tuple([member(m) for m in message.members])
-
-
-def member_add_request(peer_urls: Sequence[str], learner: bool) -> rpc_pb2.MemberAddRequest:
-    """Create the request to add a member."""
-    return rpc_pb2.MemberAddRequest(peerURLs=peer_urls, isLearner=learner)
-
-
-def member_remove_request(member_id: int) -> rpc_pb2.MemberRemoveRequest:
-    """Create the request to remove a member."""
-    return rpc_pb2.MemberRemoveRequest(ID=member_id)
-
-
-def member_promote_request(member_id: int) -> rpc_pb2.MemberPromoteRequest:
-    """Create the request to make a learner a voting member."""
-    return rpc_pb2.MemberPromoteRequest(ID=member_id)
-
-
-def status_request() -> rpc_pb2.StatusRequest:
-    """Create the request for the status of an endpoint."""
-    return rpc_pb2.StatusRequest()
 
 
 def server_status(message: rpc_pb2.StatusResponse, endpoint: str) -> ServerStatus:
@@ -344,51 +289,12 @@ def server_status(message: rpc_pb2.StatusResponse, endpoint: str) -> ServerStatu
     )
 
 
-def authenticate_request(user: str, password: str) -> rpc_pb2.AuthenticateRequest:
-    """Create the request for a token."""
-    return rpc_pb2.AuthenticateRequest(name=user, password=password)
-
-
-def alarms_request() -> rpc_pb2.AlarmRequest:
-    """Create the request for the active alarms."""
-    return rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.GET)
-
-
-def disarm_request(alarm: Alarm) -> rpc_pb2.AlarmRequest:
-    """Create the request to disarm an alarm."""
-    return rpc_pb2.AlarmRequest(
-        action=rpc_pb2.AlarmRequest.DEACTIVATE,
-        memberID=alarm.member_id,
-        alarm=alarm.kind,
-    )
-
-
 def alarms(message: rpc_pb2.AlarmResponse) -> tuple[Alarm, ...]:
     """Convert the alarms. A kind that only newer servers know becomes its number."""
     kinds = {value: name for name, value in rpc_pb2.AlarmType.items()}
     return tuple([Alarm(a.memberID, kinds.get(a.alarm, str(a.alarm))) for a in message.alarms])
 
 
-def defragment_request() -> rpc_pb2.DefragmentRequest:
-    """Create the request to return the free space of the database to the file system."""
-    return rpc_pb2.DefragmentRequest()
-
-
-def hash_kv_request(revision: int) -> rpc_pb2.HashKVRequest:
-    """Create the request for the hash of the key space."""
-    return rpc_pb2.HashKVRequest(revision=revision)
-
-
 def keyspace_hash(message: rpc_pb2.HashKVResponse) -> KeyspaceHash:
     """Convert the hash of the key space."""
     return KeyspaceHash(header(message.header), message.hash, message.compact_revision)
-
-
-def move_leader_request(member_id: int) -> rpc_pb2.MoveLeaderRequest:
-    """Create the request to transfer leadership to a member."""
-    return rpc_pb2.MoveLeaderRequest(targetID=member_id)
-
-
-def snapshot_request() -> rpc_pb2.SnapshotRequest:
-    """Create the request for a snapshot."""
-    return rpc_pb2.SnapshotRequest()

@@ -16,8 +16,8 @@ from typing import Annotated
 
 import typer
 
-from coord._client.address import Credentials
 from coord._client.local_server import default_directory
+from coord._client.settings import Credentials
 from coord.cli import (
     cluster,
     config,

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from coord import ops
-from coord._client.address import Credentials
+from coord._client.settings import Credentials
 from coord._core.error_groups import TRANSIENT
 from coord._core.keys import as_text, to_bytes
 from coord._core.model import EventKind

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from coord._client.address import Credentials
+from coord._client.settings import Credentials
 
 if TYPE_CHECKING:
     from coord import Client

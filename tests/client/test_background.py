@@ -13,13 +13,13 @@ from coord import Client
 from coord._client import background
 from coord._client._blocking.connection.connection import Connection
 from coord._client.address import Endpoint
-from coord._client.backend import AsyncBackend, BlockingBackend
 from coord._client.background import AsyncBackgroundTasks, BackgroundTask, BackgroundTasks
 from coord._client.client import AsyncClient
 from coord._client.connection.connection import AsyncConnection
-from coord._client.connection.endpoints import Settings
+from coord._client.network_backend import AsyncBackend, BlockingBackend
+from coord._client.settings import Settings
 from coord._core.backend import Backend
-from coord.errors import CallTimeout, ClosedError, ForkedError
+from coord.errors import ClosedError, ForkedError, WaitTimeout
 
 SETTINGS = Settings((Endpoint("127.0.0.1:1"),))
 PATIENCE = 20.0
@@ -60,7 +60,7 @@ def test_it_runs_in_a_thread_with_its_name(backend: BlockingBackend) -> None:
     assert "coord-follow" in [thread.name for thread in threading.enumerate()]
     assert handle.running
     assert "running" in repr(handle)
-    with pytest.raises(CallTimeout):
+    with pytest.raises(WaitTimeout):
         handle.wait(timeout=0)
     assert handle.stop(timeout=PATIENCE)
     assert program.cleaned.is_set()
@@ -107,7 +107,7 @@ def test_a_program_that_ends_with_the_process_is_no_error(
     backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The keeper is closed at exit, before the client is; see tests/e2e/client/test_exit.py."""
-    monkeypatch.setattr(background, "_process_is_exiting", lambda: True)
+    monkeypatch.setattr(background, "is_exiting", lambda: True)
     with caplog.at_level(logging.WARNING, "coord.background"):
         handle = BackgroundTasks(backend).start(TaskFunction(ClosedError("the client was closed")), name="follow")
         with pytest.raises(ClosedError):
@@ -120,10 +120,10 @@ def test_a_program_that_ends_with_the_process_is_no_error(
 
 
 @pytest.mark.parametrize("ends", [True, False])
-def test_a_program_that_does_not_stop_is_logged_unless_the_process_is_exiting(
+def test_a_program_that_does_not_stop_is_logged_unless_theis_exiting(
     backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, ends: bool
 ) -> None:
-    monkeypatch.setattr(background, "_process_is_exiting", lambda: ends)
+    monkeypatch.setattr(background, "is_exiting", lambda: ends)
     monkeypatch.setattr(background, "STOP_SECONDS", 0.05)
     enough = threading.Event()
 
@@ -195,7 +195,7 @@ def test_programs_in_tasks(caplog: pytest.LogCaptureFixture) -> None:
             await handles[1].wait(timeout=PATIENCE)
         assert isinstance(handles[1].error, KeyError)
         assert handles[0].running
-        with pytest.raises(CallTimeout):
+        with pytest.raises(WaitTimeout):
             await handles[0].wait(timeout=0)
         assert await handles[0].stop()
         assert patient.cleaned.is_set()

@@ -131,5 +131,3 @@ def test_wrong_arguments() -> None:
     for wrong in (0, -1):
         with pytest.raises(UsageError):
             calls.compact(wrong, physical=False)
-        with pytest.raises(UsageError):
-            calls.grant(wrong, 0)

@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 
 from coord import Client
-from coord._client import client as clients
-from coord._client.address import Endpoint, Tls
-from coord._client.client import MIN_TIMEOUT, connection_settings
-from coord._core.model import DEFAULT, Header, ServerStatus
-from coord.errors import UsageError
+from coord._client.address import Endpoint
+from coord._client.settings import connection_settings
+from coord._client.tls import Tls
+from coord._core import clock
+from coord._core.model import Header, ServerStatus
+from coord.errors import Unavailable, UsageError
 
 
 def test_endpoints_in_every_form() -> None:
@@ -68,7 +69,7 @@ def test_contradictions() -> None:
         connection_settings("http://a", None, "x", None)
     wrong: dict[str, Any]
     for wrong in ({"user": 5}, {"user": "me", "password": b"x"}, {"tls": {"ca": "x"}}, {"tls": True}):
-        with pytest.raises(UsageError, match=r"text|Tls"):
+        with pytest.raises(UsageError, match="must be a"):
             Client("https://a", **wrong)
     with pytest.raises(UsageError):
         Client("a", timeout=-1)
@@ -101,39 +102,42 @@ def test_it_does_not_travel() -> None:
 
 def test_an_endpoint_by_name() -> None:
     with Client("https://a:1,b:2") as client:
-        assert client.endpoint("a:1") == Endpoint("a:1", True), "a known one lends its TLS"
-        assert client.endpoint("http://new:5") == Endpoint("new:5")
-        assert client.endpoint(None) in client._core.endpoints
-
-
-def test_one_timeout_for_several_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each call had the whole of it, so together they took a multiple."""
-    instant = 100.0
-    monkeypatch.setattr(clients, "now", lambda: instant)
-    with Client("a:1", timeout=5) as client:
-        left = client._shared_timeout(DEFAULT)
-        assert left() == 5
-        instant += 4
-        assert left() == 1
-        instant += 4
-        assert left() == MIN_TIMEOUT > 0, "not 0, which is an attempt of its own"
-        assert client._shared_timeout(0)() == 0
-        assert client._shared_timeout(None)() is None
+        assert client._caller.endpoint("a:1") == Endpoint("a:1", True), "a known one lends its TLS"
+        assert client._caller.endpoint("http://new:5") == Endpoint("new:5")
+        assert client._caller.endpoint(None) in client._core.endpoints
 
 
 def test_finding_the_leader_takes_one_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     instant = 100.0
-    monkeypatch.setattr(clients, "now", lambda: instant)
+    monkeypatch.setattr(clock, "now", lambda: instant)
     asked: list[Any] = []
 
-    def slow(call: Any, timeout: Any, **_where: Any) -> Any:
+    def slow(call: Any, timeout: Any, *_where: Any, **_named: Any) -> Any:
         nonlocal instant
         asked.append(timeout)
         instant += 4
         return ServerStatus(Header(member_id=1), "a:1", leader=1)
 
     with Client("a:1", timeout=5) as client:
-        monkeypatch.setattr(client, "run", slow)
+        monkeypatch.setattr(client._caller, "run", slow)
         client.leader()
         client.maintenance.move_leader(2)
     assert asked == [5, 1, 5, 1, pytest.approx(0.001)]
+
+
+def test_leader_raises_if_there_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    responses = [(), ServerStatus(Header(member_id=1), "a:1", leader=0)]
+    with Client("a:1") as client:
+        monkeypatch.setattr(client._caller, "run", lambda *_: responses.pop(0))
+        with pytest.raises(Unavailable, match="no leader"):
+            client.leader()
+
+
+def test_public_objects_hide_their_internals() -> None:
+    with Client("memory://") as client:
+        assert not {"run", "call", "stream", "endpoint"} & set(dir(client))
+        session = client.session("10s")
+        assert session == client.session(10)
+        public = {name for name in dir(session) if not name.startswith("_")}
+        assert public == {"lease", "ttl", "state", "cause", "remaining", "check", "on_lost"}
+        assert client.lease.grant("1m").ttl == 60

@@ -18,13 +18,14 @@ from coord._client._blocking.connection.connection import Connection
 from coord._client.address import Endpoint
 from coord._client.calls import Call
 from coord._client.connection import endpoints, history
-from coord._client.connection.endpoints import Core, Settings
 from coord._client.connection.history import History, Mark
+from coord._client.connection.state import Core
 from coord._client.http2 import transport_threads
 from coord._client.http2.exchange import Broken, ClientClosed
 from coord._client.http2.transport_threads import Pool
 from coord._client.leases import thread as keeper_thread
 from coord._client.leases.thread import KeeperThread
+from coord._client.settings import Settings
 from coord._core import fork, waiting
 from coord._core.backend import Backend
 from coord._core.clock import now
@@ -200,17 +201,11 @@ def test_a_first_call_in_the_midst_of_a_childs_first_call() -> None:
 
 def test_a_keeper_that_is_needed_while_it_is_being_started() -> None:
     for interrupt in everywhere(keeper_thread):
-        owner = set[int]()  # whatever can be collected
-        keeper = KeeperThread(owner, Settings((A,)), History(), namespace=b"", revive=lambda _until: False)
-        needed: list[object] = []
-
-        def need(keeper: KeeperThread = keeper, needed: list[object] = needed) -> None:
-            needed.append(keeper.keeper)
-
-        interrupt.during(need, need)
-        assert set(needed) == {keeper._driver.keeper}
-        keeper.close()
-        assert keeper._driver not in keeper_thread._drivers, "what it joins is the end of the one that works"
+        keeper = KeeperThread(Settings((A,)), History(), namespace=b"", revive=lambda _until: False)
+        interrupt.during(keeper.start, keeper.start)
+        keeper.stop()
+        assert keeper.join(20)
+        assert keeper not in keeper_thread._threads, "join must wait for the thread that runs the loop"
 
 
 def test_a_backend_that_is_needed_while_it_is_being_made() -> None:

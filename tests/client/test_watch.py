@@ -8,15 +8,16 @@ from typing import Any
 
 import pytest
 
+from coord import connect
 from coord._client._blocking.watch import Watch
 from coord._client.backend import BackendBase
-from coord._client.watch import AsyncWatch, watch_spec
-from coord._client.watch_stream.machine import Inbox, WatchSpec
+from coord._client.watch import AsyncWatch
+from coord._client.watch_stream.inbox import Inbox
+from coord._client.watch_stream.machine import WatchSpec
 from coord._core import clock
-from coord._core.keys import EVERYTHING
 from coord._core.model import EventKind, Header, KeyValue, RangeResult, WatchBatch, WatchEvent
 from coord._core.waiting import Listen
-from coord.errors import CallTimeout, ClosedError, Compacted, CoordError, Unavailable, UsageError
+from coord.errors import CallTimeout, ClosedError, Compacted, CoordError, Unavailable, UsageError, WaitTimeout
 from coord.ops import Get
 
 STATE = RangeResult(Header(revision=50), (KeyValue(b"a", b"1"), KeyValue(b"b", b"2")))
@@ -35,10 +36,12 @@ class FakeHub:
         self.inboxes: list[Inbox] = []
         self.dropped: list[int] = []
         self.taken: list[int] = []
+        self.on_add: Callable[[int, Inbox], None] = lambda token, inbox: inbox.confirm(token, 2)
 
     def add(self, spec: WatchSpec, inbox: Inbox) -> int:
         self.specs.append(spec)
         self.inboxes.append(inbox)
+        self.on_add(len(self.specs), inbox)
         return len(self.specs)
 
     def drop(self, tokens: Sequence[int]) -> None:
@@ -73,7 +76,7 @@ class FakeBackend(BackendBase):
 
 def watch_over(backend: FakeBackend, *, on_compacted: Any = "resync", from_revision: int = 0) -> Watch:
     spec = WatchSpec(b"a", b"c", from_revision)
-    return Watch(backend, spec, on_compacted=on_compacted, timeout=None, opening=5.0)
+    return Watch(backend, spec, on_compacted=on_compacted, timeout=None, opening=5.0).open()
 
 
 def test_batches_are_delivered_in_order_and_acknowledged() -> None:
@@ -89,15 +92,12 @@ def test_batches_are_delivered_in_order_and_acknowledged() -> None:
 
 def test_entering_waits_for_the_confirmation() -> None:
     backend = FakeBackend()
-    watch = watch_over(backend)
-    with pytest.raises(CallTimeout) as caught, watch:
-        pytest.fail("entered without it")
+    assert watch_over(backend).revision == 2
+    backend.hub.on_add = lambda _token, _inbox: None
+    with pytest.raises(CallTimeout) as caught:
+        watch_over(backend)
     assert isinstance(caught.value.__cause__, Unavailable)
-    assert backend.hub.dropped == [1], "a watch that could not be entered is closed"
-    second = watch_over(backend)
-    backend.hub.inboxes[1].confirm(2, 9)
-    with second:
-        assert second.revision == 9
+    assert backend.hub.dropped == [1, 2], "a watch that could not be opened is closed"
 
 
 def test_a_compaction_gives_one_batch_with_all_keys() -> None:
@@ -119,7 +119,7 @@ def test_a_watch_for_deletions_does_not_report_existing_keys() -> None:
     """After a compaction, a program that cleans up after deletions did so for every existing key."""
     backend = FakeBackend()
     spec = WatchSpec(b"a", b"c", 10, puts=False)
-    watch = Watch(backend, spec, on_compacted="resync", timeout=None, opening=5.0)
+    watch = Watch(backend, spec, on_compacted="resync", timeout=None, opening=5.0).open()
     backend.hub.inboxes[0].fail(GONE)
     with pytest.raises(CallTimeout):
         next(watch.events())
@@ -128,10 +128,8 @@ def test_a_watch_for_deletions_does_not_report_existing_keys() -> None:
 
 def test_a_compaction_at_the_start_does_not_fail_the_block() -> None:
     backend = FakeBackend()
-    watch = watch_over(backend, from_revision=10)
-    backend.hub.inboxes[0].fail(GONE)
-    with watch:
-        assert watch.next().resync
+    backend.hub.on_add = lambda _token, inbox: inbox.fail(GONE)
+    assert watch_over(backend, from_revision=10).next().resync
 
 
 def test_a_failed_resync_is_repeated_by_the_next_call() -> None:
@@ -171,8 +169,9 @@ def test_raise_ends_the_watch_with_the_compaction() -> None:
     for _ in range(2):
         with pytest.raises(Compacted):
             watch.next()
-    with pytest.raises(Compacted), watch:
-        pass
+    backend.hub.on_add = lambda _token, inbox: inbox.fail(GONE)
+    with pytest.raises(Compacted):
+        watch_over(backend, on_compacted="raise")
 
 
 def test_iteration_ends_when_the_watch_is_closed_and_raises_when_the_client_is() -> None:
@@ -211,7 +210,6 @@ def test_asyncio() -> None:
     async def main() -> None:
         backend = FakeBackend()
         watch = AsyncWatch(backend, WatchSpec(b"a"), on_compacted="resync", timeout=None, opening=5.0)
-        backend.hub.inboxes[0].confirm(1, 2)
         async with watch:
             assert watch.revision == 2
             backend.hub.inboxes[0].push(1, batch(3))
@@ -237,45 +235,33 @@ async def _some(watch: AsyncWatch, count: int) -> AsyncIterator[WatchBatch]:
             return
 
 
-def checked(key: str = "b", **changes: Any) -> WatchSpec:
-    plain: dict[str, Any] = {
-        "prefix": False,
-        "range_end": None,
-        "from_revision": 0,
-        "previous": False,
-        "puts": True,
-        "deletes": True,
-        "progress": False,
-    }
-    return watch_spec(key, **(plain | changes))
-
-
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         {"from_revision": -1},
         {"from_revision": 2**63},
-        {"key": "\udc80"},
-        {"range_end": "a"},
+        {"key": ""},
         {"range_end": "b"},
         {"puts": False, "deletes": False},
         {"prefix": True, "range_end": "c"},
-        {"key": ""},
+        {"on_compacted": "skip"},
     ],
 )
-def test_invalid_arguments(wrong: dict[str, Any]) -> None:
-    with pytest.raises(UsageError):
-        checked(**wrong)
+def test_invalid_arguments(invalid: dict[str, Any]) -> None:
+    with connect("127.0.0.1:1") as client, pytest.raises(UsageError):
+        client.watch(**{"key": "b", **invalid})
 
 
-def test_three_ways_to_name_a_range() -> None:
-    assert (checked().key, checked().range_end) == (b"b", b"")
-    assert checked(prefix=True).range_end == b"c"
-    assert checked(range_end="d").range_end == b"d"
-    everything = checked(key="", prefix=True)
-    assert (everything.key, everything.range_end) == (EVERYTHING, EVERYTHING)
+def test_a_watch_does_nothing_until_it_is_opened() -> None:
+    backend = FakeBackend()
+    watch = Watch(backend, WatchSpec(b"a"), on_compacted="resync", timeout=None, opening=5.0)
+    with pytest.raises(UsageError, match="not open"):
+        watch.next()
+    assert not backend.hub.specs
 
 
-def test_an_unknown_policy_is_refused() -> None:
-    with pytest.raises(UsageError):
-        watch_over(FakeBackend(), on_compacted="skip")
+def test_an_idle_watch_times_out_differently_from_an_unreachable_server() -> None:
+    with connect("memory://") as client, client.watch("a") as watch, pytest.raises(WaitTimeout):
+        watch.next(timeout="10ms")
+    with pytest.raises(CallTimeout):
+        watch_over(FakeBackend()).next()

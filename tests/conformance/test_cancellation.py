@@ -97,7 +97,7 @@ def test_a_withdrawal_is_done_when_its_cancelled_task_ends(times: int, server: S
                 await client._backend.withdraw(ticket)
 
             for position in range(1, 12):
-                ticket = client._backend.ticket(session, b"place")
+                ticket = client._backend.ticket(session._session, b"place")
                 request = Txn((missing(ticket.key),), (put(ticket.key, lease=session.lease),))
                 await client._backend.claim(ticket, request, deadline=client._backend.now() + PATIENCE)
                 await cancelled_at(position, times, withdraw(), pause=0)

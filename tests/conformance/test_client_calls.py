@@ -14,14 +14,12 @@ import pytest
 from coord import Client, ops
 from coord._client.client import AsyncClient
 from coord._core.model import RangeResult
-from coord._wire import methods
 from coord.errors import (
     Compacted,
     LeaseNotFound,
     RequestRefused,
     RequestTooLarge,
     SpaceExceeded,
-    Unavailable,
     Unsupported,
     UsageError,
 )
@@ -220,15 +218,6 @@ def test_refusals(f: AnyClient) -> None:
             f.do(f.client.get("k", timeout=wrong_time))
 
 
-def test_raw_call(f: AnyClient, prefix: bytes) -> None:
-    request = methods.KV_PUT.request(key=prefix + b"raw", value=b"v")
-    assert f.do(f.client.call("/etcdserverpb.KV/Put", request)).header.revision > 0
-    assert f.do(f.client.call(methods.KV_RANGE, methods.KV_RANGE.request(key=prefix + b"raw"), write=False)).count == 1
-    for method, message in (("/no/Such", request), (methods.KV_RANGE, request), (methods.WATCH, request)):
-        with pytest.raises(UsageError):
-            f.do(f.client.call(method, message))
-
-
 def test_status_and_members(f: AnyClient, server: ServerProcess) -> None:
     status = f.do(f.client.status())
     assert status.endpoint == server.target
@@ -240,12 +229,6 @@ def test_status_and_members(f: AnyClient, server: ServerProcess) -> None:
     assert member.client_urls == (server.endpoint,)
     assert f.do(f.client.members(linearizable=False)) == (member,)
     assert str(f.do(f.client.leader())) == server.target
-
-
-def test_leader_of_a_cluster_without_one(f: AnyClient) -> None:
-    status = f.do(f.client.status())
-    with pytest.raises(Unavailable):
-        f.client._leader_among(type(status)(status.header, leader=12345), ())
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from coord._client.address import Tls
 from coord._client.client import AsyncClient
+from coord._client.tls import Tls
 from coord.errors import AuthenticationFailed, CallTimeout, CertificateError, Unavailable, UsageError
 from tests.conftest import make_server
 from tests.support.any_client import KINDS, AnyClient, any_client

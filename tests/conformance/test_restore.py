@@ -4,6 +4,7 @@ import coord
 from coord._wire import methods, rpc_pb2
 from coord.server.member.snapshots import restore
 from coord.server.settings.config import ServerConfig
+from tests.support.raw_calls import raw_call
 from tests.support.servers import running
 
 
@@ -17,7 +18,7 @@ def test_history_leases_users_and_alarms_are_restored(fresh_server, tmp_path):
         client.put("k", "old")
         client.put("k", "new", lease=lease)
         client.auth.add_user("ann")
-        client.call(methods.ALARM, rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"))
+        raw_call(client, methods.ALARM, rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"))
         expected = facts(client)
         client.maintenance.snapshot(tmp_path / "snapshot")
     assert all(expected)

@@ -14,7 +14,7 @@ from coord._client.watch_stream.machine import CAPACITY, WatchSpec
 from coord._core.backend import Backend
 from coord._core.model import WatchBatch
 from coord._core.ops import span
-from coord.errors import CallTimeout, Compacted
+from coord.errors import CallTimeout, Compacted, WaitTimeout
 from coord.ops import Txn, put
 from tests.conftest import make_server
 from tests.support.backend_benches import KINDS, AsyncBench, Bench, make_bench, no_threads_left
@@ -87,7 +87,7 @@ def test_a_restart_loses_nothing_and_repeats_nothing(bench: Bench, watch_server:
                 wanted += [await write(bench.other, f"w/{n}") for n in range(5)]
             assert [batch.revision for batch in await take(bench, reader, 20)] == wanted
             assert [batch.revision for batch in await take(bench, single, 4)] == wanted[1::5]
-            with pytest.raises(CallTimeout):
+            with pytest.raises(WaitTimeout):
                 await reader.next(bench.backend.now() + 0.3)
 
     bench.run(scenario())
@@ -143,7 +143,7 @@ def test_a_slow_reader_misses_nothing_and_delays_no_other_watch(bench: Bench) ->
         async with watching(bench, spec(capacity=100_000)) as slow, watching(bench, spec()) as fast:
             wanted = [await write(bench.other, f"w/{n}", value=b"x" * 10_000) for n in range(100)]
             assert [batch.revision for batch in await take(bench, fast, 100)] == wanted
-            assert slow._watching._inbox.waiting <= 11
+            assert slow._opened()._inbox.waiting <= 11
             assert [batch.revision for batch in await take(bench, slow, 100)] == wanted
 
     bench.run(scenario())
@@ -153,11 +153,11 @@ def test_a_compaction_can_overtake_a_slow_reader(bench: Bench) -> None:
     async def scenario() -> None:
         async with watching(bench, spec(capacity=1)) as slow:
             first = last = await write(bench.other, "w/0")
-            while not slow._watching._inbox.waiting:  # or all may come in one reply, which is delivered whole
+            while not slow._opened()._inbox.waiting:  # or all may come in one reply, which is delivered whole
                 await bench.backend.sleep(until=bench.backend.now() + 0.01)
             for n in range(5):
                 last = await write(bench.other, f"w/{n}", value=b"new")
-            hub: Any = slow._watching._hub
+            hub: Any = slow._opened()._hub
             while not hub._machine.has_paused:
                 await bench.backend.sleep(until=bench.backend.now() + 0.01)
             await bench.compact(last)

@@ -9,7 +9,8 @@ import pytest
 
 from coord._client._blocking.connection.connection import Connection
 from coord._client.address import Endpoint
-from coord._client.connection.endpoints import Core, Settings
+from coord._client.connection.state import Core
+from coord._client.settings import Settings
 from coord._core import fork
 
 

@@ -11,7 +11,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from coord._client.address import Tls
+from coord._client.tls import Tls
 
 HERE = "subjectAltName=DNS:localhost,DNS:other.test,IP:127.0.0.1"
 

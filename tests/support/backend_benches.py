@@ -11,10 +11,10 @@ from typing import Any
 from coord._client import calls
 from coord._client._blocking.connection.connection import Connection
 from coord._client.address import Endpoint
-from coord._client.backend import AsyncBackend, BlockingBackend
 from coord._client.connection.connection import AsyncConnection
-from coord._client.connection.endpoints import Settings
-from coord._client.leases.renewal import Session
+from coord._client.leases.renewal import LeaseSession
+from coord._client.network_backend import AsyncBackend, BlockingBackend
+from coord._client.settings import Settings
 from coord._core.clock import now
 from coord._core.coroutines import run_blocking
 
@@ -78,7 +78,7 @@ class BlockingBench:
     def spawn(self, program: Coroutine[Any, Any, Any]) -> ThreadJob:
         return ThreadJob(program)
 
-    async def lose(self, session: Session) -> None:
+    async def lose(self, session: LeaseSession) -> None:
         self.backend.keeper.lose(session, "withdrawn")
 
     async def close(self) -> None:
@@ -120,7 +120,7 @@ class AsyncBench:
     def spawn(self, program: Coroutine[Any, Any, Any]) -> TaskJob:
         return TaskJob(program)
 
-    async def lose(self, session: Session) -> None:
+    async def lose(self, session: LeaseSession) -> None:
         self.backend.keeper.lose(session, "withdrawn")
 
     async def close(self) -> None:

@@ -3,26 +3,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from coord._client.auth import _change, _grant, _nothing
-from coord._client.calls import Call
+from coord._client._blocking.caller import Caller
+from coord._client.auth import _change, _grant
+from coord._client.calls import Call, no_result
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Access, AuthStatus, Permission
 from coord._core.ops import span
 from coord._wire import methods, users
 
-if TYPE_CHECKING:
-    from coord._client._blocking.client import Client
-
 
 class Auth:
     """Manages users, roles and permissions: ``client.auth.add_user("alice", "secret")``."""
 
-    __slots__ = ("_client",)
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
 
     def enable(self, *, timeout: Timeout = DEFAULT) -> None:
         """Enable authentication. The user ``root`` with the role ``root`` must exist.
@@ -30,7 +24,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._client.run(_change(methods.AUTH_ENABLE), timeout)
+        self._caller.run(_change(methods.AUTH_ENABLE), timeout)
 
     def disable(self, *, timeout: Timeout = DEFAULT) -> None:
         """Disable authentication: every client may do everything.
@@ -38,7 +32,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._client.run(_change(methods.AUTH_DISABLE), timeout)
+        self._caller.run(_change(methods.AUTH_DISABLE), timeout)
 
     def status(self, *, timeout: Timeout = DEFAULT) -> AuthStatus:
         """Whether authentication is enabled.
@@ -47,7 +41,7 @@ class Auth:
             Unsupported: If the server is older than etcd 3.5.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(Call(methods.AUTH_STATUS, methods.AUTH_STATUS.request(), users.auth_status), timeout)
+        return self._caller.run(Call(methods.AUTH_STATUS, methods.AUTH_STATUS.request(), users.auth_status), timeout)
 
     def add_user(self, name: str, password: str | None = None, *, timeout: Timeout = DEFAULT) -> None:
         """Add a user. Without a password, it can only authenticate with a client certificate.
@@ -56,7 +50,7 @@ class Auth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         request = users.user_add(name, password)
-        self._client.run(Call(methods.USER_ADD, request, _nothing, write=True), timeout)
+        self._caller.run(Call(methods.USER_ADD, request, no_result, write=True), timeout)
 
     def delete_user(self, name: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a user.
@@ -64,7 +58,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._client.run(_change(methods.USER_DELETE, name=name), timeout)
+        self._caller.run(_change(methods.USER_DELETE, name=name), timeout)
 
     def change_password(self, name: str, password: str, *, timeout: Timeout = DEFAULT) -> None:
         """Change the password of a user. Its tokens become invalid.
@@ -72,7 +66,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._client.run(_change(methods.USER_CHANGE_PASSWORD, name=name, password=password), timeout)
+        self._caller.run(_change(methods.USER_CHANGE_PASSWORD, name=name, password=password), timeout)
 
     def user_roles(self, name: str, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the roles of a user.
@@ -80,7 +74,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(Call(methods.USER_GET, methods.USER_GET.request(name=name), users.roles), timeout)
+        return self._caller.run(Call(methods.USER_GET, methods.USER_GET.request(name=name), users.roles), timeout)
 
     def users(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all users.
@@ -88,7 +82,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(Call(methods.USER_LIST, methods.USER_LIST.request(), users.users), timeout)
+        return self._caller.run(Call(methods.USER_LIST, methods.USER_LIST.request(), users.users), timeout)
 
     def grant_role(self, user: str, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Grant a role to a user.
@@ -96,7 +90,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._client.run(_change(methods.USER_GRANT_ROLE, user=user, role=role), timeout)
+        self._caller.run(_change(methods.USER_GRANT_ROLE, user=user, role=role), timeout)
 
     def revoke_role(self, user: str, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Revoke a role from a user.
@@ -104,7 +98,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._client.run(_change(methods.USER_REVOKE_ROLE, name=user, role=role), timeout)
+        self._caller.run(_change(methods.USER_REVOKE_ROLE, name=user, role=role), timeout)
 
     def add_role(self, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Add a role.
@@ -112,7 +106,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._client.run(_change(methods.ROLE_ADD, name=role), timeout)
+        self._caller.run(_change(methods.ROLE_ADD, name=role), timeout)
 
     def delete_role(self, role: str, *, timeout: Timeout = DEFAULT) -> None:
         """Delete a role. It is revoked from all users.
@@ -120,7 +114,7 @@ class Auth:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._client.run(_change(methods.ROLE_DELETE, role=role), timeout)
+        self._caller.run(_change(methods.ROLE_DELETE, role=role), timeout)
 
     def permissions(self, role: str, *, timeout: Timeout = DEFAULT) -> tuple[Permission, ...]:
         """Return the permissions of a role.
@@ -128,7 +122,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(Call(methods.ROLE_GET, methods.ROLE_GET.request(role=role), users.permissions), timeout)
+        return self._caller.run(Call(methods.ROLE_GET, methods.ROLE_GET.request(role=role), users.permissions), timeout)
 
     def roles(self, *, timeout: Timeout = DEFAULT) -> tuple[str, ...]:
         """Return the names of all roles.
@@ -136,7 +130,7 @@ class Auth:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(Call(methods.ROLE_LIST, methods.ROLE_LIST.request(), users.roles), timeout)
+        return self._caller.run(Call(methods.ROLE_LIST, methods.ROLE_LIST.request(), users.roles), timeout)
 
     def grant(
         self,
@@ -156,7 +150,7 @@ class Auth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
-        self._client.run(_grant(role, access, start, end), timeout)
+        self._caller.run(_grant(role, access, start, end), timeout)
 
     def revoke(
         self,
@@ -175,4 +169,4 @@ class Auth:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         request = users.revoke(role, *span(key, prefix=prefix, from_key=from_key, range_end=range_end))
-        self._client.run(Call(methods.ROLE_REVOKE_PERMISSION, request, _nothing, write=True), timeout)
+        self._caller.run(Call(methods.ROLE_REVOKE_PERMISSION, request, no_result, write=True), timeout)

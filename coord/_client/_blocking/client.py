@@ -4,28 +4,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from datetime import timedelta
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
 from coord import ops
 from coord._client import calls, server_address
 from coord._client._blocking.auth import Auth
+from coord._client._blocking.caller import Caller
 from coord._client._blocking.connection.connection import Connection
 from coord._client._blocking.leases.api import Leases
 from coord._client._blocking.maintenance import Maintenance
 from coord._client._blocking.watch import Watch
-from coord._client.address import Endpoint, Password, Tls
-from coord._client.backend import BlockingBackend
 from coord._client.background import BackgroundTask, BackgroundTasks, TaskFunction, health_listener
-from coord._client.calls import Call
-from coord._client.client import PAGE_SIZE, SESSION_TTL, ClientBase, T, connection_settings, raw_call
-from coord._client.leases.api import whole_seconds
-from coord._client.leases.renewal import Session
-from coord._client.watch import OnCompacted, watch_spec
+from coord._client.client import PAGE_SIZE, SESSION_TTL, ClientBase
+from coord._client.leases.session import Session
+from coord._client.network_backend import BlockingBackend
+from coord._client.settings import Password, connection_settings
+from coord._client.tls import Tls
+from coord._client.watch import OnCompacted
+from coord._client.watch_stream.machine import WatchSpec
 from coord._core.builder import TxnBuilder
 from coord._core.coroutines import run_blocking
-from coord._core.durations import CALL_SECONDS, Timeout, timeout_seconds
+from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.model import (
     DEFAULT,
     ClusterMember,
@@ -38,9 +38,8 @@ from coord._core.model import (
     TxnResult,
 )
 from coord._core.ops import span
+from coord._core.validation import check_int
 from coord._core.waiting import in_thread
-from coord._wire.methods import Method
-from coord.errors import CoordError, UsageError
 from coord.ops import Get, Order, Target
 from coord.recipes._blocking._methods import Recipes
 
@@ -94,6 +93,7 @@ class Client(ClientBase, Recipes):
             revive = self._place.revive if self._place.local is not None else None
             self._connection = Connection(settings, self._history, unreachable=revive)
             self._core = self._connection.core
+            self._caller = Caller(self._connection, self._place, self._namespace, self._timeout)
         except BaseException:
             self._place.leave()
             raise
@@ -107,7 +107,7 @@ class Client(ClientBase, Recipes):
         self.close()
 
     def close(self) -> None:
-        """Close the client: stop background programs, deregister instances, revoke the leases and end all calls.
+        """Close the client: stop background tasks, deregister instances, revoke the leases and end all calls.
 
         Calls that wait raise `ClosedError`. Writes that were sent and not answered raise `OutcomeUnknown`. This takes a
         few seconds at most, whatever the servers do, and continues if it is interrupted. Only a running function of
@@ -144,8 +144,8 @@ class Client(ClientBase, Recipes):
             Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        wanted = ops.get(key, revision=revision, serializable=serializable)
-        return self.run(calls.fetch_one(wanted, self._namespace), timeout)
+        request = ops.get(key, revision=revision, serializable=serializable)
+        return self._caller.run(calls.fetch_one(request, self._namespace), timeout)
 
     def range(
         self,
@@ -169,20 +169,11 @@ class Client(ClientBase, Recipes):
             Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        wanted = ops.get(
-            key,
-            prefix=prefix,
-            from_key=from_key,
-            range_end=range_end,
-            limit=limit,
-            revision=revision,
-            order=order,
-            target=target,
-            serializable=serializable,
-            keys_only=keys_only,
-            count_only=count_only,
-        )
-        return self.read(wanted, timeout=timeout)
+        check_int(limit, "limit", minimum=0)
+        check_int(revision, "revision", minimum=0)
+        start, end = span(key, prefix=prefix, from_key=from_key, range_end=range_end)
+        request = Get(start, end, limit, revision, order, target, serializable, keys_only, count_only)
+        return self.read(request, timeout=timeout)
 
     def read(self, request: ops.Get, *, timeout: Timeout = DEFAULT) -> RangeResult:
         """Like `range`, for a request that was made with `coord.ops`, which has all filters of etcd.
@@ -191,7 +182,7 @@ class Client(ClientBase, Recipes):
             Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return self.run(calls.fetch(request, self._namespace), timeout)
+        return self._caller.run(calls.fetch(request, self._namespace), timeout)
 
     def scan(
         self,
@@ -212,13 +203,13 @@ class Client(ClientBase, Recipes):
             Compacted: If the revision was compacted before the last page was read.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        if page <= 0 or revision < 0:
-            raise UsageError("page must be positive, and revision cannot be negative")
+        check_int(page, "page", minimum=1)
+        check_int(revision, "revision", minimum=0)
         start, end = span(prefix, prefix=True)
         more = True
         while more:
-            wanted = Get(start, end, limit=page, revision=revision, serializable=serializable, keys_only=keys_only)
-            found = self.read(wanted, timeout=timeout)
+            request = Get(start, end, limit=page, revision=revision, serializable=serializable, keys_only=keys_only)
+            found = self.read(request, timeout=timeout)
             revision = revision or found.header.revision
             more = found.more
             for item in found.items:
@@ -242,8 +233,8 @@ class Client(ClientBase, Recipes):
             LeaseNotFound: If the lease does not exist.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        wanted = ops.put(key, value, lease=lease, previous=previous, keep_lease=keep_lease)
-        return self.write(wanted, timeout=timeout)
+        request = ops.put(key, value, lease=lease, previous=previous, keep_lease=keep_lease)
+        return self.write(request, timeout=timeout)
 
     def write(self, request: ops.Put, *, timeout: Timeout = DEFAULT) -> PutResult:
         """Like `put`, for a request that was made with `coord.ops`.
@@ -252,7 +243,7 @@ class Client(ClientBase, Recipes):
             OutcomeUnknown: If it was sent and no answer came.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return self.run(calls.put(request, self._namespace), timeout)
+        return self._caller.run(calls.put(request, self._namespace), timeout)
 
     def delete(
         self,
@@ -270,12 +261,12 @@ class Client(ClientBase, Recipes):
             OutcomeUnknown: If it was sent and no answer came.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        wanted = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
-        return self.run(calls.delete(wanted, self._namespace), timeout)
+        request = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
+        return self._caller.run(calls.delete(request, self._namespace), timeout)
 
     def txn(self) -> ClientTxn:
         """Begin a transaction: ``client.txn().when(missing("k")).put("k", "v").commit()``."""
-        return ClientTxn(self)
+        return ClientTxn(self._caller)
 
     def compact(self, revision: int, *, physical: bool = False, timeout: Timeout = DEFAULT) -> None:
         """Discard the history before `revision`. With `physical`, wait until the server has removed it.
@@ -285,7 +276,7 @@ class Client(ClientBase, Recipes):
             OutcomeUnknown: If it was sent and no answer came.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        self.run(calls.compact(revision, physical=physical), timeout)
+        self._caller.run(calls.compact(revision, physical=physical), timeout)
 
     # --- watches and sessions
 
@@ -301,7 +292,7 @@ class Client(ClientBase, Recipes):
         deletes: bool = True,
         on_compacted: OnCompacted = "resync",
         progress: bool = False,
-        timeout: float | timedelta | None = None,
+        timeout: Duration | None = None,
     ) -> Watch:
         """Watch a key or a range: ``for batch in client.watch("cfg/", prefix=True): …``.
 
@@ -321,22 +312,14 @@ class Client(ClientBase, Recipes):
             timeout: Seconds that each wait may take; None waits forever.
 
         Raises:
-            UsageError: If the range or the revision is invalid, or neither puts nor deletions are wanted.
+            UsageError: If the range or the revision is invalid, or neither puts nor deletions are request.
             ClosedError: If the client was closed.
         """
-        spec = watch_spec(
-            key,
-            prefix=prefix,
-            range_end=range_end,
-            from_revision=from_revision,
-            previous=previous,
-            puts=puts,
-            deletes=deletes,
-            progress=progress,
-        )
+        start, end = span(key, prefix=prefix, range_end=range_end)
+        spec = WatchSpec(start, end, from_revision, puts, deletes, previous, progress)
         return Watch(self._backend, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
 
-    def session(self, ttl: float | timedelta = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
+    def session(self, ttl: Duration = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
         """A lease that is kept alive until the client closes. Callers with the same `ttl` share it.
 
         Keys put with ``lease=session.lease`` live as long as this client does.
@@ -346,9 +329,9 @@ class Client(ClientBase, Recipes):
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         backend = self._backend
-        wanted = timeout_seconds(timeout, self._timeout)
-        deadline = None if wanted is None else backend.now() + wanted
-        return run_blocking(backend.session(whole_seconds(ttl), deadline=deadline))
+        seconds = timeout_seconds(timeout, self._timeout)
+        deadline = None if seconds is None else backend.now() + seconds
+        return Session(run_blocking(backend.session(ttl_seconds(ttl), deadline=deadline)))
 
     @property
     def _backend(self) -> BlockingBackend:
@@ -364,24 +347,24 @@ class Client(ClientBase, Recipes):
     def _ensure_backend(self) -> BlockingBackend:
         if self._created_backend is not None:
             return self._created_backend
-        made = BlockingBackend(
+        created = BlockingBackend(
             self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive
         )
         # Two threads may come here at the same time, or a thread and a signal handler that interrupted it and must not
         # wait for a lock. `setdefault` is atomic. With two backends there would be two keepers, one of them never
         # closed.
-        backend: BlockingBackend = vars(self).setdefault("_created_backend", made)
+        backend: BlockingBackend = vars(self).setdefault("_created_backend", created)
         return backend
 
-    def _background(self, program: TaskFunction, *, name: str) -> BackgroundTask:
+    def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:
         """Run a program, a coroutine function that takes the backend, in the background until the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
         """
         backend = self._backend  # each time, since it raises ForkedError in some forked children
-        programs = self._tasks or vars(self).setdefault("_tasks", BackgroundTasks(backend))
-        return programs.start(program, name=name)
+        tasks = self._tasks or vars(self).setdefault("_tasks", BackgroundTasks(backend))
+        return tasks.start(function, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:
         """Call `callback` with the new `health` whenever the state of the connection changes.
@@ -405,8 +388,8 @@ class Client(ClientBase, Recipes):
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        chosen = self.endpoint(endpoint)
-        return self.run(calls.status(chosen.address), timeout, endpoint=chosen)
+        chosen = self._caller.endpoint(endpoint)
+        return self._caller.run(calls.status(chosen.address), timeout, endpoint=chosen)
 
     def members(self, *, linearizable: bool = True, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """The members of the cluster.
@@ -414,87 +397,39 @@ class Client(ClientBase, Recipes):
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self.run(calls.members(linearizable=linearizable), timeout)
+        return self._caller.run(calls.members(linearizable=linearizable), timeout)
 
-    def leader(self, timeout: Timeout = DEFAULT) -> Endpoint:
+    def leader(self, *, timeout: Timeout = DEFAULT) -> str:
         """The endpoint of the leader.
 
         Raises:
             Unavailable: If there is none at present, or no member publishes its address.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        remaining = self._shared_timeout(timeout)
-        members = self.members(timeout=remaining())  # first, since it finds an endpoint that answers
-        return self._leader_among(self.status(timeout=remaining()), members)
+        return (self._caller.leader(timeout)).address
 
     @property
     def lease(self) -> Leases:
         """The calls for leases: grant, renew, revoke and list them."""
-        return Leases(self)
+        return Leases(self._caller)
 
     @property
     def auth(self) -> Auth:
         """Users, roles and permissions."""
-        return Auth(self)
+        return Auth(self._caller)
 
     @property
     def maintenance(self) -> Maintenance:
         """Alarms, members, defragmentation and snapshots."""
-        return Maintenance(self)
-
-    # --- any method of etcd
-
-    def run(self, call: Call[T], timeout: Timeout = DEFAULT, *, endpoint: Endpoint | None = None) -> T:
-        """Make a call of `coord._client.calls`.
-
-        Raises:
-            CoordError: See `coord._client.connection.connection.Connection.unary`.
-        """
-        self._place.check_process()
-        deadline, once = self._limits(timeout)
-        try:
-            return self._connection.unary(call, deadline=deadline, once=once, endpoint=endpoint)
-        except CoordError as error:
-            call.raise_unless_done(error)
-            return call.read(None)
-
-    def call(self, method: Method | str, request: Any, *, write: bool = True, timeout: Timeout = DEFAULT) -> Any:
-        """Call any unary method with its own protobuf message and return the response message.
-
-        The namespace is not added to keys. With ``write=False`` the call may be repeated.
-
-        Raises:
-            UsageError: If there is no such method, or it takes another message.
-            OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
-        """
-        return self.run(raw_call(method, request, write), timeout)
-
-    def stream(
-        self, method: Method, request: Any, endpoint: str | None = None, timeout: Timeout = None
-    ) -> Iterator[Any]:
-        """Iterate over the messages of a server stream. It is not resumed if the connection breaks.
-
-        Raises:
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
-        """
-        self._place.check_process()
-        deadline, _ = self._limits(timeout)
-        opened = self._connection.open_stream(
-            method, request, deadline=deadline, until=deadline, endpoint=self.endpoint(endpoint)
-        )
-        try:
-            for message in opened:
-                yield message
-        finally:
-            opened.cancel()
+        return Maintenance(self._caller)
 
 
 class ClientTxn(TxnBuilder):
     """A transaction of a client: conditions and operations, then `commit`."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, caller: Caller) -> None:
         super().__init__()
-        self._client = client
+        self._caller = caller
 
     def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
         """Send the transaction. The result is true if all conditions held, and has one result for each operation.
@@ -503,4 +438,4 @@ class ClientTxn(TxnBuilder):
             OutcomeUnknown: If it was sent and no answer came.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
-        return self._client.run(calls.txn(self.op, self._client.namespace), timeout)
+        return self._caller.run(calls.txn(self.op, self._caller.namespace), timeout)

@@ -5,26 +5,21 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from coord._client import calls
+from coord._client._blocking.caller import Caller
 from coord._client.maintenance import _PartialFile
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
 from coord._core.waiting import in_thread
-from coord._wire import convert, methods
-
-if TYPE_CHECKING:
-    from coord._client._blocking.client import Client
+from coord._wire import methods
 
 
 class Maintenance:
     """Manages members, alarms and snapshots: ``client.maintenance.snapshot("backup.db")``."""
 
-    __slots__ = ("_client",)
-
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
 
     def alarms(self, *, timeout: Timeout = DEFAULT) -> tuple[Alarm, ...]:
         """Return the active alarms.
@@ -32,7 +27,7 @@ class Maintenance:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(calls.alarms(), timeout)
+        return self._caller.run(calls.alarms(), timeout)
 
     def disarm(self, *, timeout: Timeout = DEFAULT) -> tuple[Alarm, ...]:
         """Disarm all alarms and return them. Free some space first, otherwise NOSPACE is raised again.
@@ -40,10 +35,10 @@ class Maintenance:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        left = self._client._shared_timeout(timeout)
-        found = self._client.run(calls.alarms(), left())
+        left = self._caller.shared_timeout(timeout)
+        found = self._caller.run(calls.alarms(), left())
         for alarm in found:
-            self._client.run(calls.disarm(alarm), left())
+            self._caller.run(calls.disarm(alarm), left())
         return found
 
     def defragment(self, endpoint: str, *, timeout: Timeout = None) -> None:
@@ -52,7 +47,7 @@ class Maintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._client.run(calls.defragment(), timeout, endpoint=self._client.endpoint(endpoint))
+        self._caller.run(calls.defragment(), timeout, endpoint=self._caller.endpoint(endpoint))
 
     def hash_kv(self, endpoint: str | None = None, *, revision: int = 0, timeout: Timeout = DEFAULT) -> KeyspaceHash:
         """Return one member's hash of all keys up to `revision`; 0 means the current one.
@@ -61,7 +56,7 @@ class Maintenance:
             Compacted: If `revision` has been compacted.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(calls.hash_kv(revision), timeout, endpoint=self._client.endpoint(endpoint))
+        return self._caller.run(calls.hash_kv(revision), timeout, endpoint=self._caller.endpoint(endpoint))
 
     def move_leader(self, member_id: int, *, timeout: Timeout = DEFAULT) -> None:
         """Transfer the leadership to another member.
@@ -70,9 +65,9 @@ class Maintenance:
             RequestRefused: If it is not a voting member of the cluster.
             OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
         """
-        left = self._client._shared_timeout(timeout)
-        leader = self._client.leader(left())
-        self._client.run(calls.move_leader(member_id), left(), endpoint=leader)
+        left = self._caller.shared_timeout(timeout)
+        leader = self._caller.leader(left())
+        self._caller.run(calls.move_leader(member_id), left(), endpoint=leader)
 
     def add_member(
         self, peer_urls: Sequence[str], *, learner: bool = True, timeout: Timeout = DEFAULT
@@ -85,7 +80,7 @@ class Maintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(calls.add_member(peer_urls, learner=learner), timeout)
+        return self._caller.run(calls.add_member(peer_urls, learner=learner), timeout)
 
     def remove_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Remove a member and return the remaining ones.
@@ -93,7 +88,7 @@ class Maintenance:
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(calls.remove_member(member_id), timeout)
+        return self._caller.run(calls.remove_member(member_id), timeout)
 
     def promote_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
         """Make a learner a voting member, and return all members.
@@ -102,7 +97,7 @@ class Maintenance:
             RequestRefused: If it is not a learner, or is not up to date yet.
             OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
         """
-        return self._client.run(calls.promote_member(member_id), timeout)
+        return self._caller.run(calls.promote_member(member_id), timeout)
 
     def snapshot(self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: Timeout = None) -> int:
         """Save a snapshot of one member's database, and return its size in bytes.
@@ -114,7 +109,7 @@ class Maintenance:
         """
         file = in_thread(_PartialFile, path)
         try:
-            for chunk in self._client.stream(methods.SNAPSHOT, convert.snapshot_request(), endpoint, timeout):
+            for chunk in self._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request(), endpoint, timeout):
                 in_thread(file.write, chunk.blob)
             in_thread(file.finish)
         finally:

@@ -4,41 +4,83 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from types import TracebackType
 from typing import Self
 
-from coord._client.watch import WatchBase, _events_of
+from coord._client.backend import BackendBase
+from coord._client.watch import OnCompacted, WatchReader
+from coord._client.watch_stream.machine import WatchSpec
 from coord._core import clock
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Timeout
-from coord._core.model import DEFAULT, WatchBatch, WatchEvent
+from coord._core.durations import Timeout, timeout_seconds
+from coord._core.model import DEFAULT, EventKind, WatchBatch, WatchEvent
 from coord.errors import ClosedError
 
 
-class Watch(WatchBase):
+class Watch:
     """A watch on a key or a range: ``with client.watch("key") as watch: ...``.
 
-    Iterating over it yields batches, each with all events of one revision. The ``with`` block is entered when the
-    server has confirmed the watch, so it sees every change that happens in the block. The watch continues after
-    restarts and failovers without missing or repeating an event. Use it from one thread or task at a time; `close` is
-    thread-safe.
+    Iterating yields one batch of events per revision. The block is entered once the server has confirmed the watch,
+    so every change made inside it is delivered. After a restart or failover, the watch resumes without missing or
+    repeating events. Use it from one thread or task at a time; only `close` is thread-safe.
     """
 
-    def __enter__(self) -> Self:
-        until = None if self._opening is None else clock.now() + self._opening
+    def __init__(
+        self,
+        backend: BackendBase,
+        spec: WatchSpec,
+        *,
+        on_compacted: OnCompacted,
+        timeout: Timeout,
+        opening: float | None,
+    ) -> None:
+        self._timeout = timeout_seconds(timeout, None)
+        self._opening = opening if self._timeout is None else self._timeout
+        self._spec = spec
+        self._reader = WatchReader(backend, spec, on_compacted)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._spec.key!r} revision={self.revision}{' closed' * self.closed}>"
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which all changes have been delivered."""
+        return self._reader.revision
+
+    @property
+    def lag(self) -> float:
+        """Seconds since the last message from the server. More than about 15 means that it is unreachable."""
+        return self._reader.lag
+
+    @property
+    def closed(self) -> bool:
+        """Whether the watch has been closed."""
+        return self._reader.closed
+
+    def open(self) -> Self:
+        """Start the watch and wait for the server to confirm it. If that fails, the watch is closed.
+
+        Raises:
+            Compacted: If `from_revision` has been compacted, with ``on_compacted="raise"``.
+            CallTimeout, RequestRefused, ClosedError.
+        """
         try:
-            run_blocking(self._reader.start(until))
+            run_blocking(self._reader.start(None if self._opening is None else clock.now() + self._opening))
         except BaseException:
             self._reader.close()
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def close(self) -> None:
+        """Stop the watch and wake its reader. Idempotent, and never blocks."""
         self._reader.close()
 
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
+    def __enter__(self) -> Self:
+        return self.open()
+
+    def __exit__(self, *_: object) -> None:
+        self._reader.close()
+
+    __contains__ = None  # `in` would fall back to iteration and consume events
 
     def __iter__(self) -> Iterator[WatchBatch]:
         return self
@@ -47,7 +89,7 @@ class Watch(WatchBase):
         try:
             return self.next()
         except ClosedError:
-            if self._reader.closed:
+            if self.closed:
                 raise StopIteration from None
             raise
 
@@ -55,27 +97,28 @@ class Watch(WatchBase):
         """Wait for the next batch.
 
         Args:
-            timeout: Seconds to wait; by default the timeout that was given to `Client.watch`.
+            timeout: How long to wait. Defaults to the timeout passed to `Client.watch`.
 
         Raises:
-            CallTimeout: If nothing happened in time. The watch stays open.
-            Compacted: If the next revision was compacted, with ``on_compacted="raise"``. The watch has ended.
-            HistoryLost: If the cluster was replaced, or restored from a backup. The watch has ended.
-            PermissionDenied, AuthenticationFailed, RequestError: If the server ended the watch.
-            ClosedError: If the watch or the client was closed.
+            WaitTimeout: If nothing changed in time. The watch stays open.
+            CallTimeout: If the server was unreachable when the timeout expired. The watch stays open.
+            Compacted: If the next revision has been compacted, with ``on_compacted="raise"``.
+            HistoryLost: If the cluster was replaced or restored from a backup.
+            RequestError: If the server cancelled the watch, for example with `PermissionDenied`.
+            UsageError: If the watch has not been opened.
+            ClosedError: If the watch or the client is closed.
         """
-        return run_blocking(self._reader.next(self._until(timeout)))
+        seconds = timeout_seconds(timeout, self._timeout)
+        return run_blocking(self._reader.next(None if seconds is None else clock.now() + seconds))
 
     def events(self) -> Iterator[WatchEvent]:
-        """Iterate over single events instead of batches.
+        """Iterate over individual events instead of batches.
 
-        After a compaction, each existing key is reported as one PUT, unless the watch has ``puts=False``. Keys that
-        were deleted meanwhile are not reported; iterate over batches if you need to know about them.
+        After a compaction, each existing key is reported as a PUT, unless the watch has ``puts=False``. Keys deleted
+        in the meantime are not reported; iterate over batches to detect them.
         """
         for batch in self:
-            for event in _events_of(batch, self._reader):
+            for event in batch.events:
                 yield event
-
-    def close(self) -> None:
-        """End the watch and wake its reader. This never blocks, and closing again is harmless."""
-        self._reader.close()
+            for item in batch.items if self._spec.puts else ():
+                yield WatchEvent(EventKind.PUT, item)

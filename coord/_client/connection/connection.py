@@ -12,27 +12,27 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar
 
 from coord._client.address import Endpoint
-from coord._client.calls import Call
-from coord._client.connection.endpoints import (
+from coord._client.calls import Call, no_result
+from coord._client.connection.history import History
+from coord._client.connection.retry import Failure
+from coord._client.connection.state import (
     Core,
     Failed,
     Pending,
-    Settings,
     StreamEnded,
     TryAgain,
     no_answer,
     read_response,
     requested_delay,
 )
-from coord._client.connection.history import History
-from coord._client.connection.retry import Failure
 from coord._client.http2.exchange import IDLE_SECONDS, TIMED_OUT, Broken, ClientClosed
 from coord._client.http2.transport_asyncio import AsyncPool, AsyncRawStream, AsyncWaker
 from coord._client.http2.transport_threads import Pool
+from coord._client.settings import Settings
 from coord._core import events, fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox, async_acquire_lock, async_in_thread, async_mutex
-from coord._wire import convert, methods, status
+from coord._wire import methods, status
 from coord._wire.methods import Method
 from coord._wire.statuses import AUTH_FAILED, UNAVAILABLE, Status
 from coord.errors import ClosedError, CoordError, UsageError
@@ -185,7 +185,7 @@ class AsyncConnection(_AsyncOwner):
             CoordError: If there was no connection or no token in time.
         """
         self._check_owner()
-        call: Call[Any] = Call(method, request, _nothing)
+        call: Call[Any] = Call(method, request, no_result)
         pending = self.core.begin(call, deadline, once=True, pinned=endpoint)
         chosen = self.core.choose(pending)
         pool = self._pools.get(chosen) or self._pool(chosen)
@@ -259,7 +259,9 @@ class AsyncConnection(_AsyncOwner):
         except ClientClosed as error:  # nothing was sent
             raise ClosedError("the client was closed during the call") from error
         else:
-            self._worked(pool)
+            pool.used = now()
+            if not pool.ready:
+                self._worked(pool)
             self.core.answered(pending, response)
             return response
         retry = self.core.failed(pending, failure)
@@ -332,7 +334,7 @@ class AsyncConnection(_AsyncOwner):
             is_fixed = isinstance(login.password, str | None)
             passwords = login.read_passwords() if is_fixed else await async_in_thread(login.read_passwords)
             for password in passwords:
-                request = convert.authenticate_request(login.user or "", password)
+                request = methods.AUTHENTICATE.request(name=login.user or "", password=password)
                 try:
                     response = await self._exchange(pool, methods.AUTHENTICATE, request, until, None)
                 except Failed as failed:
@@ -447,7 +449,3 @@ class AsyncStream:
         self.cancel()
         self._pool.ready = False
         return self._connection.core.stream_failed(failure, self.login_generation)
-
-
-def _nothing(_response: Any) -> None:
-    """A stream has no single response to read."""

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, asynccontextmanager
 
-from coord._client.backend import AsyncBackend
 from coord._client.background import AsyncBackgroundTask, TaskFunction
 from coord._client.client import AsyncClient
 from coord._client.default_client import blocking
@@ -17,8 +16,8 @@ from coord._client.default_client.settings import (
     loop_clients,
     merged,
     newest_choice,
-    same_keys,
 )
+from coord._client.network_backend import AsyncBackend
 from coord.recipes._methods import AsyncRecipes
 
 connect = AsyncClient
@@ -89,17 +88,17 @@ def use_as_default(client: AsyncClient) -> AbstractContextManager[AsyncClient]:
 
 
 @asynccontextmanager
-async def application_client(url: str | None, namespace: str | None) -> AsyncIterator[AsyncClient]:
-    """Create a client that is the program's default during the block. Its other settings are those of the program.
+async def connect_as_default(url: str | None = None, *, namespace: str | None = None) -> AsyncIterator[AsyncClient]:
+    """Create a client and make it the default for the duration of a ``with`` block, such as an application's lifespan.
+
+    Unlike `connect`, it takes all other settings from `configure` or the current default client.
 
     Raises:
-        UsageError: If a default client of another server or namespace is in use.
-        NotConfigured: If no endpoint is given and a local server is not allowed here.
+        UsageError: If a default client for another server or namespace is already in use.
+        NotConfigured: If no endpoint is configured and the local server is not allowed.
     """
     async with AsyncClient(**merged(blocking.shared_settings(), url=url, namespace=namespace)) as client:
-        for other in () if client_choices else blocking.clients_in_use():
-            if not same_keys(client, other):
-                raise blocking.already_in_use(other)
+        blocking.check_replaceable(client)
         with use_as_default(client):
             yield client
 
@@ -123,9 +122,9 @@ class AsyncDefaultClient(AsyncRecipes):
         """See `AsyncClient.timeout`."""
         return self._client().timeout
 
-    def _background(self, program: TaskFunction, *, name: str) -> AsyncBackgroundTask:
+    def _background(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
         """See `AsyncClient.background`."""
-        return self._client()._background(program, name=name)
+        return self._client()._background(function, name=name)
 
 
 default = AsyncDefaultClient()

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from coord._client._blocking.client import Client
-from coord._client.address import Password, Tls
-from coord._client.backend import BlockingBackend
 from coord._client.background import BackgroundTask, TaskFunction
 from coord._client.default_client import inheritance
 from coord._client.default_client.settings import (
@@ -24,7 +22,10 @@ from coord._client.default_client.settings import (
     settings_of,
     url_of,
 )
+from coord._client.network_backend import BlockingBackend
 from coord._client.server_address import endpoints_from_environment, is_embedded, same_server
+from coord._client.settings import Password
+from coord._client.tls import Tls
 from coord._core import fork
 from coord._core.durations import Timeout, timeout_seconds
 from coord._core.model import DEFAULT
@@ -175,6 +176,29 @@ def use_as_default(client: Client) -> AbstractContextManager[Client]:
     return DefaultClientChoice(client, None, publish)
 
 
+@contextmanager
+def connect_as_default(url: str | None = None, *, namespace: str | None = None) -> Iterator[Client]:
+    """Create a client and make it the default for the duration of a ``with`` block, such as an application's lifespan.
+
+    Unlike `connect`, it takes all other settings from `configure` or the current default client.
+
+    Raises:
+        UsageError: If a default client for another server or namespace is already in use.
+        NotConfigured: If no endpoint is configured and the local server is not allowed.
+    """
+    with Client(**merged(shared_settings(), url=url, namespace=namespace)) as client:
+        check_replaceable(client)
+        with use_as_default(client):
+            yield client
+
+
+def check_replaceable(client: object) -> None:
+    """Raise `UsageError` if an implicit default client is in use whose locks would not exclude those of `client`."""
+    for other in () if client_choices else clients_in_use():
+        if not same_keys(client, other):
+            raise already_in_use(other)
+
+
 def publish() -> None:
     """Make the current settings those of future child processes."""
     with _lock:
@@ -232,9 +256,9 @@ class DefaultClient(Recipes):
         """See `Client.timeout`."""
         return self._client().timeout
 
-    def _background(self, program: TaskFunction, *, name: str) -> BackgroundTask:
+    def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:
         """See `Client.background`."""
-        return self._client()._background(program, name=name)
+        return self._client()._background(function, name=name)
 
 
 default = DefaultClient()

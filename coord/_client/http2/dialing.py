@@ -18,8 +18,9 @@ import threading
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
-from coord._client.address import Endpoint, Tls
+from coord._client.address import Endpoint
 from coord._client.http2.exchange import KEEPALIVE_TIMEOUT_SECONDS, C, Exchange, Headers, ProtocolError
+from coord._client.tls import Tls, file_stamps, ssl_context
 from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox
@@ -179,9 +180,9 @@ class Dialer:
         tls = self._tls
         if tls is None:
             return Exchange()
-        stamps = tls.stamps
+        stamps = file_stamps(tls)
         if self._context is None or self._context[0] != stamps:
-            self._context = stamps, tls.context()
+            self._context = stamps, ssl_context(tls)
         return SecureExchange(self._context[1], tls.server_name or self._server_name)
 
 

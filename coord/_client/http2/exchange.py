@@ -247,7 +247,15 @@ class UnaryCall:
 
     def result(self, status: Status) -> bytes | Status:
         """The answer of a call that ended with `status`."""
-        return status if status.code else _single_message(self.parts)
+        if status.code:
+            return status
+        whole = b"".join(self.parts)
+        if len(whole) < PREFIX_BYTES:
+            return Status(statuses.INTERNAL, "the response has no message")
+        compressed, size = PREFIX.unpack_from(whole)
+        if compressed or size != len(whole) - PREFIX_BYTES:
+            return Status(statuses.INTERNAL, "the response is compressed, or has several messages")
+        return whole[PREFIX_BYTES:]
 
     @property
     def reader_is_behind(self) -> bool:
@@ -473,10 +481,9 @@ class Exchange(Generic[C]):
         while self._queue and len(self.calls) < self._max_streams and not self.exhausted:
             call = next(iter(self._queue))
             self._begin(call, *self._queue.pop(call))
-        if not self._outgoing:
-            return b""
-        outgoing, self._outgoing = self._outgoing, []
-        return outgoing[0] if len(outgoing) == 1 else b"".join(outgoing)
+        outgoing = b"".join(self._outgoing)
+        self._outgoing.clear()
+        return outgoing
 
     def _end(self, call: C, answer: bytes | Status, *, reset: bool = False) -> None:
         """Finish a call; with `reset` the server is told that nothing more is sent or read."""
@@ -498,11 +505,11 @@ class Exchange(Generic[C]):
             self._received = 0
         call = self.calls.get(stream_id)
         if call is not None:
-            call.take(_without_padding(data, flags))
+            call.take(_without_padding(data) if flags & frames.PADDED else data)
             call.received += len(data)
             if flags & END_STREAM:
                 self._end(call, _NO_STATUS, reset=not call.sent)
-            else:
+            elif call.received >= STREAM_WINDOW // 2:
                 self._extend_window(call)
 
     def _extend_window(self, call: C) -> None:
@@ -514,7 +521,8 @@ class Exchange(Generic[C]):
 
     def _receive_headers(self, stream_id: int, kind: int, flags: int, block: bytes) -> None:
         if kind == HEADERS:
-            block = _without_padding(block, flags)
+            if flags & frames.PADDED:
+                block = _without_padding(block)
             if flags & frames.PRIORITISED:
                 block = block[5:]
             self._headers_end_stream = bool(flags & END_STREAM)
@@ -583,23 +591,10 @@ def _reset_status(code: int) -> Status:
     return Status(_CODE_OF_RESET.get(code, statuses.INTERNAL), f"Received RST_STREAM with error code {code}")
 
 
-def _without_padding(payload: bytes, flags: int) -> bytes:
-    if not flags & frames.PADDED:
-        return payload
+def _without_padding(payload: bytes) -> bytes:
     if not payload or payload[0] >= len(payload):
         raise ProtocolError("a frame has more padding than content")
     return payload[1 : len(payload) - payload[0]]
-
-
-def _single_message(parts: Sequence[bytes]) -> bytes | Status:
-    """The message of an answer that has exactly one."""
-    whole = parts[0] if len(parts) == 1 else b"".join(parts)
-    if len(whole) < PREFIX_BYTES:
-        return Status(statuses.INTERNAL, "the answer has no message")
-    compressed, size = PREFIX.unpack_from(whole)
-    if compressed or size != len(whole) - PREFIX_BYTES:
-        return Status(statuses.INTERNAL, "the answer is compressed, or has several messages")
-    return whole[PREFIX_BYTES:]
 
 
 def _read_headers(headers: Sequence[Header]) -> Status | None:

@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable
 from typing import Any, Final
 
-from coord._client.address import Endpoint, Tls
+from coord._client.address import Endpoint
 from coord._client.http2.dialing import Dialer, Untrusted, connect, not_made
 from coord._client.http2.exchange import (
     CONNECT_SECONDS,
@@ -39,6 +39,7 @@ from coord._client.http2.exchange import (
     health_check_failed,
     reason,
 )
+from coord._client.tls import Tls
 from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox

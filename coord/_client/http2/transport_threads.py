@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
 import select
 import socket
 import threading
@@ -17,7 +16,7 @@ import weakref
 from collections import deque
 from typing import Final
 
-from coord._client.address import Endpoint, Tls
+from coord._client.address import Endpoint
 from coord._client.http2.dialing import (
     NO_ADDRESS,
     Address,
@@ -54,12 +53,14 @@ from coord._client.http2.exchange import (
     not_connected,
     reason,
 )
+from coord._client.http2.waker import Waker as Waker  # generated code imports it from here
+from coord._client.http2.waker import check_poll
+from coord._client.tls import Tls
 from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import Mailbox, next_sleep
 from coord._wire import status, statuses
 from coord._wire.statuses import Status
-from coord.errors import UsageError
 
 _FORKED: Final = "a signal handler forked the process during a call of its parent"
 
@@ -202,18 +203,12 @@ class Pool:
 
     def drop_idle(self) -> None:
         """Close what is idle: a connection broke, and the others may be broken too."""
-        while self._idle_streams:
-            try:
-                *_, stream = self._idle_streams.pop()
-            except IndexError:
-                break  # another thread was faster
-            stream.cancel()
-        while self._idle:
-            try:
-                connection = self._idle.pop()
-            except IndexError:
-                return  # another thread was faster
-            connection.connector.close()
+        with contextlib.suppress(IndexError):  # another thread may take the last one
+            while self._idle_streams:
+                self._idle_streams.pop()[-1].cancel()
+        with contextlib.suppress(IndexError):
+            while self._idle:
+                self._idle.pop().connector.close()
 
     def close(self) -> None:
         """End every call and stream, and accept no more. In a forked child the server and the parent notice nothing."""
@@ -326,7 +321,8 @@ class PooledConnection:
             while call.answer is None:
                 outgoing = exchange.receive(self.receive(until))
                 sent = call.sent  # read here, because the next line may fail to send something else
-                self.send(outgoing, until)
+                if outgoing:
+                    self.send(outgoing, until)
                 if until is not None and call.answer is None and now() >= until:
                     raise TimedOut
         except (OSError, ConnectionEnded, ProtocolError) as error:
@@ -367,16 +363,16 @@ class PooledConnection:
             size = self._socket.send(data, SEND_FLAGS)
         except BlockingIOError:
             size = 0
-        rest = memoryview(data)[size:]
-        if not rest:
+        if size == len(data):
             return
+        rest = memoryview(data)[size:]
         writable = select.poll()
         writable.register(self._socket, select.POLLOUT)
         progress = instant = now()
         while rest:
             if self.connector.generation != fork.generation:
                 raise ConnectionEnded(_FORKED)
-            if writable.poll(_poll_time(instant, until)):
+            if writable.poll(1000 * next_sleep(None if until is None else until - instant)):
                 rest = rest[self._socket.send(rest, SEND_FLAGS) :]
                 progress = now()
             elif until is not None and instant >= until:
@@ -394,7 +390,7 @@ class PooledConnection:
         """
         instant = now()
         # The time is read before each poll: a process that was suspended still finds the data that came meanwhile.
-        while not self.readable.poll(_poll_time(instant, until)):
+        while not self.readable.poll(1000 * next_sleep(None if until is None else until - instant)):
             if until is not None and instant >= until:
                 raise TimedOut
             self._keep_alive(instant)
@@ -529,49 +525,6 @@ class RawStream:
         return Broken(Status(statuses.UNAVAILABLE, reason(error)), sent=True)
 
 
-class Waker:
-    """Ends a thread's wait for a socket. `post` may be called from any thread, signal handler or garbage collection.
-
-    The descriptor is opened on first use. It starts out posted, so that no earlier post is lost.
-    """
-
-    def __init__(self) -> None:
-        self._events: list[int] = []  # if two threads open one at the same time, both use the first
-        fork.reset_in_child(self)
-
-    def after_fork(self) -> None:
-        """Close the descriptor."""
-        while self._events:
-            os.close(self._events.pop())
-
-    __del__ = after_fork
-
-    def fileno(self) -> int:
-        """The descriptor, to be polled for input."""
-        if not self._events:
-            self._events.append(os.eventfd(1, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
-        return self._events[0]
-
-    def post(self) -> None:
-        """Wake the thread."""
-        if self._events:
-            os.eventfd_write(self._events[0], 1)
-
-    def clear(self) -> None:
-        """Forget earlier posts."""
-        try:
-            os.eventfd_read(self.fileno())
-        except BlockingIOError:
-            return  # there were none
-
-    def wait(self, seconds: float | None) -> None:
-        """Return after a post, or after at most `seconds`."""
-        waiting = select.poll()
-        waiting.register(self, select.POLLIN)
-        waiting.poll(1000 * next_sleep(seconds))
-        self.clear()
-
-
 class Connector:
     """Connects a socket. One thread uses it; any thread may `abort` it.
 
@@ -661,18 +614,3 @@ class Connector:
     def _check_aborted(self) -> None:
         if self._aborted:
             raise OSError(errno.ECANCELED, "the client was closed")
-
-
-def check_poll() -> None:
-    """Check that `select.poll` exists.
-
-    Raises:
-        UsageError: If eventlet has removed it.
-    """
-    if not hasattr(select, "poll"):
-        raise UsageError("coord does not support eventlet, which removes select.poll; use gevent or threads instead")
-
-
-def _poll_time(instant: float, until: float | None) -> float:
-    """Milliseconds that a single poll may wait."""
-    return 1000 * next_sleep(None if until is None else until - instant)

@@ -1,1 +1,1 @@
-"""Lease renewal, and the maintenance and cleanup of the keys that are attached to leases."""
+"""Leases: the public API, their renewal, and the upkeep of the keys attached to them."""

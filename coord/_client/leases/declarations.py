@@ -17,9 +17,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from coord._client.leases.renewal import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request, Session
+from coord._client.leases.renewal import LeaseSession
+from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT, Backoff, Commit, KeeperContext, Request
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import KeyValue, LeaseState, TxnResult
+from coord._core.waiting import Listeners
 from coord._wire.statuses import INVALID_ARGUMENT
 from coord.errors import (
     CallTimeout,
@@ -61,7 +63,9 @@ class Declaration:
 
     Attributes:
         stage: Whether the key is kept, withdrawn or ended.
-        session: The session under whose lease the key is or will be stored.
+        session: The session whose lease the key is or will be attached to.
+        error: Why the keeper gave up on the key: a permanent refusal, a withdrawal, or closing the client.
+        last_error: The error of the last request, reported if a caller times out.
     """
 
     def __init__(
@@ -70,7 +74,7 @@ class Declaration:
         self.key = key
         self.ttl = ttl
         self.stage = Stage.KEPT
-        self.session: Session | None = None
+        self.session: LeaseSession | None = None
         self._context = context
         self._owner = None if owner is None else weakref.ref(owner, partial(_wake, context))
         self._value = value
@@ -86,10 +90,10 @@ class Declaration:
         self._farewell_due = False
         self._successor: Declaration | None = None  # declares the same key and waits for this one to end
         self._predecessor: Declaration | None = None  # the declaration that this one waits for
-        self._error: CoordError | None = None
-        self._last_error: CoordError | None = None
+        self.error: CoordError | None = None
+        self.last_error: CoordError | None = None
         self._missing_logged = False
-        self._listeners: dict[object, Callable[[], None]] = {}
+        self._listeners = Listeners()
         self._backoff = Backoff(first=0.1, limit=2.0)
 
     def __repr__(self) -> str:
@@ -106,16 +110,6 @@ class Declaration:
         return session.lease
 
     @property
-    def error(self) -> CoordError | None:
-        """Why the keeper no longer tries to store the key: a permanent refusal, a withdrawal, or the client's close."""
-        return self._error
-
-    @property
-    def last_error(self) -> CoordError | None:
-        """The error of the last request; part of the error if a caller gives up waiting."""
-        return self._last_error
-
-    @property
     def may_be_overwritten(self) -> bool:
         """Whether an earlier put, whose answer was lost, may have replaced the latest value or may still do so."""
         return self._late_until > -_FOREVER
@@ -128,13 +122,8 @@ class Declaration:
         Returns:
             A function that removes the callback.
         """
-        token = object()
         with self._context.lock:
-            self._listeners[token] = callback
-        return partial(self._unsubscribe, token)
-
-    def _unsubscribe(self, token: object) -> None:
-        self._listeners.pop(token, None)
+            return self._listeners.add(callback)
 
     def update(self, value: bytes) -> None:
         """Replace the value. The keeper puts it as soon as the server answers and the pace allows.
@@ -144,11 +133,11 @@ class Declaration:
         """
         with self._context.lock:
             if self.stage is not Stage.KEPT:
-                raise self._error or ClosedError("the declaration was withdrawn")
-            put_scheduled = self._pace and self._stored != self._version and self._error is None
+                raise self.error or ClosedError("the declaration was withdrawn")
+            put_scheduled = self._pace and self._stored != self._version and self.error is None
             self._value = value
             self._version += 1
-            self._error = self._last_error = None
+            self.error = self.last_error = None
             if put_scheduled:
                 return  # that put will have the new value, and many updates in a row do not wake the keeper each time
             self._next_request = self._last_put + self._pace
@@ -168,7 +157,7 @@ class Declaration:
             self._farewell = farewell
             self._farewell_due = farewell is not None
             self.stage = Stage.WITHDRAWN
-            self._error = ClosedError("the declaration was withdrawn")
+            self.error = ClosedError("the declaration was withdrawn")
             self._next_request = -_FOREVER
             # Not earlier: if this method is interrupted before, the keeper still finds that the owner was collected.
             # Not later: an exception of a signal handler would be lost in the callback of the weak reference.
@@ -194,11 +183,11 @@ class Declaration:
         """Whether it can do nothing until it gets a live session."""
         return (
             self.stage is Stage.KEPT
-            and self._error is None
+            and self.error is None
             and (self.session is None or self.session.state is LeaseState.LOST)
         )
 
-    def use_session(self, session: Session) -> None:
+    def use_session(self, session: LeaseSession) -> None:
         """Store the key under this live session from now on."""
         self.session = session
         self._stored = 0
@@ -219,7 +208,7 @@ class Declaration:
     def end(self, error: CoordError) -> None:
         """Stop: the key was deleted, belongs to another declaration, or ends with its lease."""
         self.stage = Stage.ENDED
-        self._error = error
+        self.error = error
         self._notify()
 
     def wake_at(self) -> float:
@@ -229,7 +218,7 @@ class Declaration:
         if self.stage is Stage.WITHDRAWN:
             return self._next_request
         # If it needs a session, the keeper calls `use_session` first. Until then polling would be a busy loop.
-        if self.stage is Stage.ENDED or self._error is not None or self.needs_session:
+        if self.stage is Stage.ENDED or self.error is not None or self.needs_session:
             return _FOREVER
         if self._stored != self._version:
             return self._next_request
@@ -261,7 +250,7 @@ class Declaration:
     def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
         """Take the result of a put or a deletion."""
         self._in_flight = None
-        self._last_error = error
+        self.last_error = error
         if isinstance(request, _PutRequest):
             if isinstance(error, (OutcomeUnknown, CallTimeout)):
                 # It may arrive after the requests that follow it.
@@ -292,7 +281,7 @@ class Declaration:
         elif isinstance(error, LeaseNotFound):
             self.session.expired(now)
         elif _is_permanent(error):
-            self._error = error
+            self.error = error
         else:
             self._next_request = now + self._backoff.next()
         if error is not None:
@@ -304,7 +293,7 @@ class Declaration:
 
         If the key had been stored before, the first error that is not temporary is logged.
         """
-        self._last_error = error
+        self.last_error = error
         if isinstance(error, (LeaseNotFound, *TRANSIENT)):
             return
         if self._revision and not self._missing_logged:

@@ -1,7 +1,7 @@
 """One lease that is kept alive: the state machine behind `coord._core.backend.Session`.
 
-A `Session` requests a lease, renews it when half of its time to live has passed, and revokes it in the end. It does no
-I/O: `Session.poll` returns the requests that are due, and `Session.done` takes their results.
+A `LeaseSession` requests a lease, renews it at half its TTL, and finally revokes it. It does no
+I/O: `LeaseSession.poll` returns the requests that are due, and `LeaseSession.done` takes their results.
 `coord._client.leases.keeper` drives it.
 
 The local clock decides whether the lease still exists. Its time to live counts from the moment at which the last
@@ -15,23 +15,19 @@ pauses between attempts, and `KeeperContext`.
 from __future__ import annotations
 
 import enum
-from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
 
+from coord._client.leases.requests import Backoff, Grant, KeeperContext, Renew, Request, Revoke
 from coord._core.error_groups import TRANSIENT
 from coord._core.model import LeaseGrant, LeaseState
+from coord._core.waiting import Listeners
 from coord._wire import statuses
 from coord.errors import ClosedError, CoordError, LeaseLost, LeaseNotFound, OutcomeUnknown, RequestRefused
-from coord.ops import Txn
 
 MARGIN_FRACTION = 0.05  # of the TTL; a clock that runs 5 % fast or slow breaks locks in other ways too
 MARGIN_LIMIT = 2.0  # seconds
 UNSURE_FRACTION = 2 / 3  # of the TTL; the renewal due at half the TTL has then failed for a sixth of it
-SERVER_REQUEST_TIMEOUT = 7.0  # seconds after which an etcd server (5 s + 2 election timeouts) drops a proposal
 ATTEMPT_LIMIT = 5.0  # seconds for one attempt, so that with a long TTL an endpoint that hangs is soon given up
 REPORT_SLACK = 1.0  # seconds after the deadline of a request within which the driver must have reported its result
 
@@ -47,7 +43,7 @@ class Phase(enum.Enum):
     GONE = "gone"  # the server has no such lease
 
 
-class Session:
+class LeaseSession:
     """See `coord._core.backend.Session`. May be used from any thread.
 
     Attributes:
@@ -61,31 +57,11 @@ class Session:
         last_error: Why the last request failed; part of the error if a caller gives up waiting.
     """
 
-    __slots__ = (
-        "__weakref__",
-        "_backoff",
-        "_cause",
-        "_context",
-        "_grant_abandoned",
-        "_grant_in_flight",
-        "_listeners",
-        "_must_confirm",
-        "_next_request",
-        "_ttl",
-        "_unsure_from",
-        "last_error",
-        "lease",
-        "phase",
-        "proven_until",
-        "requested_ttl",
-        "waiters",
-    )
-
     def __init__(self, context: KeeperContext, lease: int, requested_ttl: int, now: float) -> None:
         self._context = context
         self.lease = lease
         self.requested_ttl = requested_ttl
-        self.waiters: dict[object, Callable[[Session | CoordError], None] | None] = {}
+        self.waiters: dict[object, Callable[[LeaseSession | CoordError], None] | None] = {}
         self.last_error: CoordError | None = None
         self.phase = Phase.REQUESTED
         self._ttl = float(requested_ttl)
@@ -96,7 +72,7 @@ class Session:
         self._grant_in_flight = False  # a grant was sent and its result is not known
         self._grant_abandoned = False  # the grant was given up, so no key was ever attached to the lease
         self._must_confirm = False  # the answer to the grant came so late that a renewal must confirm the lease first
-        self._listeners: dict[object, Callable[[], None]] = {}
+        self._listeners = Listeners()
         self._backoff = Backoff(first=min(0.1, requested_ttl / 20), limit=min(1.0, requested_ttl / 8))
 
     def __repr__(self) -> str:
@@ -162,19 +138,14 @@ class Session:
         Returns:
             A function that removes the callback.
         """
-        token = object()
         with self._context.lock:
             now = self._context.clock()
             if now >= self.proven_until:
                 self._check_expiry(now)
             if self.phase is Phase.LIVE or self.phase is Phase.REQUESTED:
-                self._listeners[token] = callback
-                return partial(self._remove_listener, token)
+                return self._listeners.add(callback)
         callback()
-        return partial(self._remove_listener, token)
-
-    def _remove_listener(self, token: object) -> None:
-        self._listeners.pop(token, None)
+        return lambda: None
 
     # --- for the keeper, which holds the lock
 
@@ -299,7 +270,7 @@ class Session:
         self._cause = self._cause or "expired"
         self.phase = Phase.GONE
 
-    def take_over(self, failed: Session, now: float) -> None:
+    def take_over(self, failed: LeaseSession, now: float) -> None:
         """Serve those who wait for `failed`, whose lease was not granted; keep its pauses between attempts."""
         self.waiters.update(failed.waiters)
         failed.waiters.clear()
@@ -342,7 +313,7 @@ class Session:
         if self.phase is Phase.LIVE and now >= self.proven_until:
             self.lose("unreachable", now)
 
-    def _notify_waiters(self, outcome: Session | CoordError) -> None:
+    def _notify_waiters(self, outcome: LeaseSession | CoordError) -> None:
         callbacks = [callback for callback in self.waiters.values() if callback is not None]
         self._context.callbacks.extend(partial(callback, outcome) for callback in callbacks)
         self.waiters.clear()
@@ -351,110 +322,3 @@ class Session:
 def safety_margin(ttl: float) -> float:
     """Seconds before the end of the time to live at which a lease counts as lost."""
     return min(MARGIN_LIMIT, ttl * MARGIN_FRACTION)
-
-
-@dataclass(slots=True)
-class KeeperContext:
-    """Shared by the keeper, its ledger, its sessions and its declarations.
-
-    Attributes:
-        lock: A re-entrant lock around every change; any context manager if there is only one thread.
-        clock: The clock on which leases are measured.
-        wake: Makes the keeper's thread poll. May be called from any thread and during a garbage collection.
-        next_poll: When the keeper's thread polls next unless it is woken.
-        callbacks: Callbacks to be called on the keeper's thread, without the lock.
-        on_lease_lost: Gets the error of every lease that was lost and not given up on purpose; must not block.
-    """
-
-    lock: AbstractContextManager[object]
-    clock: Callable[[], float]
-    wake: Callable[[], None]
-    next_poll: float = _FOREVER
-    callbacks: deque[Callable[[], None]] = field(default_factory=deque)
-    on_lease_lost: Callable[[LeaseLost], None] = lambda _: None
-
-    def poll_by(self, instant: float) -> None:
-        """Wake the keeper's thread if it would sleep longer than until `instant`. The caller holds the lock.
-
-        Unnecessary wake-ups are expensive: each one takes the interpreter from the caller, in the middle of releasing a
-        lock. Two of them made a lock cycle a fifth longer.
-        """
-        if instant < self.next_poll:
-            self.next_poll = instant
-            self.wake()
-
-
-@dataclass(slots=True)
-class Backoff:
-    """Pauses that double up to a limit; in seconds."""
-
-    first: float
-    limit: float
-    pause: float = 0.0
-
-    def next(self) -> float:
-        """The pause before the next attempt."""
-        self.pause = min(self.limit, self.pause * 2 or self.first)
-        return self.pause
-
-    def reset(self) -> None:
-        """Begin with the shortest pause again, after an attempt that succeeded."""
-        self.pause = 0.0
-
-
-class Requester(Protocol):
-    """The state machine that made a request and gets its result."""
-
-    def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
-        """Take the result of a request of this state machine."""
-        ...
-
-
-@dataclass(slots=True, eq=False)
-class Request:
-    """A request that the keeper wants to be sent; see `coord._client.leases.keeper.Keeper` for how.
-
-    Attributes:
-        requester: Gets the result.
-        sent: When the request was handed to the driver, so never later than when it left this process.
-        deadline: When to give up.
-    """
-
-    requester: Requester
-    sent: float
-    deadline: float
-
-
-@dataclass(slots=True, eq=False)
-class Grant(Request):
-    """Grant lease `lease` with `ttl` seconds. The result is a `coord._core.model.LeaseGrant`.
-
-    The client chooses the id, so that it can revoke a lease whose grant was never answered.
-    """
-
-    lease: int
-    ttl: int
-
-
-@dataclass(slots=True, eq=False)
-class Renew(Request):
-    """Send one keep-alive for `lease`. The result is the new time to live, 0 or less if the lease does not exist."""
-
-    lease: int
-
-
-@dataclass(slots=True, eq=False)
-class Revoke(Request):
-    """Revoke `lease`, which deletes every key attached to it. The result does not matter."""
-
-    lease: int
-
-
-@dataclass(slots=True, eq=False)
-class Commit(Request):
-    """Commit `txn`: the deletion of tickets, or the put or deletion of a declared key.
-
-    The result is a `coord._core.model.TxnResult`.
-    """
-
-    txn: Txn

@@ -20,15 +20,15 @@ from typing import Any, Final, TypeAlias
 
 from coord._client._blocking.connection.connection import Connection, Stream
 from coord._client.connection.connection import AsyncConnection, AsyncStream
-from coord._client.connection.endpoints import StreamEnded
-from coord._client.http2.transport_threads import Waker
+from coord._client.connection.state import StreamEnded
+from coord._client.http2.waker import Waker
+from coord._client.watch_stream.inbox import Inbox
 from coord._client.watch_stream.machine import (
     REQUIRE_LEADER,
     Action,
     CloseStream,
     Deliver,
     Fail,
-    Inbox,
     OpenStream,
     Ready,
     SendCancel,

@@ -24,9 +24,7 @@ from __future__ import annotations
 import enum
 import random
 from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING
 
@@ -34,7 +32,6 @@ from coord._client import calls
 from coord._core.error_groups import TRANSIENT
 from coord._core.keys import namespaced
 from coord._core.model import EventKind, KeyValue, TxnResult, WatchBatch, WatchEvent
-from coord._core.waiting import Post
 from coord._wire import rpc_pb2, statuses
 from coord._wire.watch import cancel_request, create_request
 from coord.errors import (
@@ -308,88 +305,6 @@ def is_history_kept(question: Verify, answer: TxnResult | CoordError) -> bool | 
     if question.change.kind is EventKind.PUT:
         return tuple(after) == (question.change.item,)
     return bool(before) and not after
-
-
-class Inbox:
-    """Batches that wait for one reader, and the error that ended its watchers.
-
-    The thread or task of the watch stream fills it, and the reader empties it. It has no lock, because every step is
-    one atomic operation on a deque or dict. Its size is bounded by the machine, which pauses a watcher whose reader is
-    slow. One reader may have several watchers, which are distinguished by their tokens.
-    """
-
-    __slots__ = ("__weakref__", "_batches", "_confirmed", "_error", "_listeners")
-
-    def __init__(self) -> None:
-        self._batches: deque[tuple[int, WatchBatch]] = deque()
-        self._confirmed: dict[int, int] = {}
-        self._error: CoordError | None = None
-        self._listeners: dict[object, Post] = {}
-
-    # Called by the watch stream:
-
-    def push(self, token: int, batch: WatchBatch) -> None:
-        """Add a batch."""
-        self._batches.append((token, batch))
-        self._notify()
-
-    def confirm(self, token: int, revision: int) -> None:
-        """The server has confirmed a watcher: it will get every change after `revision`."""
-        self._confirmed[token] = revision
-        self._notify()
-
-    def fail(self, error: CoordError) -> None:
-        """End the watch. Only the first error is kept."""
-        if self._error is None:
-            self._error = error
-        self._notify()
-
-    # Called by the reader:
-
-    def take(self) -> tuple[int, WatchBatch] | None:
-        """Remove the next batch and return it with the token of its watcher; None if there is none yet.
-
-        Raises:
-            CoordError: The error that ended the watch, after all earlier batches were taken.
-        """
-        # The error is read first. If there is one, every batch that came before it is already in the queue.
-        error = self._error
-        try:
-            return self._batches.popleft()
-        except IndexError:
-            if error is not None:
-                raise error from error.__cause__
-            return None
-
-    def confirmed(self, count: int) -> int | None:
-        """The revision after which every change is delivered; None until `count` watchers are confirmed.
-
-        Raises:
-            CoordError: The error that ended the watch.
-        """
-        if len(self._confirmed) >= count:
-            return min(self._confirmed.values())
-        if self._error is not None:
-            raise self._error from self._error.__cause__
-        return None
-
-    def listen(self, post: Post) -> Callable[[], None]:
-        """Call `post` after every change of the inbox. Returns a function that removes it."""
-        token = object()
-        self._listeners[token] = post
-        return partial(self._forget, token)
-
-    def _forget(self, token: object) -> None:
-        self._listeners.pop(token, None)
-
-    def _notify(self) -> None:
-        for post in self._listeners.copy().values():
-            post()
-
-    @property
-    def waiting(self) -> int:
-        """Number of batches that wait for the reader."""
-        return len(self._batches)
 
 
 # --- The state machine

@@ -13,7 +13,7 @@ import pytest
 
 from coord import Client
 from coord._client.client import AsyncClient
-from coord._client.connection.history import SUSPENDED_SECONDS, HealthMonitor
+from coord._client.connection.health import SUSPENDED_SECONDS, HealthMonitor
 from coord._core.model import ConnectionState, Health
 from coord.errors import CoordError, LeaseLost, LocalServerError, Unavailable
 from tests.client.leases.keeper_driver import ManualDriver

@@ -7,9 +7,10 @@ import pytest
 
 from coord._client.address import Endpoint
 from coord._client.calls import Call
-from coord._client.connection import endpoints as module
-from coord._client.connection.endpoints import Core, Pending, Settings
+from coord._client.connection import state
 from coord._client.connection.retry import Failure
+from coord._client.connection.state import Core, Pending
+from coord._client.settings import Settings
 from coord._core.model import ConnectionState
 from coord._wire import methods, statuses
 from coord._wire import status as wire_status
@@ -57,7 +58,7 @@ def test_the_status_of_another_cluster_says_nothing_of_this_one() -> None:
     answered(core, 1, None)
     answered(core, 2, Endpoint("b:1"))
     answered(core, 1, ENDPOINT)
-    assert core.history.epoch == 0
+    assert core.history.mark.epoch == 0
 
 
 def test_the_status_of_an_endpoint_of_ones_own_does() -> None:
@@ -71,7 +72,7 @@ def test_a_strangers_status_is_not_what_the_own_cluster_is_measured_by() -> None
     core = Core(Settings((ENDPOINT,)), None)
     answered(core, 2, Endpoint("b:1"))
     answered(core, 1, None)
-    assert core.history.epoch == 0
+    assert core.history.mark.epoch == 0
 
 
 # --- what is logged when nobody answers
@@ -82,7 +83,7 @@ class Asking:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
         self.clock = ManualClock()
-        monkeypatch.setattr(module, "now", self.clock.now)
+        monkeypatch.setattr(state, "now", self.clock.now)
         self._caplog = caplog
         self.core = Core(Settings((ENDPOINT, Endpoint("b:1"))), None)
 

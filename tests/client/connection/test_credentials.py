@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from coord._client.connection.endpoints import TOKEN_IDLE_LIMIT, Login, jwt_expiry
+from coord._client.connection.login import TOKEN_IDLE_LIMIT, Login, jwt_expiry
 from coord.errors import AuthenticationFailed
 
 

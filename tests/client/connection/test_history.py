@@ -80,7 +80,7 @@ def test_a_loss_is_reported_once_to_requests_sent_before_it() -> None:
         answer(history, 1, sent=early, cluster=2)
     answer(history, 1, sent=early, cluster=2)
     answer(history, 2, cluster=2)
-    assert history.epoch == 1
+    assert history.mark.epoch == 1
 
 
 def test_many_threads_report_a_loss_once() -> None:
@@ -119,4 +119,4 @@ def test_listeners() -> None:
     forget()
     history.reset(HistoryLost("again"))
     assert len(told) == 1
-    assert history.epoch == 2
+    assert history.mark.epoch == 2

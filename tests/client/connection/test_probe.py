@@ -3,14 +3,14 @@
 import pytest
 
 import coord
-from coord._client.connection import history
+from coord._client.connection import health
 from tests.support.any_client import KINDS, any_client
 from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_health_recovers_without_traffic(coord_server, monkeypatch, kind):
-    monkeypatch.setattr(history, "SUSPENDED_SECONDS", 0)
+    monkeypatch.setattr(health, "SUSPENDED_SECONDS", 0)
     with any_client(kind, coord_server.url) as f:
         with coord_server.partition():
             with pytest.raises(coord.CoordError):

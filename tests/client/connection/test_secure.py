@@ -15,10 +15,11 @@ from typing import Any
 
 import pytest
 
-from coord._client.address import Endpoint, Tls
+from coord._client.address import Endpoint
 from coord._client.http2.exchange import Broken
 from coord._client.http2.transport_asyncio import AsyncPool
 from coord._client.http2.transport_threads import Pool
+from coord._client.tls import Tls, ssl_context
 from coord._core.clock import now
 from coord._wire import frames, statuses
 from coord._wire.frames import frame
@@ -185,4 +186,4 @@ def test_invalid_files(authority: Authority, tmp_path: Path) -> None:
         (Tls(ca=authority.ca, cert=key, key=cert.with_name("ca.key")), "cert and key cannot be used"),
     ):
         with pytest.raises(UsageError, match=message):
-            tls.context()
+            ssl_context(tls)

@@ -12,7 +12,7 @@ import pytest
 
 from coord import Client
 from coord._client.client import AsyncClient
-from coord._wire import convert, methods
+from coord._wire import methods
 from coord.errors import ClosedError, CoordError, OutcomeUnknown, Unavailable
 from tests.client.answering import Answering
 
@@ -65,7 +65,7 @@ def test_the_same_in_a_loop(server: Answering) -> None:
 
 
 async def read(client: AsyncClient) -> None:
-    async for _ in client.stream(methods.SNAPSHOT, convert.snapshot_request()):
+    async for _ in client._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request()):
         pass
 
 
@@ -121,4 +121,4 @@ def test_a_connection_that_ends_is_a_failure_of_the_stream(server: Answering) ->
 
     asyncio.run(main())
     with Client(server.address) as client, pytest.raises(Unavailable):
-        list(client.stream(methods.SNAPSHOT, convert.snapshot_request()))
+        list(client._caller.stream(methods.SNAPSHOT, methods.SNAPSHOT.request()))

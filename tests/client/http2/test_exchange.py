@@ -169,9 +169,9 @@ def test_a_long_answer_and_room_for_the_next(monkeypatch: pytest.MonkeyPatch) ->
         (framed(b"x"), [("grpc-status", "5"), ("grpc-message", "no%3a%20%c3%bc")], Status(5, "no: ü")),
         (b"", [("grpc-status", "x")], Status(statuses.UNKNOWN, "")),
         (b"", [("grpc-status", "9" * 5000)], Status(statuses.UNKNOWN, "")),
-        (b"", WELL, Status(statuses.INTERNAL, "the answer has no message")),
-        (framed(b"x") + EMPTY, WELL, Status(statuses.INTERNAL, "the answer is compressed, or has several messages")),
-        (b"\1\0\0\0\0", WELL, Status(statuses.INTERNAL, "the answer is compressed, or has several messages")),
+        (b"", WELL, Status(statuses.INTERNAL, "the response has no message")),
+        (framed(b"x") + EMPTY, WELL, Status(statuses.INTERNAL, "the response is compressed, or has several messages")),
+        (b"\1\0\0\0\0", WELL, Status(statuses.INTERNAL, "the response is compressed, or has several messages")),
         (framed(b"x"), [("other", "x")], Status(statuses.INTERNAL, "the answer ended without a status")),
     ],
 )

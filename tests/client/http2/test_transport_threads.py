@@ -19,7 +19,8 @@ import pytest
 from coord._client.address import Endpoint
 from coord._client.http2 import exchange, transport_threads
 from coord._client.http2.exchange import Broken, ClientClosed
-from coord._client.http2.transport_threads import Pool, PooledConnection, Waker
+from coord._client.http2.transport_threads import Pool, PooledConnection
+from coord._client.http2.waker import Waker
 from coord._core import fork, waiting
 from coord._core.clock import now
 from coord._wire import status, statuses

@@ -6,7 +6,8 @@ import itertools
 from typing import Any
 
 from coord._client.leases.keeper import Keeper, Outcome
-from coord._client.leases.renewal import Commit, Grant, Renew, Request, Revoke, Session
+from coord._client.leases.renewal import LeaseSession
+from coord._client.leases.requests import Commit, Grant, Renew, Request, Revoke
 from coord._core.model import Header, LeaseGrant, TxnResult
 from coord.errors import CoordError
 from tests.simulation.recipes.simulator.clock import ManualClock
@@ -42,7 +43,7 @@ class ManualDriver:
         """Report the result of a request."""
         self.keeper.on_done(request, result, error, self.clock.now())
 
-    def session(self, ttl: float = 10) -> Session:
+    def session(self, ttl: float = 10) -> LeaseSession:
         """A live session. Its grant is answered if there is none yet."""
         got: list[Outcome] = []
         self.keeper.request_session(ttl, got.append)
@@ -51,7 +52,7 @@ class ManualDriver:
         if not got:
             request = self.take(Grant)
             self.answer(request, LeaseGrant(request.lease, request.ttl))
-        assert isinstance(got[0], Session)
+        assert isinstance(got[0], LeaseSession)
         return got[0]
 
     def renew(self) -> Renew:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coord._client.leases.declarations import Declaration, Stage
-from coord._client.leases.renewal import SERVER_REQUEST_TIMEOUT
+from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT
 from coord._core.model import Header, KeyValue, LeaseGrant, RangeResult, TxnResult
 from coord.errors import (
     ClosedError,

@@ -7,8 +7,8 @@ import gc
 
 import pytest
 
-from coord._client.leases.keeper import BATCH_LIMIT, Ticket, TicketOwner
-from coord._client.leases.renewal import SERVER_REQUEST_TIMEOUT
+from coord._client.leases.ledger import BATCH_LIMIT, Ticket, TicketOwner
+from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT
 from coord._core.model import LeaseState
 from coord.errors import OutcomeUnknown, Unavailable
 from coord.ops import Delete

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coord._client.leases.keeper import Outcome
-from coord._client.leases.renewal import ATTEMPT_LIMIT, Phase, Session, safety_margin
+from coord._client.leases.renewal import ATTEMPT_LIMIT, LeaseSession, Phase, safety_margin
 from coord._core.model import LeaseGrant, LeaseState
 from coord._wire.statuses import LEASE_EXISTS
 from coord.errors import (
@@ -263,7 +263,7 @@ def test_a_grant_that_was_not_carried_out_is_repeated() -> None:
     second = driver.take(Grant)
     assert second.lease == first.lease
     driver.answer(second, LeaseGrant(second.lease, 10))
-    assert isinstance(outcomes[0], Session)
+    assert isinstance(outcomes[0], LeaseSession)
 
 
 def test_after_an_unanswered_grant_a_lease_with_another_id_is_requested() -> None:
@@ -278,7 +278,7 @@ def test_after_an_unanswered_grant_a_lease_with_another_id_is_requested() -> Non
     assert second.lease != first.lease
     driver.answer(driver.take(Revoke), error=Unavailable("down"))
     driver.answer(second, LeaseGrant(second.lease, 10))
-    assert isinstance(outcomes[0], Session)
+    assert isinstance(outcomes[0], LeaseSession)
     assert outcomes[0].lease == second.lease
     driver.clock.advance(2)
     assert not driver.poll(), "a lease without keys is revoked only once"
@@ -311,7 +311,7 @@ def test_a_grant_that_was_answered_after_its_ttl_is_repeated() -> None:
     driver.clock.advance(1)
     second = driver.take(Grant)
     driver.answer(second, LeaseGrant(second.lease, 10))
-    assert isinstance(outcomes[0], Session)
+    assert isinstance(outcomes[0], LeaseSession)
 
 
 def test_a_slow_grant_is_confirmed_by_a_renewal() -> None:
@@ -323,7 +323,7 @@ def test_a_slow_grant_is_confirmed_by_a_renewal() -> None:
     driver.answer(request, LeaseGrant(request.lease, 2))
     assert not outcomes
     driver.answer(driver.take(Renew), 2)
-    assert isinstance(outcomes[0], Session)
+    assert isinstance(outcomes[0], LeaseSession)
     assert outcomes[0].lease == request.lease
     assert outcomes[0].state is LeaseState.HELD
 
@@ -338,7 +338,7 @@ def test_an_id_that_exists_is_replaced() -> None:
     second = driver.take(Grant)
     assert second.lease != first.lease
     driver.answer(second, LeaseGrant(second.lease, 10))
-    assert isinstance(outcomes[0], Session)
+    assert isinstance(outcomes[0], LeaseSession)
 
 
 def test_a_refused_grant_is_reported() -> None:

@@ -11,12 +11,13 @@ import pytest
 from coord._client import calls
 from coord._client._blocking.connection.connection import Connection
 from coord._client.address import Endpoint
-from coord._client.backend import BlockingBackend
 from coord._client.calls import Call
-from coord._client.connection.endpoints import Settings
 from coord._client.connection.history import History
 from coord._client.leases.keeper import Keeper
-from coord._client.leases.thread import WRITES_MAX, KeeperThread, RequestSender
+from coord._client.leases.sender import WRITES_MAX, RequestSender
+from coord._client.leases.thread import KeeperThread
+from coord._client.network_backend import BlockingBackend
+from coord._client.settings import Settings
 from coord._core import clock
 from coord._core.coroutines import run_blocking
 from coord._wire import methods
@@ -31,8 +32,8 @@ def test_nobody_waits_for_a_keeper_whose_thread_failed(monkeypatch: pytest.Monke
     reported: list[Any] = []
     monkeypatch.setattr(threading, "excepthook", lambda report: reported.append(report.exc_type))
     backend = BlockingBackend(Connection(Settings((Endpoint("127.0.0.1:1"),))))
-    backend._keeper_thread._driver._call_in_thread(_bug)
-    assert backend.keeper is not None  # the thread runs now
+    backend._keeper_thread._call_in_thread(_bug)
+    backend._start_keeper()
     assert backend._keeper_thread.join(20)
     assert reported == [ZeroDivisionError]
     with pytest.raises(ClosedError):
@@ -46,11 +47,9 @@ def test_starting_the_server_does_not_delay_on_lost(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(Keeper, "next_loss", 107.0)
     asked: list[float | None] = []
     settings = Settings((Endpoint("127.0.0.1:1"),))
-    owner = Owner()
-    thread = KeeperThread(owner, settings, History(), namespace=b"", revive=asked.append)
-    thread._driver._revive_server()
+    thread = KeeperThread(settings, History(), namespace=b"", revive=asked.append)
+    thread._revive_server()
     assert asked == [7.0]
-    thread.close()
 
 
 def test_the_keeper_survives_if_a_thread_cannot_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,7 +105,3 @@ def test_slow_writes_do_not_delay_renewals(monkeypatch: pytest.MonkeyPatch) -> N
     for _ in range(WRITES_MAX + 5):
         assert reported.get(timeout=20) == methods.LEASE_REVOKE.path
     sender.close()
-
-
-class Owner:
-    """The object that a keeper belongs to."""

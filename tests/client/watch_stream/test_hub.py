@@ -12,11 +12,12 @@ import pytest
 
 from coord._client.address import Endpoint
 from coord._client.connection.history import History
-from coord._client.http2.transport_threads import Waker
+from coord._client.http2.waker import Waker
 from coord._client.watch_stream import hub as watch_hub
 from coord._client.watch_stream import machine as watch_machine
 from coord._client.watch_stream.hub import AsyncHub, BlockingHub
-from coord._client.watch_stream.machine import Inbox, WatchSpec
+from coord._client.watch_stream.inbox import Inbox
+from coord._client.watch_stream.machine import WatchSpec
 from coord._core import clock
 from coord._wire import rpc_pb2
 from coord.errors import RequestError

@@ -19,6 +19,7 @@ from coord._wire import auth_pb2, methods, rpc_pb2
 from coord.errors import HistoryLost, PermissionDenied
 from tests.conftest import make_server
 from tests.support.backend_benches import KINDS, Bench, make_bench, no_threads_left
+from tests.support.raw_calls import raw_call
 from tests.support.servers import ETCD, ServerProcess, running_cluster
 from tests.support.waiting import until
 
@@ -68,13 +69,15 @@ def _put_once(client: Client, key: str) -> int:
 def enable_auth(client: Client) -> None:
     """Users root and reader; reader may use what begins with "open/"."""
     permission = auth_pb2.Permission(permType=auth_pb2.Permission.READWRITE, key=b"open/", range_end=b"open0")
-    client.call(methods.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="root"))
-    client.call(methods.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="some"))
-    client.call(methods.ROLE_GRANT_PERMISSION, rpc_pb2.AuthRoleGrantPermissionRequest(name="some", perm=permission))
+    raw_call(client, methods.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="root"))
+    raw_call(client, methods.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="some"))
+    raw_call(
+        client, methods.ROLE_GRANT_PERMISSION, rpc_pb2.AuthRoleGrantPermissionRequest(name="some", perm=permission)
+    )
     for user, role in (("root", "root"), ("reader", "some")):
-        client.call(methods.USER_ADD, rpc_pb2.AuthUserAddRequest(name=user, password="secret"))
-        client.call(methods.USER_GRANT_ROLE, rpc_pb2.AuthUserGrantRoleRequest(user=user, role=role))
-    client.call(methods.AUTH_ENABLE, rpc_pb2.AuthEnableRequest())
+        raw_call(client, methods.USER_ADD, rpc_pb2.AuthUserAddRequest(name=user, password="secret"))
+        raw_call(client, methods.USER_GRANT_ROLE, rpc_pb2.AuthUserGrantRoleRequest(user=user, role=role))
+    raw_call(client, methods.AUTH_ENABLE, rpc_pb2.AuthEnableRequest())
 
 
 @pytest.fixture(scope="module", params=[ETCD])
@@ -194,7 +197,7 @@ def _start_when_unreachable(bench: Bench, server: ServerProcess) -> None:
         start(None)
 
     port: Any = bench.backend
-    port._keeper_thread._driver._revive = start
+    port._keeper_thread._revive = start
     connection = bench.connections[0]
     if isinstance(connection, Connection):
         connection._unreachable = start

@@ -231,7 +231,7 @@ BLOCKING: dict[str, Callable[[coord.Client], object]] = {
     "discover": lambda client: client.discover("x").__enter__(),
     "config": lambda client: client.config("x/").__enter__(),
     "topic": lambda client: next(iter(client.topic("x").subscribe())),
-    "watch": lambda client: client.watch("x").next(),
+    "watch": lambda client: client.watch("x").open(),
 }
 
 
@@ -266,7 +266,7 @@ def test_waiting_asyncio_operations_fail_if_the_directory_cannot_be_created(monk
                 "register": lambda: client.register("x", "a:1").open(),
                 "discover": lambda: client.discover("x").__aenter__(),
                 "config": lambda: client.config("x/").__aenter__(),
-                "watch": lambda: client.watch("x").next(),
+                "watch": lambda: client.watch("x").open(),
             }
             for name, wait in waits.items():
                 with pytest.raises(LocalServerError, match="cannot create the directory"):

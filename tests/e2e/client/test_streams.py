@@ -208,7 +208,7 @@ def test_a_dropped_client_takes_its_thread_and_leases_along(etcd: ServerProcess,
     with no_threads_left():
         client = Client(etcd.endpoint, namespace=prefix)
         lease = client.session(30).lease
-        watch = client.watch("w")
+        watch = client.watch("w").open()
         assert lease in leases(other)
         del client, watch
         gc.collect()
@@ -316,7 +316,7 @@ def test_a_withdrawal_that_is_interrupted_is_finished_by_the_keeper(
     etcd: ServerProcess, client: Client, other: Client
 ) -> None:
     backend = client._backend
-    ticket = run_blocking(claim(backend, client.session(60)))
+    ticket = run_blocking(claim(backend, client.session(60)._session))
     etcd.pause()
     try:
         with interrupted(0.2):

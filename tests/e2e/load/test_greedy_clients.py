@@ -16,6 +16,7 @@ import coord
 from coord._wire import frames, methods, rpc_pb2
 from coord._wire.methods import Method
 from coord.ops import put
+from tests.support.raw_calls import raw_call
 from tests.support.servers import ServerProcess, running_cluster
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
@@ -99,7 +100,7 @@ def test_memory_stays_bounded_and_other_clients_are_served(name: str) -> None:
         before = peak_megabytes(server)
         FLOODS[name].send(greedy)
         for _ in range(40):  # the flood gets as much of the server's time as these reads
-            assert client.call(methods.KV_RANGE, EVERYTHING).count == KEYS
+            assert raw_call(client, methods.KV_RANGE, EVERYTHING).count == KEYS
         with client.watch("other") as other:
             client.put("other")
             assert other.next(timeout=60).events
@@ -117,7 +118,7 @@ def test_a_waiting_read_is_answered_when_its_client_gives_up_the_others() -> Non
     with filled_server() as (_, client, greedy):
         greedy.sendall(http.data_to_send())
         for _ in range(5):
-            client.call(methods.KV_RANGE, EVERYTHING)
+            raw_call(client, methods.KV_RANGE, EVERYTHING)
         for stream in streams[:-1]:
             http.reset_stream(stream)
         http.increment_flow_control_window(1 << 20)

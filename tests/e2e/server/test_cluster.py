@@ -308,7 +308,7 @@ def deaf_follower() -> Iterator[tuple[ServerProcess, Proxy, Client]]:
         members, ear = stack.enter_context(first_behind_a_proxy(FAST))
         deaf = members[0]
         client = stack.enter_context(Client(endpoints(members[1:]), timeout=20))
-        if client.leader().address == deaf.target:
+        if client.leader() == deaf.target:
             client.maintenance.move_leader(client.status(members[1].endpoint).header.member_id)
         yield deaf, ear, client
 

@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from coord import Client
-from coord._client.address import Tls
+from coord._client.tls import Tls
 from coord.errors import CoordError
 from coord.server.peer_pb2 import MembersRequest
 from coord.server.peers.links import MEMBERS

@@ -15,7 +15,7 @@ import grpc
 import pytest
 
 import coord
-from coord._client.address import Tls
+from coord._client.tls import Tls
 from coord._wire import lock_pb2, methods
 from coord.errors import CoordError, PermissionDenied, RequestRefused
 from tests.e2e.support import actors

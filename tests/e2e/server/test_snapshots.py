@@ -17,6 +17,7 @@ from coord._wire import methods, rpc_pb2
 from coord.errors import Compacted, PermissionDenied
 from tests.conftest import make_server
 from tests.support import golang
+from tests.support.raw_calls import raw_call
 from tests.support.servers import ServerProcess
 
 pytestmark = [pytest.mark.process, pytest.mark.real_etcd]
@@ -106,7 +107,7 @@ def test_from_coord_to_etcd_and_back(tmp_path: Path) -> None:
 
 def test_etcd_restores_alarms(tmp_path: Path) -> None:
     with make_server("bundled") as server, coord.connect(server.start().endpoint) as client:
-        client.call(methods.ALARM, rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=7, alarm="NOSPACE"))
+        raw_call(client, methods.ALARM, rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=7, alarm="NOSPACE"))
         client.maintenance.snapshot(tmp_path / "snapshot")
     run(go("etcdutl"), "snapshot", "restore", tmp_path / "snapshot", "--data-dir", tmp_path / "etcd")
     with make_server("etcd37", data_dir=tmp_path / "etcd") as server:

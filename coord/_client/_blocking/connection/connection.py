@@ -7,27 +7,27 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from coord._client.address import Endpoint
-from coord._client.calls import Call
-from coord._client.connection.connection import T, _nothing, _Owner
-from coord._client.connection.endpoints import (
+from coord._client.calls import Call, no_result
+from coord._client.connection.connection import T, _Owner
+from coord._client.connection.history import History
+from coord._client.connection.retry import Failure
+from coord._client.connection.state import (
     Core,
     Failed,
     Pending,
-    Settings,
     StreamEnded,
     TryAgain,
     no_answer,
     read_response,
     requested_delay,
 )
-from coord._client.connection.history import History
-from coord._client.connection.retry import Failure
 from coord._client.http2.exchange import IDLE_SECONDS, TIMED_OUT, Broken, ClientClosed
 from coord._client.http2.transport_threads import Pool, RawStream, Waker
+from coord._client.settings import Settings
 from coord._core import events
 from coord._core.clock import now
 from coord._core.waiting import Mailbox, acquire_lock, in_thread, mutex
-from coord._wire import convert, methods, status
+from coord._wire import methods, status
 from coord._wire.methods import Method
 from coord._wire.statuses import AUTH_FAILED, UNAVAILABLE, Status
 from coord.errors import ClosedError, CoordError
@@ -130,7 +130,7 @@ class Connection(_Owner):
             CoordError: If there was no connection or no token in time.
         """
         self._check_owner()
-        call: Call[Any] = Call(method, request, _nothing)
+        call: Call[Any] = Call(method, request, no_result)
         pending = self.core.begin(call, deadline, once=True, pinned=endpoint)
         chosen = self.core.choose(pending)
         pool = self._pools.get(chosen) or self._pool(chosen)
@@ -204,7 +204,9 @@ class Connection(_Owner):
         except ClientClosed as error:  # nothing was sent
             raise ClosedError("the client was closed during the call") from error
         else:
-            self._worked(pool)
+            pool.used = now()
+            if not pool.ready:
+                self._worked(pool)
             self.core.answered(pending, response)
             return response
         retry = self.core.failed(pending, failure)
@@ -277,7 +279,7 @@ class Connection(_Owner):
             is_fixed = isinstance(login.password, str | None)
             passwords = login.read_passwords() if is_fixed else in_thread(login.read_passwords)
             for password in passwords:
-                request = convert.authenticate_request(login.user or "", password)
+                request = methods.AUTHENTICATE.request(name=login.user or "", password=password)
                 try:
                     response = self._exchange(pool, methods.AUTHENTICATE, request, until, None)
                 except Failed as failed:

@@ -3,34 +3,29 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import math
 
 from coord._client import calls
-from coord._client.leases.api import Ttl, whole_seconds
-from coord._core.durations import Timeout
+from coord._client._blocking.caller import Caller
+from coord._core.durations import Duration, Timeout, ttl_seconds
 from coord._core.model import DEFAULT, LeaseGrant, LeaseInfo
-
-if TYPE_CHECKING:
-    from coord._client._blocking.client import Client
 
 
 class Leases:
     """Grants, renews and revokes leases: ``lease = client.lease.grant(10)``."""
 
-    __slots__ = ("_client",)
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
-
-    def grant(self, ttl: Ttl, *, id: int = 0, timeout: Timeout = DEFAULT) -> LeaseGrant:  # noqa: A002 - etcd's name
+    def grant(self, ttl: Duration, *, id: int = 0, timeout: Timeout = DEFAULT) -> LeaseGrant:  # noqa: A002 - etcd's name
         """Grant a lease that expires `ttl` seconds after its last renewal. The server may choose a longer TTL.
 
         Raises:
-            RequestRefused: If there is a lease with this `id`.
+            RequestRefused: If a lease with this `id` already exists.
             OutcomeUnknown: If there was no answer, and an `id` was given.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(calls.grant(whole_seconds(ttl), id), timeout)
+        return self._caller.run(calls.grant(math.ceil(ttl_seconds(ttl)), id), timeout)
 
     def revoke(self, lease: int, *, timeout: Timeout = DEFAULT) -> None:
         """Revoke a lease, which deletes its keys.
@@ -40,7 +35,7 @@ class Leases:
             OutcomeUnknown: If there was no answer.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        self._client.run(calls.revoke(lease), timeout)
+        self._caller.run(calls.revoke(lease), timeout)
 
     def keep_alive_once(self, lease: int, *, timeout: Timeout = DEFAULT) -> LeaseGrant:
         """Renew a lease once, for its full TTL.
@@ -49,7 +44,7 @@ class Leases:
             LeaseNotFound: If the lease does not exist or has expired.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(calls.keep_alive(lease), timeout)
+        return self._caller.run(calls.keep_alive(lease), timeout)
 
     def time_to_live(self, lease: int, *, keys: bool = False, timeout: Timeout = DEFAULT) -> LeaseInfo:
         """Return the remaining time of a lease. If it does not exist, the result has ``exists == False``.
@@ -57,8 +52,8 @@ class Leases:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        call = calls.time_to_live(lease, keys=keys, namespace=self._client.namespace)
-        return self._client.run(call, timeout)
+        call = calls.time_to_live(lease, keys=keys, namespace=self._caller.namespace)
+        return self._caller.run(call, timeout)
 
     def list(self, *, timeout: Timeout = DEFAULT) -> tuple[int, ...]:
         """Return the ids of all leases of the cluster.
@@ -66,4 +61,4 @@ class Leases:
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
-        return self._client.run(calls.leases(), timeout)
+        return self._caller.run(calls.leases(), timeout)

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any
 
 from coord._client.backend import BackendBase
-from coord._client.leases.keeper import Ledger, Ticket
-from coord._client.leases.renewal import Phase, Session
+from coord._client.leases.ledger import Ledger, Ticket
+from coord._client.leases.renewal import LeaseSession, Phase
 from coord.errors import CallTimeout, CoordError, LockTimeout, OutcomeUnknown
 from coord.ops import Get, Order, Target, Txn
 from coord.recipes._base.fencing import FencedTxnBase
@@ -55,7 +55,7 @@ def go_keys(stack: contextlib.ExitStack) -> None:
     """Keys as Go makes them: one for each lease, so not distinct for two users of one session."""
 
     def new_ticket(
-        self: Ledger, session: Session, name: bytes, *, again: bool = False, holder: object = None
+        self: Ledger, session: LeaseSession, name: bytes, *, again: bool = False, holder: object = None
     ) -> Ticket:
         session.check()
         ticket = Ticket(self, session, b"%s/%x" % (name, session.lease))
@@ -224,12 +224,12 @@ def _(stack: contextlib.ExitStack) -> None:
     faults=SLOW_NETWORK,
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = Session._renewed
+    plain = LeaseSession._renewed
 
-    def renewed(self: Session, sent: float, ttl: int, now: float) -> None:
+    def renewed(self: LeaseSession, sent: float, ttl: int, now: float) -> None:
         plain(self, now, ttl, now)
 
-    swap(stack, Session, "_renewed", renewed)
+    swap(stack, LeaseSession, "_renewed", renewed)
 
 
 @mutant(
@@ -240,15 +240,15 @@ def _(stack: contextlib.ExitStack) -> None:
     faults=STOPPED,
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = Session.done
+    plain = LeaseSession.done
 
-    def done(self: Session, request: Any, result: Any, error: Any, now: float) -> None:
+    def done(self: LeaseSession, request: Any, result: Any, error: Any, now: float) -> None:
         if self.phase is Phase.LOST and isinstance(result, int) and not error:
             self.phase = Phase.LIVE
             self.proven_until = now + result
         plain(self, request, result, error, now)
 
-    swap(stack, Session, "done", done)
+    swap(stack, LeaseSession, "done", done)
 
 
 @mutant(
@@ -273,7 +273,7 @@ def _(stack: contextlib.ExitStack) -> None:
         plain(self, None)
 
     swap(stack, SimBackend, "_check", check)
-    swap(stack, Session, "check", lambda self: None)
+    swap(stack, LeaseSession, "check", lambda self: None)
 
 
 @mutant(

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from coord._client.leases.keeper import CONFIRM_FIRST
+from coord._client.leases.ledger import CONFIRM_FIRST
 from coord._core.backend import Ticket
 from coord._core.model import WatchEvent
 from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown

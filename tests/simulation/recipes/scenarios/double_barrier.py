@@ -14,7 +14,7 @@ import random
 from dataclasses import dataclass
 from typing import Any
 
-from coord._client.leases.keeper import CONFIRM_FIRST
+from coord._client.leases.ledger import CONFIRM_FIRST
 from coord._core.model import WatchEvent
 from coord.errors import CallTimeout, LeaseLost
 from coord.ops import Get

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from coord._client.leases.keeper import Ticket
+from coord._client.leases.ledger import Ticket
 from coord._core.model import EventKind, LeaseState, WatchEvent
 from coord.errors import CallTimeout, CoordError, LeadershipLost, LockTimeout, NoCandidate, NotOwner, OutcomeUnknown
 from coord.ops import Put, Txn, missing

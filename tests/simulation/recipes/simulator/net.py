@@ -10,7 +10,7 @@ import enum
 from collections.abc import Callable
 from typing import Any, Final
 
-from coord._client.leases.renewal import SERVER_REQUEST_TIMEOUT
+from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown, Unavailable
 
 _LAST_MOMENT: Final = 0.001  # seconds before a late request could no longer arrive

@@ -92,7 +92,7 @@ class SimServer:
             RequestRefused: the id is taken.
         """
         return convert.lease_grant(
-            self._apply(Envelope(version=VERSION, lease_grant=convert.grant_request(ttl, lease)))
+            self._apply(Envelope(version=VERSION, lease_grant=rpc_pb2.LeaseGrantRequest(TTL=ttl, ID=lease)))
         )
 
     def renew(self, lease: int) -> int:
@@ -101,7 +101,7 @@ class SimServer:
 
     def time_to_live(self, lease: int) -> LeaseInfo:
         """The remaining time of a lease."""
-        return convert.lease_info(self.machine.lease_time_to_live(convert.time_to_live_request(lease, False)))
+        return convert.lease_info(self.machine.lease_time_to_live(rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=False)))
 
     def revoke(self, lease: int) -> None:
         """End a lease and delete its keys.
@@ -109,7 +109,7 @@ class SimServer:
         Raises:
             LeaseNotFound: there is none.
         """
-        self._apply(Envelope(version=VERSION, lease_revoke=convert.revoke_request(lease)))
+        self._apply(Envelope(version=VERSION, lease_revoke=rpc_pb2.LeaseRevokeRequest(ID=lease)))
 
     def _apply(self, envelope: Envelope, *, write: bool = True) -> Any:
         try:
@@ -145,7 +145,9 @@ class SimServer:
         """Forget everything before `revision`, 0 for the current one."""
         revision = revision or self.machine.revision
         if revision > self.machine.compact_revision:
-            self._apply(Envelope(version=VERSION, compaction=convert.compact_request(revision, physical=True)))
+            self._apply(
+                Envelope(version=VERSION, compaction=rpc_pb2.CompactionRequest(revision=revision, physical=True))
+            )
             for _ in self.machine.compaction_steps():
                 pass
 

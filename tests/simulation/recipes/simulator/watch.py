@@ -11,7 +11,8 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from coord._client.watch_stream.machine import Inbox, WatchSpec
+from coord._client.watch_stream.inbox import Inbox
+from coord._client.watch_stream.machine import WatchSpec
 from coord._core.model import WatchBatch
 from coord._wire import rpc_pb2
 from coord._wire.watch import create_request, read_reply

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from coord._client.leases.keeper import Keeper
-from coord._client.leases.renewal import Commit, Grant, Renew, Request, Revoke
+from coord._client.leases.requests import Commit, Grant, Renew, Request, Revoke
 from coord.errors import CoordError
 from tests.simulation.recipes.simulator.backend import SimBackend, Waiter
 from tests.simulation.recipes.simulator.choices import Choices, Event

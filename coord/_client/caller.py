@@ -1,0 +1,91 @@
+"""Executes the calls of a client's public methods: turns a timeout into a deadline and resolves endpoints."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from typing import Any, Final, TypeVar
+
+from coord._client import address, calls
+from coord._client.address import Endpoint
+from coord._client.calls import Call
+from coord._client.connection import retry
+from coord._client.connection.connection import AsyncConnection
+from coord._client.server_address import ServerAddress
+from coord._core import clock
+from coord._core.durations import Timeout, timeout_seconds
+from coord._wire.methods import Method
+from coord.errors import CoordError, Unavailable
+
+T = TypeVar("T")
+
+MIN_TIMEOUT: Final = 0.001  # 0 would mean one attempt of up to a second
+
+
+class AsyncCaller:
+    """Shared by a client and its `lease`, `auth` and `maintenance` objects."""
+
+    def __init__(
+        self, connection: AsyncConnection, server: ServerAddress, namespace: bytes, timeout: float | None
+    ) -> None:
+        self.namespace = namespace
+        self._connection = connection
+        self._server = server
+        self._timeout = timeout
+
+    async def run(self, call: Call[T], timeout: Timeout, endpoint: Endpoint | None = None) -> T:
+        """Make a unary call and return its result."""
+        self._server.check_process()
+        deadline, once = retry.limits(timeout, self._timeout, clock.now())
+        try:
+            return await self._connection.unary(call, deadline=deadline, once=once, endpoint=endpoint)
+        except CoordError as error:
+            call.raise_unless_done(error)
+            return call.read(None)
+
+    async def stream(
+        self, method: Method, request: Any, endpoint: str | None = None, timeout: Timeout = None
+    ) -> AsyncIterator[Any]:
+        """Iterate over a server stream. It is not resumed if the connection breaks."""
+        self._server.check_process()
+        deadline, _ = retry.limits(timeout, self._timeout, clock.now())
+        opened = await self._connection.open_stream(
+            method, request, deadline=deadline, until=deadline, endpoint=self.endpoint(endpoint)
+        )
+        try:
+            async for message in opened:
+                yield message
+        finally:
+            opened.cancel()
+
+    def shared_timeout(self, timeout: Timeout) -> Callable[[], float | None]:
+        """Return a function that gives the time remaining for a series of calls. None and 0 apply to each call."""
+        seconds = timeout_seconds(timeout, self._timeout)
+        if not seconds:
+            return lambda: seconds
+        end = clock.now() + seconds
+        return lambda: max(end - clock.now(), MIN_TIMEOUT)
+
+    def endpoint(self, url: str | None) -> Endpoint:
+        """Return the endpoint for a URL, or the one in use. A configured endpoint keeps its TLS setting."""
+        core = self._connection.core
+        if url is None:
+            return core.choose()
+        parsed = address.parse(url).endpoints[0]
+        return next((known for known in core.endpoints if known.address == parsed.address), parsed)
+
+    async def leader(self, timeout: Timeout) -> Endpoint:
+        """Return the leader's endpoint.
+
+        Raises:
+            Unavailable: If there is no leader, or its address is unknown.
+        """
+        remaining = self.shared_timeout(timeout)
+        members = await self.run(calls.members(linearizable=True), remaining())  # also finds a working endpoint
+        current = self.endpoint(None)
+        status = await self.run(calls.status(current.address), remaining(), current)
+        if status.leader and status.leader == status.header.member_id:
+            return current
+        for member in members:
+            if member.id == status.leader and member.client_urls:
+                return address.parse(member.client_urls[0]).endpoints[0]
+        raise Unavailable("the cluster has no leader, or its address is unknown", endpoint=current.address)

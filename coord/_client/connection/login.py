@@ -1,0 +1,120 @@
+"""The user's authentication token, and when to replace it."""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import json
+from pathlib import Path
+from typing import Final
+
+from coord._client.settings import Password
+from coord._wire import statuses
+from coord.errors import AuthenticationFailed
+
+TOKEN_IDLE_LIMIT: Final = 240.0
+"""Seconds after which an unused token is replaced. etcd forgets a simple token 300 s after its last use."""
+
+TOKEN_RENEWAL_SHARE: Final = 0.1
+"""Share of a JWT's life that is left when it is replaced."""
+
+Metadata = tuple[tuple[str, str], ...]
+
+
+class Login:
+    """User, password and token. Changed only under the connection's login lock.
+
+    Servers forget a simple token some minutes after its last use and a JWT at a fixed time, and both when users change.
+    A refusal that names the token leads to one login for all calls that need it. The age is watched as well, so that an
+    idle client does not waste a request first.
+
+    Attributes:
+        user: User name; None for no authentication.
+        password: Password of the user, or where it is read.
+        last_password: The last one that was accepted.
+        metadata: What to send with each request; None if there is no token.
+        generation: Number of logins so far. A refused call names the one whose token it used.
+    """
+
+    __slots__ = ("_disabled", "_expires", "_used", "generation", "last_password", "metadata", "password", "user")
+
+    def __init__(self, user: str | None, password: Password | None) -> None:
+        self.user = user
+        self.password = password
+        self.last_password: str | None = None
+        self.metadata: Metadata | None = None
+        self.generation = 0
+        self._disabled = False
+        self._used = 0.0
+        self._expires = float("inf")
+
+    def __repr__(self) -> str:
+        return f"<Login user={self.user!r} {'with' if self.metadata else 'without'} token>"
+
+    @property
+    def known(self) -> bool:
+        """Whether a user was given."""
+        return self.user is not None
+
+    def read_passwords(self) -> list[str]:
+        """The passwords to try, in this order. This may read a file or call a function of the user.
+
+        The last accepted one is still tried after a new one, which may not have reached the server yet.
+
+        Raises:
+            AuthenticationFailed: If the password cannot be read.
+        """
+        try:
+            if isinstance(self.password, Path):
+                present = self.password.read_text().rstrip("\r\n")
+            else:
+                present = self.password() if callable(self.password) else self.password or ""
+        except Exception as error:
+            text = f"cannot read the password: {error}"
+            raise AuthenticationFailed(text, code=statuses.UNAUTHENTICATED, text=text, user=self.user) from error
+        return [present] if self.last_password in (None, present) else [present, str(self.last_password)]
+
+    def needed(self, now: float) -> bool:
+        """Whether a token must be fetched before the next request. If not, the present one counts as used."""
+        if self.user is None or self._disabled:
+            return False
+        if self.metadata is None or now >= self._expires or now - self._used >= TOKEN_IDLE_LIMIT:
+            return True
+        self._used = now
+        return False
+
+    def accepted(self, token: str, now: float, wall: float) -> None:
+        """The server issued a token; `wall` is the present time in seconds since the epoch."""
+        self.metadata = (("token", token),)
+        self.generation += 1
+        self._disabled = False
+        self._used = now
+        expires = jwt_expiry(token)
+        life = float("inf") if expires is None else expires - wall
+        # Tokens of a server whose clock is behind seem to have expired. Then only a refusal tells.
+        self._expires = now + life * (1 - TOKEN_RENEWAL_SHARE) if life > 0 else float("inf")
+
+    def not_enabled(self) -> None:
+        """The server has authentication disabled: send no token until it asks for one."""
+        self.metadata = None
+        self.generation += 1
+        self._disabled = True
+
+    def refused(self, generation: int) -> None:
+        """The token of `generation` was refused. A newer one stays."""
+        if generation == self.generation:
+            self.metadata = None
+            self._disabled = False
+
+
+def jwt_expiry(token: str) -> float | None:
+    """When a JWT expires, in seconds since the epoch; None if the token is no JWT or has no expiry."""
+    parts = token.split(".")
+    if len(parts) != 3:
+        return None
+    try:
+        claims = json.loads(base64.urlsafe_b64decode(parts[1] + "=" * (-len(parts[1]) % 4)))
+    except (binascii.Error, ValueError):
+        return None
+    expires = claims.get("exp") if isinstance(claims, dict) else None
+    return float(expires) if isinstance(expires, (int, float)) else None

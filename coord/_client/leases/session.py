@@ -1,0 +1,64 @@
+"""The public view of a lease that the client renews: ``client.session()``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from coord._client.leases.renewal import LeaseSession
+from coord._core.model import LeaseState
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Session:
+    """A lease that the client renews until it is closed. Returned by `Client.session`. Thread-safe.
+
+    A lost session never recovers. Call `Client.session` again to get a new one.
+    """
+
+    _session: LeaseSession
+
+    def __repr__(self) -> str:
+        return repr(self._session)
+
+    @property
+    def lease(self) -> int:
+        """The lease ID, for ``client.put(key, value, lease=session.lease)``."""
+        return self._session.lease
+
+    @property
+    def ttl(self) -> float:
+        """The TTL that the server granted, in seconds."""
+        return self._session.ttl
+
+    @property
+    def state(self) -> LeaseState:
+        """HELD, UNSURE or LOST, according to the local clock."""
+        return self._session.state
+
+    @property
+    def cause(self) -> str:
+        """Why the lease was lost (see `LeaseLost`), or an empty string."""
+        return self._session.cause
+
+    def remaining(self) -> float:
+        """Return the number of seconds for which the lease is guaranteed to be valid."""
+        return self._session.remaining()
+
+    def check(self) -> None:
+        """Check that the lease is still valid.
+
+        Raises:
+            LeaseLost: If it is not.
+        """
+        self._session.check()
+
+    def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` when the lease is lost, or immediately if it already is.
+
+        The callback runs in the thread that renews leases, so it must not block.
+
+        Returns:
+            A function that removes the callback.
+        """
+        return self._session.on_lost(callback)

@@ -1,0 +1,234 @@
+"""The backends of the blocking and the asyncio client, which send requests over a connection.
+
+`BlockingBackend` never suspends, so `run_blocking` can run a recipe's coroutine in the calling thread. `AsyncBackend`
+waits on the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import math
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
+
+from coord._client import calls
+from coord._client._blocking.connection.connection import Connection
+from coord._client.backend import BackendBase
+from coord._client.calls import Call
+from coord._client.connection.connection import AsyncConnection
+from coord._client.leases.thread import CLOSE_SECONDS, KeeperThread, Revive
+from coord._client.watch_stream.hub import AsyncHub, BlockingHub
+from coord._core import clock
+from coord._core.backend import Session
+from coord._core.durations import CALL_SECONDS
+from coord._core.model import LeaseInfo, RangeResult
+from coord._core.waiting import AsyncMailbox, Listen, Mailbox, OneShotEvent, shielded
+from coord._core.warn import warn_caller
+from coord.errors import ClosedError
+from coord.ops import Get
+
+T = TypeVar("T")
+
+LOOP_SECONDS: Final = 1.0
+"""A blocking wait that stalls an event loop for this long causes a warning."""
+
+
+class _NetworkBackend(BackendBase):
+    """Owns a client's watch stream and keeper thread.
+
+    The leases stay alive as long as the client, a recipe or a guard refers to the backend.
+    """
+
+    _new_mailbox: Callable[[], Any]
+    _new_hub: Callable[..., BlockingHub | AsyncHub]
+
+    def __init__(
+        self,
+        connection: Connection | AsyncConnection,
+        *,
+        namespace: bytes = b"",
+        timeout: float | None = CALL_SECONDS,
+        revive: Revive = lambda _seconds: None,
+    ) -> None:
+        settings = connection.core.settings
+        self.timeout = timeout
+        self._connection: Any = connection
+        self._history = connection.history
+        self._namespace = namespace
+        self._closing = OneShotEvent()
+        self._stop = OneShotEvent()  # see `BlockingBackend.scoped`
+        self._watches: Any = self._new_hub(connection, namespace=namespace, authenticated=settings.user is not None)
+        self._hub = self._watches
+        self._keeper = self._keeper_thread = KeeperThread(settings, self._history, namespace=namespace, revive=revive)
+        weakref.finalize(self, self._keeper_thread.stop).atexit = False
+        weakref.finalize(self, self._watches.abandon).atexit = False
+
+    @property
+    def healthy(self) -> bool:
+        """See `Backend.healthy`."""
+        return self._history.monitor.health.ok
+
+    @property
+    def history_lost_at(self) -> float:
+        """See `Backend.history_lost_at`."""
+        return self._history.lost_at
+
+    @property
+    def closed(self) -> bool:
+        """Whether the client is closed or closing."""
+        return self._closing.fired
+
+    async def range(self, request: Get, *, deadline: float | None) -> RangeResult:
+        """See `Backend.range`."""
+        return await self._send(calls.fetch(request, self._namespace), deadline)
+
+    async def _commit(self, request: Any, *, deadline: float | None) -> Any:
+        call: Any = calls.txn(request, self._namespace)
+        return await self._send(call, deadline)
+
+    async def grant(self, ttl: float, *, deadline: float | None) -> int:
+        """See `Backend.grant`."""
+        return (await self._send(calls.grant(math.ceil(ttl), 0), deadline)).id
+
+    async def time_to_live(self, lease: int, *, deadline: float | None) -> LeaseInfo:
+        """See `Backend.time_to_live`."""
+        return await self._send(calls.time_to_live(lease, keys=False), deadline)
+
+    def _start_keeper(self) -> None:
+        self._keeper_thread.start()
+
+    async def _wait(
+        self, attempt: Callable[[], T | None], listen: Listen, *, until: float | None, session: Session | None = None
+    ) -> T | None:
+        mailbox, removers = None, []
+        try:
+            while (result := attempt()) is None:
+                self._check(session)
+                remaining = None if until is None else until - clock.now()
+                if remaining is not None and remaining <= 0:
+                    return None
+                if mailbox is not None:
+                    await self._sleep(mailbox, remaining)
+                    continue
+                # Subscribe, then check again before sleeping: the event may have happened in between.
+                mailbox = self._new_mailbox()
+                removers.append(listen(mailbox.post))
+                removers.append(self.on_close(mailbox.post))
+                if session is not None:
+                    removers.append(session.on_lost(mailbox.post))
+            return result
+        finally:
+            for remove in removers:
+                remove()
+
+    def _check(self, session: Session | None) -> None:
+        if self._closing.fired:
+            raise ClosedError("the client was closed")
+        if self._stop.fired:
+            raise ClosedError("the background task was stopped, or the client is closing")
+        if session is not None:
+            session.check()
+
+    async def _send(self, call: Call[T], deadline: float | None) -> T:
+        raise NotImplementedError
+
+    async def _sleep(self, mailbox: Any, seconds: float | None) -> None:
+        raise NotImplementedError
+
+
+class BlockingBackend(_NetworkBackend):
+    """The backend of a blocking client. Thread-safe."""
+
+    _connection: Connection
+    _watches: BlockingHub
+    _new_mailbox = Mailbox
+    _new_hub = BlockingHub
+    _parent: BlockingBackend | None = None  # keeps the leases alive while a scoped copy is in use
+
+    def close(self) -> None:
+        """Fail all waits with `ClosedError`, revoke the leases and stop the threads. The connection stays open."""
+        self._closing.fire()
+        self._watches.abandon()
+        self._keeper_thread.stop()
+        self._keeper_thread.join(CLOSE_SECONDS + 1.0)
+        self._watches.close()
+
+    def end_waits(self) -> None:
+        """Fail all waits with `ClosedError`, but keep renewing the leases."""
+        self._stop.fire()
+
+    def scoped(self, stop: OneShotEvent) -> BlockingBackend:
+        """Return a copy for one background task, whose waits also fail when `stop` fires."""
+        scoped = copy.copy(self)
+        scoped._stop, scoped._parent = stop, self
+        return scoped
+
+    def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """See `Backend.on_close`."""
+        removers = self._closing.listen(callback), self._stop.listen(callback)
+
+        def remove() -> None:
+            for each in removers:
+                each()
+
+        return remove
+
+    async def _send(self, call: Call[T], deadline: float | None) -> T:
+        if self._closing.fired or self._stop.fired:
+            self._check(None)
+        return self._connection.unary(call, deadline=deadline)
+
+    async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
+        return self._connection.unary(calls.delete_each(keys, self._namespace), deadline=deadline)
+
+    async def _sleep(self, mailbox: Mailbox, seconds: float | None) -> None:
+        if _warned or (seconds is not None and seconds < LOOP_SECONDS):
+            mailbox.wait(seconds)
+        elif not mailbox.wait(LOOP_SECONDS):
+            _warn_if_in_event_loop()
+            mailbox.wait(None if seconds is None else seconds - LOOP_SECONDS)
+
+
+_warned = False
+
+
+def _warn_if_in_event_loop() -> None:
+    global _warned
+    if not _warned and asyncio._get_running_loop() is not None:
+        _warned = True
+        warn_caller("a blocking coord call is stalling the event loop; use coord.aio instead", RuntimeWarning)
+
+
+class AsyncBackend(_NetworkBackend):
+    """The backend of an asyncio client. It is bound to the event loop that first uses it."""
+
+    _connection: AsyncConnection
+    _watches: AsyncHub
+    _new_mailbox = AsyncMailbox
+    _new_hub = AsyncHub
+
+    async def close(self) -> None:
+        """Like `BlockingBackend.close`. Cancellation is deferred until it has finished."""
+        self._closing.fire()
+        self._watches.abandon()
+        await shielded(self._close())
+
+    async def _close(self) -> None:
+        ended, running = AsyncMailbox(), self._keeper_thread.running
+        self._keeper_thread.stop(ended.post)
+        if running:
+            await ended.wait(CLOSE_SECONDS + 1.0)
+        self._keeper_thread.join(0.1)  # it has exited, or is about to
+        await self._watches.close()
+
+    async def _send(self, call: Call[T], deadline: float | None) -> T:
+        self._check(None)
+        return await self._connection.unary(call, deadline=deadline)
+
+    async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
+        return await shielded(self._connection.unary(calls.delete_each(keys, self._namespace), deadline=deadline))
+
+    async def _sleep(self, mailbox: AsyncMailbox, seconds: float | None) -> None:
+        await mailbox.wait(seconds)

@@ -1,0 +1,114 @@
+"""Connection settings, combined from arguments, the URL and etcdctl's environment variables."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from coord._client import address
+from coord._client.address import SCHEME_USES_TLS, Endpoint
+from coord._client.tls import Tls
+from coord.errors import UsageError
+
+Password = str | Path | Callable[[], str]
+"""A password, a file that contains it, or a function that returns it. It is read again before each login."""
+
+
+@dataclass(frozen=True, slots=True)
+class Credentials:
+    """The options of etcdctl for the user and for TLS, with its names. `user` is NAME or NAME:PASSWORD."""
+
+    user: str | None = field(default=None, repr=False)
+    password: str | None = field(default=None, repr=False)
+    cacert: str | None = None
+    cert: str | None = None
+    key: str | None = None
+    insecure_skip_tls_verify: bool = False
+
+    @classmethod
+    def from_environment(cls) -> Credentials:
+        """Read etcdctl's variables, such as ETCDCTL_USER. Empty ones count as unset."""
+        names = ("user", "password", "cacert", "cert", "key")
+        texts = {name: os.environ.get(f"ETCDCTL_{name.upper()}") or None for name in names}
+        insecure = os.environ.get("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "").lower() in ("1", "t", "true")
+        return cls(**texts, insecure_skip_tls_verify=insecure)
+
+    @property
+    def login(self) -> tuple[str | None, str | None]:
+        """The name of the user, and the password."""
+        name, _, password = (self.user or "").partition(":")
+        return name or None, self.password if self.password is not None else password or None
+
+    def secure(self, endpoints: str) -> tuple[str, Tls | None]:
+        """Return the endpoints and their TLS settings.
+
+        As in etcdctl, endpoints without a scheme use TLS if there are TLS options. Endpoints with ``http://`` ignore
+        these options, since they are often set in the environment of a shell.
+
+        Raises:
+            UsageError: If only one of `cert` and `key` is set.
+        """
+        if not (self.cacert or self.cert or self.key or self.insecure_skip_tls_verify):
+            return endpoints, None
+        if "://" not in endpoints.partition(",")[0] and not endpoints.startswith("unix:"):
+            endpoints = f"https://{endpoints}"
+        if not any(f"{scheme}://" in endpoints for scheme, secure in SCHEME_USES_TLS.items() if secure):
+            return endpoints, None
+        return endpoints, Tls(self.cacert, self.cert, self.key, insecure_skip_verify=self.insecure_skip_tls_verify)
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """Where to connect, and as whom.
+
+    Attributes:
+        endpoints: At least one.
+        tls: Certificates for https endpoints; None trusts those of the system.
+        user: User name; None for no authentication.
+        password: Password of the user, or where it is read before each login.
+    """
+
+    endpoints: tuple[Endpoint, ...]
+    tls: Tls | None = None
+    user: str | None = None
+    password: Password | None = field(default=None, repr=False)
+
+    def __post_init__(self) -> None:
+        if not self.endpoints:
+            raise UsageError("at least one endpoint is required")
+        if self.user is None and self.password is not None:
+            raise UsageError("password requires a user")
+        if not isinstance(self.user, str | None):
+            raise UsageError(f"user must be a str, got {type(self.user).__name__}")
+        if not isinstance(self.password, str | Path | None) and not callable(self.password):
+            raise UsageError(f"password must be a str, a Path or a function, got {type(self.password).__name__}")
+        if not isinstance(self.tls, Tls | None):
+            raise UsageError(f"tls must be a coord.Tls(ca=…, cert=…, key=…), got {self.tls!r}")
+
+
+def connection_settings(
+    urls: str | Sequence[str], user: str | None, password: Password | None, tls: Tls | None, variables: bool = False
+) -> Settings:
+    """The settings of a connection. Arguments override the URL. With `variables`, those of etcdctl fill the rest.
+
+    Raises:
+        UsageError: If the endpoints are malformed, or contradict the other arguments.
+    """
+    defaults = Credentials.from_environment() if variables else Credentials()
+    if tls is None and isinstance(urls, str):
+        urls, tls = defaults.secure(urls)
+    found: list[Endpoint] = []
+    for url in (urls,) if isinstance(urls, str) else urls:
+        target = address.parse(url)
+        found.extend(target.endpoints)
+        if user is None and target.user is not None:
+            user, password = target.user, password if password is not None else target.password
+    default_user, default_password = defaults.login
+    user = default_user if user is None else user
+    if password is None and user is not None and default_user in (None, user):
+        password = default_password
+    if tls is not None and not any(endpoint.secure for endpoint in found):
+        raise UsageError("tls was given, but no endpoint is https://")
+    return Settings(tuple(dict.fromkeys(found)), tls, user, password)

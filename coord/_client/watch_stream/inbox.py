@@ -1,0 +1,85 @@
+"""The buffer between the watch stream and one reader."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from coord._core.model import WatchBatch
+from coord._core.waiting import Listeners, Post
+from coord.errors import (
+    CoordError,
+)
+
+
+class Inbox:
+    """Batches that wait for one reader, and the error that ended its watchers.
+
+    The thread or task of the watch stream fills it, and the reader empties it. It has no lock, because every step is
+    one atomic operation on a deque or dict. Its size is bounded by the machine, which pauses a watcher whose reader is
+    slow. One reader may have several watchers, which are distinguished by their tokens.
+    """
+
+    __slots__ = ("__weakref__", "_batches", "_confirmed", "_error", "_listeners")
+
+    def __init__(self) -> None:
+        self._batches: deque[tuple[int, WatchBatch]] = deque()
+        self._confirmed: dict[int, int] = {}
+        self._error: CoordError | None = None
+        self._listeners = Listeners()
+
+    # Called by the watch stream:
+
+    def push(self, token: int, batch: WatchBatch) -> None:
+        """Add a batch."""
+        self._batches.append((token, batch))
+        self._listeners.notify()
+
+    def confirm(self, token: int, revision: int) -> None:
+        """The server has confirmed a watcher: it will get every change after `revision`."""
+        self._confirmed[token] = revision
+        self._listeners.notify()
+
+    def fail(self, error: CoordError) -> None:
+        """End the watch. Only the first error is kept."""
+        if self._error is None:
+            self._error = error
+        self._listeners.notify()
+
+    # Called by the reader:
+
+    def take(self) -> tuple[int, WatchBatch] | None:
+        """Remove the next batch and return it with the token of its watcher; None if there is none yet.
+
+        Raises:
+            CoordError: The error that ended the watch, after all earlier batches were taken.
+        """
+        # The error is read first. If there is one, every batch that came before it is already in the queue.
+        error = self._error
+        try:
+            return self._batches.popleft()
+        except IndexError:
+            if error is not None:
+                raise error from error.__cause__
+            return None
+
+    def confirmed(self, count: int) -> int | None:
+        """The revision after which every change is delivered; None until `count` watchers are confirmed.
+
+        Raises:
+            CoordError: The error that ended the watch.
+        """
+        if len(self._confirmed) >= count:
+            return min(self._confirmed.values())
+        if self._error is not None:
+            raise self._error from self._error.__cause__
+        return None
+
+    def listen(self, post: Post) -> Callable[[], None]:
+        """Call `post` after every change of the inbox. Returns a function that removes it."""
+        return self._listeners.add(post)
+
+    @property
+    def waiting(self) -> int:
+        """Number of batches that wait for the reader."""
+        return len(self._batches)
