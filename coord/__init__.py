@@ -138,7 +138,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.counter import Counter
     from coord.recipes._blocking.election import Election, Leadership
     from coord.recipes._blocking.jobs.every import Every
-    from coord.recipes._blocking.jobs.once import Attempt, Once
+    from coord.recipes._blocking.jobs.once import Once, OnceGuard
     from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
     from coord.recipes._blocking.jobs.progress import Progress, Reporter
     from coord.recipes._blocking.jobs.unique import Unique
@@ -159,9 +159,9 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.topic import Subscription, Topic
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.election import Candidate, Leader
-    from coord.recipes.jobs.once import Run
+    from coord.recipes.jobs.runs import JobRun
+    from coord.recipes.locks.contenders import Contender
     from coord.recipes.locks.graph import LockGraph
-    from coord.recipes.locks.lock import Contender
     from coord.recipes.membership.monitor import MonitorEvent
     from coord.recipes.membership.party import PartyChange, PartyMember
     from coord.recipes.registry.discover import InstanceChange
@@ -172,7 +172,6 @@ if TYPE_CHECKING:
         "DEFAULT",
         "AlreadyDone",
         "AlreadyRunning",
-        "Attempt",
         "AuthenticationFailed",
         "Background",
         "Barrier",
@@ -207,6 +206,7 @@ if TYPE_CHECKING:
         "InstanceChange",
         "Job",
         "JobLost",
+        "JobRun",
         "KeyCache",
         "KeyValue",
         "Latch",
@@ -232,6 +232,7 @@ if TYPE_CHECKING:
         "NotOwner",
         "Once",
         "OnceFailed",
+        "OnceGuard",
         "OutcomeUnknown",
         "Partitioner",
         "Party",
@@ -250,7 +251,6 @@ if TYPE_CHECKING:
         "Reporter",
         "RequestError",
         "RequestRefused",
-        "Run",
         "Semaphore",
         "Sequence",
         "Service",

@@ -115,17 +115,17 @@ if TYPE_CHECKING:
     from coord.recipes.election import AsyncLeadership as Leadership
     from coord.recipes.election import Candidate, Leader
     from coord.recipes.jobs.every import AsyncEvery as Every
-    from coord.recipes.jobs.once import AsyncAttempt as Attempt
     from coord.recipes.jobs.once import AsyncOnce as Once
-    from coord.recipes.jobs.once import Run
+    from coord.recipes.jobs.once import AsyncOnceGuard as OnceGuard
     from coord.recipes.jobs.partitioner import AsyncPartitioner as Partitioner
     from coord.recipes.jobs.partitioner import AsyncShard as Shard
     from coord.recipes.jobs.progress import AsyncProgress as Progress
     from coord.recipes.jobs.progress import AsyncReporter as Reporter
+    from coord.recipes.jobs.runs import JobRun
     from coord.recipes.jobs.unique import AsyncUnique as Unique
+    from coord.recipes.locks.contenders import Contender
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.lock import AsyncLock as Lock
-    from coord.recipes.locks.lock import Contender
     from coord.recipes.locks.multi import AsyncLocks as Locks
     from coord.recipes.locks.rlock import AsyncRLock as RLock
     from coord.recipes.locks.rwlock import AsyncRWLock as RWLock
@@ -157,7 +157,6 @@ if TYPE_CHECKING:
         "DEFAULT",
         "AlreadyDone",
         "AlreadyRunning",
-        "Attempt",
         "AuthenticationFailed",
         "Background",
         "Barrier",
@@ -192,6 +191,7 @@ if TYPE_CHECKING:
         "InstanceChange",
         "Job",
         "JobLost",
+        "JobRun",
         "KeyCache",
         "KeyValue",
         "Latch",
@@ -217,6 +217,7 @@ if TYPE_CHECKING:
         "NotOwner",
         "Once",
         "OnceFailed",
+        "OnceGuard",
         "OutcomeUnknown",
         "Partitioner",
         "Party",
@@ -235,7 +236,6 @@ if TYPE_CHECKING:
         "Reporter",
         "RequestError",
         "RequestRefused",
-        "Run",
         "Semaphore",
         "Sequence",
         "Service",

@@ -426,9 +426,11 @@ class AlreadyDone(CoordError):
 
     Attributes:
         name: Name of the job.
+        result: The result that `once` recorded.
     """
 
     name: str = ""
+    result: Any = None
 
 
 class OnceFailed(CoordError):
@@ -436,12 +438,12 @@ class OnceFailed(CoordError):
 
     Attributes:
         name: Name of the job.
-        tries: Number of attempts.
+        attempts: Number of attempts.
         error: Error of the last attempt, empty if its process died.
     """
 
     name: str = ""
-    tries: int = 0
+    attempts: int = 0
     error: str = ""
 
 

@@ -121,7 +121,7 @@ class _Gate:
         """Campaign only while the scheduler runs: a paused leader would block all other processes."""
         with self._campaign_lock:
             if self._scheduler.state == STATE_RUNNING:
-                self._campaign = self._campaign or self._election.run_while_leader(self._lead)
+                self._campaign = self._campaign or self._election.leader_only(self._lead).start()
                 return
             campaign, self._campaign = self._campaign, None
         if campaign is not None:

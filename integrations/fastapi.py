@@ -125,10 +125,10 @@ class Coord:
                 raise UsageError(
                     f"the lock {name!r} refers to {missing}, which is not a parameter of the path"
                 ) from None
-            lock = (await self.client()).lock(wanted, ttl=ttl)
+            lock = (await self.client()).lock(wanted, ttl=ttl, timeout=timeout)
             locks = RequestLocks.of(connection.scope)
             try:
-                held = await lock.acquire(timeout=timeout)
+                held = await lock.acquire()
             except CoordError as error:
                 if isinstance(error, LockTimeout):
                     raise HTTPException(409, f"{wanted!r} is locked by another request or program") from error
@@ -205,7 +205,7 @@ class Coord:
                     logger.exception("%r failed, and is called again in %s s", name, RESTART_SECONDS)
                     await asyncio.sleep(RESTART_SECONDS)
 
-        self._jobs[name] = lambda: aio.election(f"leader-only/{name}").run_while_leader(work)
+        self._jobs[name] = lambda: aio.election(f"leader-only/{name}").leader_only(work).start()
         return function
 
     async def ready(self, request: Request) -> JSONResponse:

@@ -29,7 +29,7 @@ def leader_label(label: str) -> Callable[[coord.Leadership], None]:
 
     ::
 
-        coord.election("orders").run_while_leader(leader_label("coord.example/leader"))
+        coord.election("orders").leader_only(leader_label("coord.example/leader")).start()
 
     Args:
         label: Name of the label. Its value is "true". Each election needs a label of its own, because a leader removes

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     import os
     from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
     from datetime import tzinfo
-    from typing import Any, Unpack
+    from typing import Any, Literal, Unpack
 
     from coord._core.durations import Duration, Timeout
     from coord.recipes._base.client import HasBackend, RecipeClient
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from coord.recipes.counter import AsyncCounter
     from coord.recipes.election import AsyncElection, AsyncLeadership
     from coord.recipes.jobs.every import AsyncEvery
-    from coord.recipes.jobs.once import AsyncOnce
+    from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
     from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard
     from coord.recipes.jobs.progress import AsyncProgress
-    from coord.recipes.jobs.unique import AsyncUnique, OnConflict
+    from coord.recipes.jobs.unique import AsyncUnique, AsyncUniqueGuard
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.lock import AsyncLock
     from coord.recipes.locks.multi import AsyncLocks, AsyncMultiGuard
@@ -111,7 +111,7 @@ class AsyncRecipes:
     def semaphore(
         self: HasBackend,
         name: str | bytes,
-        permits: int,
+        value: int = 1,
         *,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
@@ -123,7 +123,7 @@ class AsyncRecipes:
         """
         from coord.recipes.locks.semaphore import AsyncSemaphore
 
-        return AsyncSemaphore(self, name, permits, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return AsyncSemaphore(self, name, value, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def locks(
         self: HasBackend,
@@ -132,7 +132,7 @@ class AsyncRecipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncMultiGuard], object] | None = None,
     ) -> AsyncLocks:
-        """Several names as one lock, all or none: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
+        """Several locks, all or none: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
 
         See `coord.aio.locks`.
         """
@@ -149,7 +149,7 @@ class AsyncRecipes:
         on_lost: Callable[[AsyncGuard], object] | None = None,
         guard: str | None = None,
     ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
-        """Run a function under a lock, so that one call runs at a time: ``@client.synchronized("nightly")``.
+        """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
 
         See `coord.aio.synchronized`.
         """
@@ -188,29 +188,29 @@ class AsyncRecipes:
         *,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        tries: int | None = None,
+        max_attempts: int | None = None,
         wait: bool = True,
-        on_lost: Callable[[AsyncGuard], object] | None = None,
+        on_lost: Callable[[AsyncOnceGuard], object] | None = None,
     ) -> AsyncOnce:
-        """A job that a cluster runs once: ``async with client.once("migrate-42") as first: if first: ...``.
+        """A job that runs once per cluster: ``@client.once("migrate-42")``.
 
         See `coord.aio.once`.
         """
         from coord.recipes.jobs.once import AsyncOnce
 
-        return AsyncOnce(self, name, ttl=ttl, timeout=timeout, tries=tries, wait=wait, on_lost=on_lost)
+        return AsyncOnce(self, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, wait=wait, on_lost=on_lost)
 
     def unique(
         self: HasBackend,
         name: str | bytes,
         *,
         expiry: Duration | None = None,
-        on_conflict: OnConflict = "skip",
+        on_conflict: Literal["skip", "wait", "raise"] = "skip",
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        on_lost: Callable[[AsyncGuard], object] | None = None,
+        on_lost: Callable[[AsyncUniqueGuard], object] | None = None,
     ) -> AsyncUnique:
-        """Work that runs at most once at a time, and once per period: ``@client.unique("sync-{user}", expiry="10m")``.
+        """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
 
         See `coord.aio.unique`.
         """

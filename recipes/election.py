@@ -17,7 +17,7 @@ from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from functools import partial, wraps
 from types import MethodType
-from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from coord._core import events
 from coord._core.backend import Backend, Session, Ticket, Watching, WatchTarget
@@ -26,12 +26,11 @@ from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, waits
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
 from coord._core.keys import as_text, prefix_end, to_bytes
-from coord._core.model import DEFAULT, Default, EventKind, KeyValue, LeaseState, TxnResult, WatchEvent
+from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
 from coord._core.signals import exit_on_sigterm
 from coord.errors import (
     CallTimeout,
     Compacted,
-    CoordError,
     HistoryLost,
     LeadershipLost,
     LeaseLost,
@@ -39,19 +38,33 @@ from coord.errors import (
     NoCandidate,
     NotOwner,
     OutcomeUnknown,
-    Unavailable,
     UsageError,
+    WaitTimeout,
 )
-from coord.ops import Attribute, Compare, Delete, Get, Order, Relation, Target, Txn
+from coord.ops import Delete, Get, Order, Target, Txn
 from coord.recipes._base.client import Background, RecipeClient, call_deadline, client_deadline
-from coord.recipes._base.contended import Contended
+from coord.recipes._base.contended import AsyncContended
+from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import is_contender
 from coord.recipes._base.mirror import Mirror
-from coord.recipes._base.names import CallName
 from coord.recipes._base.owner import OwnerInfo, describe_caller, parse_owner
-from coord.recipes._base.retry import OUTAGE_PAUSE_SECONDS, Retrier, grace_period_end, logger, retry_forever
-from coord.recipes._base.wait_queue import AcquireOptions, Ownership, WaitQueue, election_rules, with_session
+from coord.recipes._base.retry import (
+    OUTAGE_PAUSE_SECONDS,
+    Retrier,
+    grace_period_end,
+    logger,
+    retry_forever,
+    timeout_error,
+)
+from coord.recipes._base.wait_queue import (
+    AcquireOptions,
+    Ownership,
+    WaitQueue,
+    acquire_options,
+    election_rules,
+    with_session,
+)
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -217,7 +230,7 @@ class AsyncLeadership(LeadershipBase, AsyncGuard):
 
     async def resign(self) -> bool:
         """Give up leadership, so that the next candidate leads. See `AsyncGuard.release`."""
-        return await self.release()
+        return await run_async(self._release())
 
 
 # --- Transfers
@@ -241,7 +254,6 @@ class LeadershipTransfer:
         start = guard.key.rpartition(b"/")[0] + b"/"
         self._queue = Get(start, prefix_end(start), order=Order.ASCEND, target=Target.CREATE)
         self._first = Get(start, prefix_end(start), limit=1, order=Order.ASCEND, target=Target.CREATE, keys_only=True)
-        self._may_have_happened = False  # A request that ends this leadership was sent and not answered.
 
     async def complete(self) -> None:
         """Transfer leadership.
@@ -292,18 +304,15 @@ class LeadershipTransfer:
         return queue, seen.header.revision
 
     async def _wait_until_gone(self, staying: Sequence[bytes], target: bytes, from_revision: int) -> None:
-        guard = self._guard
+        name = self._guard.name
+        blocked = WaitTimeout(f"candidate {staying[0]!r} is ahead of the target and cannot be requeued", name=name)
         if not self._waits:
-            text = f"candidate {staying[0]!r} is in front of the target and cannot be moved to the end of the queue"
-            raise CallTimeout(text, name=guard.name)
-        keys = (*staying, target, guard.key)
-        watch = self._backend.watch([WatchTarget(key, puts=False) for key in keys], from_revision=from_revision)
+            raise blocked
+        targets = [WatchTarget(key, puts=False) for key in (*staying, target, self._guard.key)]
         try:
-            await watch.next(deadline=self._retrier.deadline, session=guard._session)
-        except Compacted:
-            return  # The queue is read again anyway.
-        finally:
-            watch.close()
+            await self._retrier.watch(targets, from_revision, lambda _: True)
+        except CallTimeout as late:
+            raise await timeout_error(self._backend, late, blocked) from late
 
     async def _hand_over(self, target: Candidate, ahead: list[bytes]) -> bool:
         """Make `target` the leader. False if it is not a candidate any more."""
@@ -313,13 +322,13 @@ class LeadershipTransfer:
         guard = self._guard
         guard._suspended = True
         try:
-            result = await self._commit(self._request(target, [*ahead, guard.key]))
+            result, _ = await self._retrier.resolve(self._request(target, [*ahead, guard.key]))
         except BaseException as error:
-            if not self._may_have_happened:
+            if not self._retrier.in_doubt:
                 guard._suspended = False
                 raise
             await guard._release()
-            if isinstance(error, CallTimeout):
+            if isinstance(error, OutcomeUnknown):
                 raise self._outcome_unknown() from error
             raise
         own_key = None if result.succeeded else result.range(0).first
@@ -327,7 +336,7 @@ class LeadershipTransfer:
             # The target has left. No key gets its create revision again, so a late attempt cannot succeed either.
             guard._suspended = False
             return False
-        if not result.succeeded and not self._may_have_happened:
+        if not result.succeeded and not self._retrier.in_doubt:
             guard._suspended = False
             guard._mark_lost()
             raise guard._loss()
@@ -341,34 +350,12 @@ class LeadershipTransfer:
         guard = self._guard
         return Txn(
             compares=(
-                Compare(guard.key, Attribute.CREATE, Relation.EQUAL, guard.fence),
-                Compare(target.key, Attribute.CREATE, Relation.EQUAL, target.term),
+                *guard.proof,
+                owns(target.key, target.term),
             ),
             then=tuple(Delete(key) for key in keys),
             otherwise=(Get(guard.key, keys_only=True), self._first),
         )
-
-    async def _commit(self, request: Txn) -> TxnResult:
-        """Repeat the request until it is answered.
-
-        Afterwards `_may_have_happened` tells whether an attempt without an answer may have been applied.
-        """
-        while True:
-            before, self._may_have_happened = self._may_have_happened, True
-            trouble: CoordError
-            try:
-                result = await self._backend.txn(request, deadline=self._retrier.attempt())
-            except OutcomeUnknown as unanswered:
-                trouble = unanswered
-            except (Unavailable, CallTimeout) as unsent:
-                trouble, self._may_have_happened = unsent, before
-            except CoordError:
-                self._may_have_happened = before
-                raise
-            else:
-                self._may_have_happened = before
-                return result
-            await self._retrier.pause(trouble)
 
     def _outcome_unknown(self) -> OutcomeUnknown:
         name = self._guard.name
@@ -440,7 +427,7 @@ class Observer(Mirror[Leader | None]):
 # --- Reports of the own role
 
 
-class Report(enum.Enum):
+class RoleReport(enum.Enum):
     """What `AsyncElection.transitions` reports of the own role."""
 
     FIRST_LEADER = "first run as leader"
@@ -453,11 +440,11 @@ class Report(enum.Enum):
     @property
     def leads(self) -> bool:
         """True for the three reports of a leader."""
-        return self in (Report.FIRST_LEADER, Report.STILL_LEADER, Report.TURNED_LEADER)
+        return self in (RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.TURNED_LEADER)
 
 
 @dataclass(frozen=True, slots=True)
-class Transition(Generic[L]):
+class RoleTransition(Generic[L]):
     """One report of the own role.
 
     Attributes:
@@ -465,7 +452,7 @@ class Transition(Generic[L]):
         leader: The guard of the own leadership, None for a follower.
     """
 
-    report: Report
+    report: RoleReport
     leader: L | None
 
 
@@ -502,7 +489,7 @@ class Candidacy(WaitQueue, Generic[L]):
         self._guard: L | None = None
         self._watch: Watching | None = None  # on the own key, while this process leads
 
-    async def next(self) -> Transition[L]:
+    async def next(self) -> RoleTransition[L]:
         """Wait for the next report. It comes when the role changes or the interval ends, the first one at once.
 
         Raises:
@@ -511,17 +498,17 @@ class Candidacy(WaitQueue, Generic[L]):
         until = self._backend.now() + self._interval
         if not self._reported:
             soon = AcquireOptions(self._ttl, call_deadline(self._backend, DEFAULT), wait=False)
-            report = Report.FIRST_LEADER if await self._campaign(soon) else Report.FIRST_FOLLOWER
+            report = RoleReport.FIRST_LEADER if await self._campaign(soon) else RoleReport.FIRST_FOLLOWER
             self._reported = True
         elif self._guard is None:
             leads = await self._campaign(AcquireOptions(self._ttl, until))
-            report = Report.TURNED_LEADER if leads else Report.STILL_FOLLOWER
+            report = RoleReport.TURNED_LEADER if leads else RoleReport.STILL_FOLLOWER
         elif await self._stay_leader(self._guard, until):
-            report = Report.STILL_LEADER
+            report = RoleReport.STILL_LEADER
         else:
             self._drop_guard()
-            report = Report.TURNED_FOLLOWER
-        return Transition(report, self._guard)
+            report = RoleReport.TURNED_FOLLOWER
+        return RoleTransition(report, self._guard)
 
     async def _campaign(self, options: AcquireOptions) -> bool:
         """Wait to lead, in the place that this candidate already has. True once it leads."""
@@ -649,14 +636,12 @@ class LeaderOnly(Protocol[P, R_co]):
         """
         ...
 
+    def start(self, *args: P.args, **kwargs: P.kwargs) -> Background:
+        """Make the call in the background, without a timeout, and return a handle that can stop it.
 
-def _with_run(call: Callable[P, R]) -> LeaderOnly[P, R]:
-    def run(*args: P.args, **kwargs: P.kwargs) -> R:
-        exit_on_sigterm()
-        return call(*args, **kwargs)
-
-    vars(call)["run"] = run
-    return cast(LeaderOnly[P, R], call)
+        Stopping the handle, closing the client and exiting set ``leader.ended`` and wait for the function to return.
+        """
+        ...
 
 
 class _LeaderOnlyMethod(partial[Any]):
@@ -666,11 +651,11 @@ class _LeaderOnlyMethod(partial[Any]):
         if instance is None:
             return self.func
         function = wraps(self.func)(partial(self.func))
-        vars(function)["run"] = partial(vars(self.func)["run"], instance)
+        vars(function).update({name: partial(vars(self.func)[name], instance) for name in ("run", "start")})
         return MethodType(function, instance)
 
 
-class AsyncElection(Contended):
+class AsyncElection(AsyncContended[AsyncLeadership]):
     """An election of one leader at a time: ``async with client.election("cron").lead() as leader: ...``.
 
     The oldest candidate leads until it resigns, or until its process dies or is cut off for `ttl` seconds. Several
@@ -697,8 +682,7 @@ class AsyncElection(Contended):
         (True, 'a')
     """
 
-    what: ClassVar[str] = "an election"
-    _check_callback = staticmethod(async_check_callback)
+    _what: ClassVar[str] = "an election"
     _client: RecipeClient
 
     def __init__(
@@ -790,12 +774,16 @@ class AsyncElection(Contended):
             raise NotOwner(f"this object does not lead {self.name!r}", name=self.name)
         return latest
 
+    def _queue(self, backend: Backend) -> WaitQueue:
+        return WaitQueue(backend, election_rules(self._key))
+
     def _stored_value(self, value: CandidateValue) -> bytes:
         return describe_caller(self._client) if value is None else to_bytes(value)
 
     @async_as_coroutine
     async def _lead(self, backend: Backend, value: bytes, timeout: Timeout) -> AsyncLeadership:
-        return await run_async(self._queue(backend).take(value, self._options(timeout), partial(self._won, backend)))
+        options = acquire_options(backend, self._ttl, self._timeout if timeout is DEFAULT else timeout)
+        return await run_async(self._queue(backend).take(value, options, partial(self._won, backend)))
 
     def _won(self, backend: Backend, ownership: Ownership) -> AsyncLeadership:
         guard = self._won_last = AsyncLeadership(backend, self.name, ownership, self._on_lost)
@@ -842,7 +830,7 @@ class AsyncElection(Contended):
 
     def transitions(
         self, value: CandidateValue = None, *, interval: Duration | None = None
-    ) -> AsyncIterator[Transition[AsyncLeadership]]:
+    ) -> AsyncIterator[RoleTransition[AsyncLeadership]]:
         """Campaign again and again, and iterate over reports of the own role.
 
         The first report comes at once. Others follow when the role changes, and after each interval without a change.
@@ -864,7 +852,9 @@ class AsyncElection(Contended):
         backend, stored = self._client._backend, self._stored_value(value)
         return self._transitions(Candidacy(backend, self._key, stored, self._ttl, pause, partial(self._won, backend)))
 
-    async def _transitions(self, candidacy: Candidacy[AsyncLeadership]) -> AsyncIterator[Transition[AsyncLeadership]]:
+    async def _transitions(
+        self, candidacy: Candidacy[AsyncLeadership]
+    ) -> AsyncIterator[RoleTransition[AsyncLeadership]]:
         try:
             while True:
                 yield await run_async(candidacy.next())
@@ -873,73 +863,63 @@ class AsyncElection(Contended):
 
     @overload
     def leader_only(
-        self, function: Callable[Concatenate[AsyncLeadership, P], Awaitable[R]]
+        self, function: Callable[Concatenate[AsyncLeadership, P], Awaitable[R]], *, value: CandidateValue = None
     ) -> LeaderOnly[P, Coroutine[Any, Any, R]]: ...
 
     @overload
     def leader_only(
-        self, function: Callable[Concatenate[S, AsyncLeadership, P], Awaitable[R]]
+        self, function: Callable[Concatenate[S, AsyncLeadership, P], Awaitable[R]], *, value: CandidateValue = None
     ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, R]]: ...
 
-    def leader_only(self, function: Callable[..., Awaitable[R]]) -> Callable[..., Coroutine[Any, Any, R]]:
-        """Decorator: each call waits to lead, runs the function, resigns and returns the function's result.
+    def leader_only(
+        self, function: Callable[..., Awaitable[R]], *, value: CandidateValue = None
+    ) -> Callable[..., Coroutine[Any, Any, R]]:
+        """Decorate a function so that each call campaigns, runs the function as the leader and resigns.
 
-        The function gets the guard as its first argument, after ``self`` or ``cls`` in a method. It should stop when
-        ``leader.lost`` is set, which happens before another process can lead. If leadership was lost, the call
-        campaigns and runs the function again. The name of the election may refer to arguments of the call:
-        ``"shard/{number}"``.
+        The function receives the guard as its first argument (after ``self`` or ``cls``), and must return when
+        ``leader.ended`` is set. If leadership ends before it returns, the call campaigns and runs it again. Unless the
+        election has a timeout, the campaign survives server failures. ``function.start()`` runs it in the background.
 
-        A call raises what the function raises. If the election has no timeout, the campaign continues through server
-        failures, as in `run_while_leader`. Otherwise a call also raises what `campaign` raises.
+        The name of the election may refer to the function's arguments: ``"shard/{number}"``.
 
         Raises:
-            UsageError: If the function lacks an argument to which the name refers, or is a coroutine function in
-                blocking code.
+            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
         """
         async_check_callback(function)
-        name = CallName(self._given_name, function)
+        election_for = self._per_call(function)
         position = 1 if parameters(function)[:1] in (["self"], ["cls"]) else 0
+
+        def bind(args: tuple[Any, ...], kwargs: dict[str, Any], timeout: Timeout) -> Callable[[Backend], Awaitable[R]]:
+            before, after = args[:position], args[position:]
+            election = election_for((*before, None, *after), kwargs)
+
+            @wraps(function)
+            async def work(leader: AsyncLeadership) -> R:
+                return await async_call(function, *before, leader, *after, **kwargs)
+
+            return partial(election._work, value=self._stored_value(value), function=work, timeout=timeout)
 
         @wraps(function)
         async def leading(*args: Any, **kwargs: Any) -> R:
-            before, after = args[:position], args[position:]
-            election = self._named(name.fill((*before, None, *after), kwargs))
+            return await bind(args, kwargs, self._timeout)(self._client._backend)
 
-            @wraps(function)
-            async def work(leader: AsyncLeadership) -> Any:
-                return await async_call(function, *before, leader, *after, **kwargs)
+        def run(*args: Any, **kwargs: Any) -> Coroutine[Any, Any, R]:
+            exit_on_sigterm()
+            return leading(*args, **kwargs)
 
-            result: R = await election._work(self._client._backend, self._stored_value(None), work, self._timeout)
-            return result
+        def start(*args: Any, **kwargs: Any) -> Background:
+            lead = bind(args, kwargs, None)
 
-        return wraps(leading)(_LeaderOnlyMethod(_with_run(leading))) if position else _with_run(leading)
+            @async_as_coroutine
+            async def campaign(backend: Backend) -> None:
+                await lead(backend)
 
-    def run_while_leader(
-        self, function: Callable[[AsyncLeadership], Awaitable[object]], *, value: CandidateValue = None
-    ) -> Background:
-        """Run the function in the background whenever this process leads, until it returns as the leader.
+            handle = self._client._background(campaign, name=f"lead {self.name}")
+            handle.outlasts_close = True
+            return handle
 
-        This process stays a candidate until then, also through failures of the server. The function gets the guard. It
-        must return when ``leader.lost`` is set: before another process can lead, after resigning, and when the client
-        or the returned handle is closed. An exception of the function ends the campaign and is kept in the handle.
-        Closing the client and exiting wait until the function has returned.
-
-        After `HistoryLost` it waits one TTL before it campaigns again, because the old leader may not know yet.
-
-        Raises:
-            UsageError: If the function is a coroutine function in blocking code.
-            ClosedError: If the client was closed.
-        """
-        async_check_callback(function)
-        stored = self._stored_value(value)
-
-        @async_as_coroutine
-        async def program(backend: Backend) -> None:
-            await self._work(backend, stored, function, None)
-
-        campaign = self._client._background(program, name=f"lead {self.name}")
-        campaign.outlasts_close = True
-        return campaign
+        vars(leading).update(run=run, start=start)
+        return wraps(leading)(_LeaderOnlyMethod(leading)) if position else leading
 
     async def _work(
         self, backend: Backend, value: bytes, function: Callable[[AsyncLeadership], Awaitable[R]], timeout: Timeout
@@ -948,10 +928,11 @@ class AsyncElection(Contended):
 
         Without a timeout the campaign continues through all failures of the server.
         """
-        endures = timeout is None or isinstance(timeout, Default)
         lead = partial(self._lead, backend, value, timeout)
         while True:
-            leader = await run_async(retry_forever(backend, repr(self), lead, ttl=self._ttl) if endures else lead())
+            leader = await run_async(
+                retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
+            )
             lost = True  # if it was lost before the block
             try:
                 async with leader:
@@ -960,8 +941,8 @@ class AsyncElection(Contended):
                             result = await async_call(function, leader)
                         finally:
                             # Read inside the block: leaving it resigns. Closing the client sets `lost`, not `state`.
-                            lost = bool(leader.lost) or leader.state is LeaseState.LOST
-                    if not lost and await leader.release():
+                            lost = leader.ended.is_set()
+                    if not lost and await run_async(leader._release()):
                         return result
             except HistoryLost as error:  # A request of the function can reveal it before `lost` is set.
                 logger.warning("%r was interrupted and will continue: %s", self, error)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import os
     from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
     from datetime import tzinfo
-    from typing import Any, Unpack
+    from typing import Any, Literal, Unpack
 
     from coord._core.durations import Duration, Timeout
     from coord.recipes._base.guard import AsyncGuard
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from coord.recipes.counter import AsyncCounter
     from coord.recipes.election import AsyncElection, AsyncLeadership
     from coord.recipes.jobs.every import AsyncEvery
-    from coord.recipes.jobs.once import AsyncOnce
+    from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
     from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard
     from coord.recipes.jobs.progress import AsyncProgress
-    from coord.recipes.jobs.unique import AsyncUnique, OnConflict
+    from coord.recipes.jobs.unique import AsyncUnique, AsyncUniqueGuard
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.lock import AsyncLock
     from coord.recipes.locks.multi import AsyncLocks, AsyncMultiGuard
@@ -65,24 +65,24 @@ def lock(
 ) -> AsyncLock:
     """A fair lock across processes: ``async with client.lock("stock") as held: ...``.
 
-    Who asks first gets it first. It is not re-entrant; see `rlock`. Go's ``concurrency.Mutex`` and ``etcdctl lock`` of
-    the same name exclude each other with it. Any number of threads may use one object, and exclude each other.
+    It has the interface of `threading.Lock` and also works as a decorator. Waiters acquire it in order of arrival. It
+    is not reentrant; see `rlock`. It interoperates with Go's ``concurrency.Mutex`` and ``etcdctl lock``.
 
     Args:
-        name: What is locked.
-        ttl: Seconds after which the lock is free again if its holder dies or cannot reach the server. It does not limit
-            the time for which the lock may be held.
-        timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
-        on_lost: Called with the guard if ownership is lost; on the event loop in asyncio, otherwise in a new thread.
+        name: The name of the lock.
+        ttl: How long the lock outlives a holder that has crashed or lost its connection. It does not limit how long
+            the lock can be held.
+        timeout: How long to wait before raising `LockTimeout`. The default is to wait forever; 0 does not wait.
+        on_lost: Called with the guard if the lock is lost, on the event loop in asyncio and otherwise in a new thread.
 
     Raises:
-        UsageError: If the name is empty or a duration is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> async with coord.aio.connect("memory://") as client:
         ...     async with client.lock("stock") as held:
-        ...         answer = await held.put("apples", "12")  # refused if the lock was lost
+        ...         result = await held.put("apples", "12")  # rejected if the lock was lost
         ...         held.fence > 0
         True
     """
@@ -154,7 +154,7 @@ def rwlock(
         >>> async with coord.aio.connect("memory://") as client:
         ...     stock = client.rwlock("stock")
         ...     async with stock.read(), stock.read():
-        ...         await stock.write().try_acquire() is None
+        ...         await stock.write().acquire(blocking=False) is False
         ...     async with stock.write() as held:
         ...         answer = await held.put("apples", "12")
         True
@@ -166,7 +166,7 @@ def rwlock(
 
 def semaphore(
     name: str | bytes,
-    permits: int,
+    value: int = 1,
     *,
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
@@ -178,7 +178,7 @@ def semaphore(
 
     Args:
         name: What the permits are for.
-        permits: How many there are. The first user's number is stored. Users with another number get a UsageError when
+        value: How many there are. The first user's number is stored. Users with another number get a UsageError when
             they ask for a permit.
         ttl: Seconds after which the permit of a holder that dies or cannot reach the server is free again.
         timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
@@ -192,12 +192,12 @@ def semaphore(
         >>> async with coord.aio.connect("memory://") as client:
         ...     pool = client.semaphore("pool", 2)
         ...     async with pool, pool:
-        ...         await pool.try_acquire() is None
+        ...         await pool.acquire(blocking=False) is False
         True
     """
     from coord.recipes.locks.semaphore import AsyncSemaphore
 
-    return AsyncSemaphore(default_or_later(), name, permits, ttl=ttl, timeout=timeout, on_lost=on_lost)
+    return AsyncSemaphore(default_or_later(), name, value, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
 
 def locks(
@@ -206,26 +206,25 @@ def locks(
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[AsyncMultiGuard], object] | None = None,
 ) -> AsyncLocks:
-    """Several names as one lock, all or none: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
+    """Several locks, all or none: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
 
-    A name given twice counts once, and the order does not matter: two calls with the same names in another order do not
-    block each other for ever. A plain `lock` of one of the names takes part.
+    Order and duplicates do not matter. Each name is an ordinary `lock`.
 
     Args:
-        names: What is locked, up to 100 names.
-        ttl: Seconds after which a holder that dies or cannot reach the server loses all of them.
-        timeout: Seconds that `acquire` and blocks wait in all. DEFAULT and None mean for ever, 0 does not wait.
-        on_lost: Called with the guard if ownership is lost.
+        names: The names of up to 100 locks.
+        ttl: As for `lock`.
+        timeout: As for `lock`. It covers all names together.
+        on_lost: As for `lock`.
 
     Raises:
-        UsageError: If there is no name, one is empty, there are too many, or a duration is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> async with coord.aio.connect("memory://") as client:
         ...     async with client.locks("accounts/9", "accounts/7") as held:
-        ...         print(list(held.fences), await client.lock("accounts/7").try_acquire())
-        ['accounts/7', 'accounts/9'] None
+        ...         print(list(held.fences), await client.lock("accounts/7").locked())
+        ['accounts/7', 'accounts/9'] True
     """
     from coord.recipes.locks.multi import AsyncLocks
 
@@ -240,19 +239,17 @@ def synchronized(
     on_lost: Callable[[AsyncGuard], object] | None = None,
     guard: str | None = None,
 ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
-    """Run a function under a lock, so that one call runs at a time: ``@client.synchronized("nightly")``.
+    """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
 
     Args:
-        name: Of the lock. It may refer to the arguments of the call: ``"user/{user_id}"`` locks each user separately.
-            Bytes are taken as they are.
+        name: The name of the lock. A str may refer to the function's arguments: ``"user/{user_id}"``.
         ttl: As for `lock`.
-        timeout: As for `lock`. A call that does not get the lock in time raises `LockTimeout`, and the function is not
-            run.
+        timeout: As for `lock`. If it expires, the call raises `LockTimeout` without running the function.
         on_lost: As for `lock`.
-        guard: Name of the keyword argument in which the function gets the guard of the lock.
+        guard: The name of the keyword argument that receives the guard.
 
     Raises:
-        UsageError: If the name is empty or refers to something that is no argument, or a duration is invalid.
+        UsageError: If an argument is invalid.
     """
     from coord.recipes.locks.synchronized import async_synchronized
 
@@ -314,89 +311,75 @@ def once(
     *,
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
-    tries: int | None = None,
+    max_attempts: int | None = None,
     wait: bool = True,
-    on_lost: Callable[[AsyncGuard], object] | None = None,
+    on_lost: Callable[[AsyncOnceGuard], object] | None = None,
 ) -> AsyncOnce:
-    """A job that a cluster runs once: ``async with client.once("migrate-42") as first: if first: ...``.
+    """A job that runs once per cluster: ``@client.once("migrate-42")``.
 
-    One process at a time runs the job. Once it is recorded as done, nobody runs it again. If the process dies before,
-    or the job raises an exception, the next one runs the job from the start.
-
-    One object may be used by several threads or tasks; one of them runs the job.
+    One process at a time runs the job. If it raises an exception or its process dies, the next caller starts over.
+    After it has succeeded, the decorator and `run` return the recorded result, and a block raises `AlreadyDone`.
 
     Args:
-        name: Name of the job.
-        ttl: Seconds after which a process that died loses the job. It does not limit how long the job may run.
-        timeout: Seconds to wait while another process runs the job. There is no limit by default, and 0 does not wait.
-        tries: How many times the job may be begun before it counts as failed. None means no limit.
-        wait: False to continue if another process runs the job, without knowing how that ends. The call only waits
-            until that process proves to be alive, up to about half its `ttl`. If it has died, the call runs the job.
-        on_lost: Called with the guard when ownership is lost: on the event loop in asyncio, otherwise on a thread of
-            its own.
+        name: The name of the job.
+        ttl: As for `lock`.
+        timeout: How long to wait for a run in another process. The default is to wait forever.
+        max_attempts: How many times the job may start before `OnceFailed` is raised. None means no limit.
+        wait: False to skip the job if another process is running it; a block then raises `AlreadyRunning`. Verifying
+            that the process is alive takes up to about half its `ttl`. If it has died, this call runs the job.
+        on_lost: As for `lock`.
 
     Raises:
-        UsageError: If the name is empty, a duration is invalid, or `tries` is not a positive integer.
+        UsageError: If an argument is invalid.
 
     Example:
-        >>> import coord
+        >>> import contextlib, coord
         >>> async with coord.aio.connect("memory://") as client:
         ...     for _ in range(3):
-        ...         async with client.once("migrate-42") as first:
-        ...             if first:
+        ...         with contextlib.suppress(coord.errors.AlreadyDone):
+        ...             async with client.once("migrate-42"):
         ...                 print("migrating")
-        ...     run = await client.once("migrate-42").status()
-        ...     run.outcome
         migrating
-        <Outcome.DONE: 'done'>
     """
     from coord.recipes.jobs.once import AsyncOnce
 
-    return AsyncOnce(default, name, ttl=ttl, timeout=timeout, tries=tries, wait=wait, on_lost=on_lost)
+    return AsyncOnce(default, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, wait=wait, on_lost=on_lost)
 
 
 def unique(
     name: str | bytes,
     *,
     expiry: Duration | None = None,
-    on_conflict: OnConflict = "skip",
+    on_conflict: Literal["skip", "wait", "raise"] = "skip",
     ttl: Duration = 10,
     timeout: Timeout = DEFAULT,
-    on_lost: Callable[[AsyncGuard], object] | None = None,
+    on_lost: Callable[[AsyncUniqueGuard], object] | None = None,
 ) -> AsyncUnique:
-    """Work that runs at most once at a time, and once per period: ``@client.unique("sync-{user}", expiry="10m")``.
+    """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
 
-    A run that raised an exception does not count for the period, so it can be repeated at once. If the process dies,
-    others can run it `ttl` seconds later.
-
-    As a decorator or with `run`, the name may refer to arguments of the function. As a block, it gives the guard of the
-    run, or None if it is too early and the block should do nothing.
+    Only successful runs count for the period. With the decorator and `run`, the name may refer to the function's
+    arguments. A block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
 
     Args:
-        name: Name of the work.
-        expiry: Shortest time from the beginning of a run that succeeded to the next one, such as ``"10m"``. None only
-            prevents runs at the same time.
-        on_conflict: What a call that comes too early does: "skip" the work and return None, "wait", or "raise"
-            `LockTimeout`. If the work is running in another process, "skip" returns only once that process has
-            succeeded or renewed its lease, which takes up to about half its `ttl`. If it has died, the call runs the
-            work.
-        ttl: Seconds after which a process that died does not prevent other runs any more. It does not limit how long
-            the work may take.
-        timeout: Seconds for which "wait" waits. There is no limit by default.
-        on_lost: Called with the guard when ownership is lost: on the event loop in asyncio, otherwise on a thread of
-            its own.
+        name: The name of the work.
+        expiry: The minimum time from the start of a successful run to the next run. None only prevents overlap.
+        on_conflict: What to do if the work is running or has already run in this period. "wait" waits. "raise"
+            immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None, but first verifies that the other
+            process is alive, which takes up to about half its `ttl`. If it has died, this call runs the work.
+        ttl: As for `lock`.
+        timeout: How long "wait" waits before raising `LockTimeout`. The default is to wait forever.
+        on_lost: As for `lock`.
 
     Raises:
-        UsageError: If the name is empty, or another argument is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
+        >>> async def sync():
+        ...     return "synchronized"
         >>> async with coord.aio.connect("memory://") as client:
-        ...     for _ in range(3):
-        ...         async with client.unique("sync-7", expiry="10m") as held:
-        ...             if held:
-        ...                 print("synchronizing")
-        synchronizing
+        ...     [await client.unique("sync", expiry="10m").run(sync) for _ in range(2)]
+        ['synchronized', None]
     """
     from coord.recipes.jobs.unique import AsyncUnique
 

@@ -187,7 +187,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Calls that wait raise `ClosedError`. Writes that were sent and not answered raise `OutcomeUnknown`. This takes a
         few seconds at most, whatever the servers do, and continues if it is interrupted. Only a running function of
-        `every` or `run_while_leader` is awaited without a limit. Closing again is harmless.
+        `every` or `leader_only` is awaited without a limit. Closing again is harmless.
         """
         try:
             if self._tasks is not None:

@@ -64,10 +64,10 @@ def lock(
 
 def _locked(options: Options, name: str, command: Sequence[str], ttl: float, timeout: float | None) -> int:
     with options.connect() as client:
-        wanted = client.lock(name, ttl=ttl)
+        wanted = client.lock(name, ttl=ttl, timeout=timeout)
         client.get(name)  # fails if there is no server, instead of waiting for the lock without a limit
         try:
-            guard = wanted.acquire(timeout=timeout)
+            guard = wanted.acquire()
         except LockTimeout as late:
             output.problem(f"coord lock: {output.error_message(late)}")
             return NOT_ACQUIRED

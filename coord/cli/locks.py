@@ -11,8 +11,8 @@ from coord.cli import output
 from coord.cli.options import options_of
 
 if TYPE_CHECKING:
-    from coord.recipes.locks.graph import LockGraph, Wait
-    from coord.recipes.locks.lock import Contender
+    from coord.recipes.locks.contenders import Contender
+    from coord.recipes.locks.graph import LockGraph, LockWait
 
 
 def add(app: typer.Typer) -> None:
@@ -80,7 +80,7 @@ def _contender(each: Contender) -> dict[str, Any]:
     }
 
 
-def _wait(wait: Wait) -> dict[str, Any]:
+def _wait(wait: LockWait) -> dict[str, Any]:
     from coord.recipes.locks.graph import who
 
     return {"name": wait.name, "waiter": who(wait.waiter), "for": sorted({who(each) for each in wait.blockers})}

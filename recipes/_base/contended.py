@@ -1,31 +1,51 @@
-"""The base class of recipes that clients compete for."""
+"""Base classes of the recipes that clients compete for by name."""
 
 from __future__ import annotations
 
 import copy
+import weakref
 from collections.abc import Callable
-from typing import Any, ClassVar, Self
+from types import TracebackType
+from typing import Any, ClassVar, Generic, Self, TypeVar
 
-from coord._core.backend import Backend
-from coord._core.callables import check_callback
-from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
-from coord._core.model import DEFAULT, Default
-from coord.errors import UsageError
-from coord.recipes._base.client import HasBackend, call_deadline
-from coord.recipes._base.keys import RESERVED, ROOT
-from coord.recipes._base.names import encode_name
-from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, election_rules
+from coord._core.callables import async_check_callback
+from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_seconds
+from coord._core.model import DEFAULT
+from coord._core.waiting import async_caller
+from coord.errors import NotOwner
+from coord.recipes._base.client import HasBackend
+from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.keys import check_unreserved
+from coord.recipes._base.names import CallName, encode_name
+
+T = TypeVar("T")
+A = TypeVar("A", bound=AsyncGuard)
 
 
-class Contended:
-    """Something that clients compete for by its name.
+class Guards(dict[T, object]):
+    """Maps the guards of one recipe object to the threads or tasks that acquired them, oldest first.
 
-    Attributes:
-        name: The name as text.
+    Other threads, signal handlers and finalizers can run at any point, so every change is a single dict operation.
     """
 
-    what: ClassVar[str] = "a lock"
-    _check_callback = staticmethod(check_callback)
+    __slots__ = ("__weakref__",)
+
+    def take(self, caller: object, otherwise: Callable[[object], bool] | None = None, oldest: bool = False) -> T | None:
+        """Remove and return the caller's newest guard, or else the newest (or `oldest`) that `otherwise` accepts."""
+        entries = self.copy().items()
+        for guard, acquirer in reversed(entries):
+            if acquirer == caller and self.pop(guard, False) is not False:
+                return guard
+        for guard, acquirer in entries if oldest else reversed(entries):
+            if otherwise is not None and otherwise(acquirer) and self.pop(guard, False) is not False:
+                return guard
+        return None
+
+
+class AsyncContended(Generic[A]):
+    """The name and the options of a lock, an election or a job."""
+
+    _what: ClassVar[str] = "a lock"
 
     def __init__(
         self,
@@ -34,42 +54,66 @@ class Contended:
         *,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        on_lost: Callable[[Any], object] | None = None,
+        on_lost: Callable[[A], object] | None = None,
     ) -> None:
-        self._given_name = name  # may refer to the arguments of a decorated function
-        self._key = encode_name(name, self.what)
-        if (self._key + b"/").startswith(ROOT):
-            raise UsageError(f"the name of {self.what} is {name!r}: {RESERVED}")
-        self.name = self._key.decode("utf-8", "backslashreplace")
+        self._set_name(name)
         self._client = client
         self._ttl = ttl_seconds(ttl)
-        self._timeout = timeout
-        if not isinstance(timeout, Default) and timeout is not None:
-            seconds(timeout, "timeout")
-        self._check_callback(on_lost)
+        self._timeout = None if timeout is DEFAULT else timeout_seconds(timeout, None)
+        if on_lost is not None:
+            async_check_callback(on_lost)
         self._on_lost = on_lost
-
-    def _named(self, name: str | bytes) -> Self:
-        """A copy with another name."""
-        if name == self._given_name:
-            return self
-        other = copy.copy(self)
-        Contended.__init__(other, self._client, name, ttl=self._ttl, timeout=self._timeout, on_lost=self._on_lost)
-        return other
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} ttl={self._ttl:g}>"
 
-    def _queue(self, backend: Backend) -> WaitQueue:
-        """The queue for it."""
-        return WaitQueue(backend, election_rules(self._key))
+    def _set_name(self, name: str | bytes) -> None:
+        self._template = name
+        self._key = check_unreserved(encode_name(name, self._what))
+        self.name = self._key.decode("utf-8", "backslashreplace")
+        self._held: Guards[A] = Guards()  # acquired and not yet released
+        self._entered: Guards[A] = Guards()  # the guards of open blocks, released or not
 
-    def _options(self, timeout: Timeout) -> AcquireOptions:
-        chosen = self._timeout if isinstance(timeout, Default) else timeout
-        if isinstance(chosen, Default) or chosen is None:
-            return AcquireOptions(self._ttl, None)
-        backend, limit = self._client._backend, seconds(chosen, "timeout")
-        # 0 means not to wait for others. The requests themselves may take as long as any call.
-        return AcquireOptions(
-            self._ttl, backend.now() + limit if limit else call_deadline(backend, DEFAULT), wait=limit > 0
-        )
+    def _per_call(self, function: Callable[..., Any], guard: str | None = None) -> Callable[[Any, Any], Self]:
+        """Return a function that takes the arguments of a call and returns this recipe with its name filled in."""
+        template = CallName(self._template, function, guard)
+
+        def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
+            if (name := template.fill(args, kwargs)) == self._template:
+                return self
+            other = copy.copy(self)
+            other._set_name(name)
+            return other
+
+        return named
+
+
+class AsyncGuarded(AsyncContended[A]):
+    """A context manager that is entered only with ownership. Several threads or tasks may share one object."""
+
+    _caller: Callable[[], object] = staticmethod(async_caller)
+
+    async def _acquire(self, timeout: Timeout) -> A:
+        raise NotImplementedError
+
+    async def __aenter__(self) -> A:
+        caller = self._caller()
+        guard = await self._acquire(self._timeout)
+        await guard.__aenter__()
+        guard._kept_in = weakref.ref(self._held)
+        # Last, so that after an earlier Ctrl-C the guard is garbage-collected, which releases it.
+        self._held[guard] = self._entered[guard] = caller
+        return guard
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        caller = self._caller()
+        # FastAPI enters and leaves a block in different threads. The newest guard may then belong to a successor.
+        guard = self._entered.take(caller, lambda _: True, oldest=True)
+        if guard is None:
+            raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name)
+        # As with `threading.Lock`, the block may have released the lock and acquired it again.
+        if guard not in self._held and (again := self._held.take(caller)) is not None:
+            await again.release()
+        await guard.__aexit__(kind, error, trace)

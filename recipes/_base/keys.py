@@ -18,8 +18,6 @@ from coord.recipes._base.names import check_stable
 ROOT: Final = b"coord/"
 """Prefix of the keys of all recipes, except for those that are shared with other clients."""
 
-RESERVED: Final = "names below coord/ are reserved"
-
 RWLOCKS: Final = b"rwlocks"
 SEMAPHORES: Final = b"semaphores"
 
@@ -97,6 +95,13 @@ def place_in(item: KeyValue) -> PlaceIn | None:
         return PlaceIn(head, b"")
     shared = _SHARED_LOCK.fullmatch(head)
     return PlaceIn(unquote_to_bytes(shared[2] or shared[4]), shared[1] or shared[3]) if shared else None
+
+
+def check_unreserved(name: bytes) -> bytes:
+    """Return `name`, or raise `UsageError` if it is reserved."""
+    if is_reserved(name):
+        raise UsageError(f"invalid name {name.decode(errors='backslashreplace')!r}: names under coord/ are reserved")
+    return name
 
 
 def is_reserved(name: bytes) -> bool:

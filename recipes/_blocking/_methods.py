@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     import os
     from collections.abc import Callable, Mapping, Sequence
     from datetime import tzinfo
-    from typing import Any, Unpack
+    from typing import Any, Literal, Unpack
 
     from coord._core.durations import Duration, Timeout
     from coord.recipes._base.client import HasBackend, RecipeClient
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.counter import Counter
     from coord.recipes._blocking.election import Election, Leadership
     from coord.recipes._blocking.jobs.every import Every
-    from coord.recipes._blocking.jobs.once import Once
+    from coord.recipes._blocking.jobs.once import Once, OnceGuard
     from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
     from coord.recipes._blocking.jobs.progress import Progress
-    from coord.recipes._blocking.jobs.unique import Unique
+    from coord.recipes._blocking.jobs.unique import Unique, UniqueGuard
     from coord.recipes._blocking.locks.lock import Lock
     from coord.recipes._blocking.locks.multi import Locks, MultiGuard
     from coord.recipes._blocking.locks.rlock import ReentrantGuard, RLock
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.topic import Topic
     from coord.recipes.config.config import T
     from coord.recipes.config.state import ConfigChange
-    from coord.recipes.jobs.unique import OnConflict
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.synchronized import P, R
     from coord.recipes.membership.monitor import OnEvent
@@ -116,7 +115,7 @@ class Recipes:
     def semaphore(
         self: HasBackend,
         name: str | bytes,
-        permits: int,
+        value: int = 1,
         *,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
@@ -128,7 +127,7 @@ class Recipes:
         """
         from coord.recipes._blocking.locks.semaphore import Semaphore
 
-        return Semaphore(self, name, permits, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return Semaphore(self, name, value, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def locks(
         self: HasBackend,
@@ -137,7 +136,7 @@ class Recipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[MultiGuard], object] | None = None,
     ) -> Locks:
-        """Several names as one lock, all or none: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
+        """Several locks, all or none: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
 
         See `coord.locks`.
         """
@@ -154,7 +153,7 @@ class Recipes:
         on_lost: Callable[[Guard], object] | None = None,
         guard: str | None = None,
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-        """Run a function under a lock, so that one call runs at a time: ``@client.synchronized("nightly")``.
+        """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
 
         See `coord.synchronized`.
         """
@@ -193,29 +192,29 @@ class Recipes:
         *,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        tries: int | None = None,
+        max_attempts: int | None = None,
         wait: bool = True,
-        on_lost: Callable[[Guard], object] | None = None,
+        on_lost: Callable[[OnceGuard], object] | None = None,
     ) -> Once:
-        """A job that a cluster runs once: ``with client.once("migrate-42") as first: if first: ...``.
+        """A job that runs once per cluster: ``@client.once("migrate-42")``.
 
         See `coord.once`.
         """
         from coord.recipes._blocking.jobs.once import Once
 
-        return Once(self, name, ttl=ttl, timeout=timeout, tries=tries, wait=wait, on_lost=on_lost)
+        return Once(self, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, wait=wait, on_lost=on_lost)
 
     def unique(
         self: HasBackend,
         name: str | bytes,
         *,
         expiry: Duration | None = None,
-        on_conflict: OnConflict = "skip",
+        on_conflict: Literal["skip", "wait", "raise"] = "skip",
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        on_lost: Callable[[Guard], object] | None = None,
+        on_lost: Callable[[UniqueGuard], object] | None = None,
     ) -> Unique:
-        """Work that runs at most once at a time, and once per period: ``@client.unique("sync-{user}", expiry="10m")``.
+        """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
 
         See `coord.unique`.
         """

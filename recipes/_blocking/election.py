@@ -15,15 +15,15 @@ from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.error_groups import TRANSIENT
 from coord._core.keys import to_bytes
-from coord._core.model import DEFAULT, Default, LeaseState
+from coord._core.model import DEFAULT
+from coord._core.signals import exit_on_sigterm
 from coord.errors import HistoryLost, LeadershipLost, NotOwner, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
-from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import Guard, lost_on_close
-from coord.recipes._base.names import CallName
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import grace_period_end, logger, retry_forever
-from coord.recipes._base.wait_queue import Ownership
+from coord.recipes._base.wait_queue import Ownership, WaitQueue, acquire_options, election_rules
+from coord.recipes._blocking._base.contended import Contended
 from coord.recipes.election import (
     Candidacy,
     Candidate,
@@ -35,10 +35,9 @@ from coord.recipes.election import (
     Observer,
     P,
     R,
+    RoleTransition,
     S,
-    Transition,
     _LeaderOnlyMethod,
-    _with_run,
     as_leader,
     parse_candidates,
 )
@@ -70,10 +69,10 @@ class Leadership(LeadershipBase, Guard):
 
     def resign(self) -> bool:
         """Give up leadership, so that the next candidate leads. See `Guard.release`."""
-        return self.release()
+        return run_blocking(self._release())
 
 
-class Election(Contended):
+class Election(Contended[Leadership]):
     """An election of one leader at a time: ``with client.election("cron").lead() as leader: ...``.
 
     The oldest candidate leads until it resigns, or until its process dies or is cut off for `ttl` seconds. Several
@@ -100,8 +99,7 @@ class Election(Contended):
         (True, 'a')
     """
 
-    what: ClassVar[str] = "an election"
-    _check_callback = staticmethod(check_callback)
+    _what: ClassVar[str] = "an election"
     _client: RecipeClient
 
     def __init__(
@@ -193,12 +191,16 @@ class Election(Contended):
             raise NotOwner(f"this object does not lead {self.name!r}", name=self.name)
         return latest
 
+    def _queue(self, backend: Backend) -> WaitQueue:
+        return WaitQueue(backend, election_rules(self._key))
+
     def _stored_value(self, value: CandidateValue) -> bytes:
         return describe_caller(self._client) if value is None else to_bytes(value)
 
     @as_coroutine
     def _lead(self, backend: Backend, value: bytes, timeout: Timeout) -> Leadership:
-        return run_blocking(self._queue(backend).take(value, self._options(timeout), partial(self._won, backend)))
+        options = acquire_options(backend, self._ttl, self._timeout if timeout is DEFAULT else timeout)
+        return run_blocking(self._queue(backend).take(value, options, partial(self._won, backend)))
 
     def _won(self, backend: Backend, ownership: Ownership) -> Leadership:
         guard = self._won_last = Leadership(backend, self.name, ownership, self._on_lost)
@@ -245,7 +247,7 @@ class Election(Contended):
 
     def transitions(
         self, value: CandidateValue = None, *, interval: Duration | None = None
-    ) -> Iterator[Transition[Leadership]]:
+    ) -> Iterator[RoleTransition[Leadership]]:
         """Campaign again and again, and iterate over reports of the own role.
 
         The first report comes at once. Others follow when the role changes, and after each interval without a change.
@@ -267,7 +269,7 @@ class Election(Contended):
         backend, stored = self._client._backend, self._stored_value(value)
         return self._transitions(Candidacy(backend, self._key, stored, self._ttl, pause, partial(self._won, backend)))
 
-    def _transitions(self, candidacy: Candidacy[Leadership]) -> Iterator[Transition[Leadership]]:
+    def _transitions(self, candidacy: Candidacy[Leadership]) -> Iterator[RoleTransition[Leadership]]:
         try:
             while True:
                 yield run_blocking(candidacy.next())
@@ -275,78 +277,73 @@ class Election(Contended):
             run_blocking(candidacy.leave())
 
     @overload
-    def leader_only(self, function: Callable[Concatenate[Leadership, P], R]) -> LeaderOnly[P, R]: ...
+    def leader_only(
+        self, function: Callable[Concatenate[Leadership, P], R], *, value: CandidateValue = None
+    ) -> LeaderOnly[P, R]: ...
 
     @overload
-    def leader_only(self, function: Callable[Concatenate[S, Leadership, P], R]) -> Callable[Concatenate[S, P], R]: ...
+    def leader_only(
+        self, function: Callable[Concatenate[S, Leadership, P], R], *, value: CandidateValue = None
+    ) -> Callable[Concatenate[S, P], R]: ...
 
-    def leader_only(self, function: Callable[..., R]) -> Callable[..., R]:
-        """Decorator: each call waits to lead, runs the function, resigns and returns the function's result.
+    def leader_only(self, function: Callable[..., R], *, value: CandidateValue = None) -> Callable[..., R]:
+        """Decorate a function so that each call campaigns, runs the function as the leader and resigns.
 
-        The function gets the guard as its first argument, after ``self`` or ``cls`` in a method. It should stop when
-        ``leader.lost`` is set, which happens before another process can lead. If leadership was lost, the call
-        campaigns and runs the function again. The name of the election may refer to arguments of the call:
-        ``"shard/{number}"``.
+        The function receives the guard as its first argument (after ``self`` or ``cls``), and must return when
+        ``leader.ended`` is set. If leadership ends before it returns, the call campaigns and runs it again. Unless the
+        election has a timeout, the campaign survives server failures. ``function.start()`` runs it in the background.
 
-        A call raises what the function raises. If the election has no timeout, the campaign continues through server
-        failures, as in `run_while_leader`. Otherwise a call also raises what `campaign` raises.
+        The name of the election may refer to the function's arguments: ``"shard/{number}"``.
 
         Raises:
-            UsageError: If the function lacks an argument to which the name refers, or is a coroutine function in
-                blocking code.
+            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
         """
         check_callback(function)
-        name = CallName(self._given_name, function)
+        election_for = self._per_call(function)
         position = 1 if parameters(function)[:1] in (["self"], ["cls"]) else 0
+
+        def bind(args: tuple[Any, ...], kwargs: dict[str, Any], timeout: Timeout) -> Callable[[Backend], R]:
+            before, after = args[:position], args[position:]
+            election = election_for((*before, None, *after), kwargs)
+
+            @wraps(function)
+            def work(leader: Leadership) -> R:
+                return call(function, *before, leader, *after, **kwargs)
+
+            return partial(election._work, value=self._stored_value(value), function=work, timeout=timeout)
 
         @wraps(function)
         def leading(*args: Any, **kwargs: Any) -> R:
-            before, after = args[:position], args[position:]
-            election = self._named(name.fill((*before, None, *after), kwargs))
+            return bind(args, kwargs, self._timeout)(self._client._backend)
 
-            @wraps(function)
-            def work(leader: Leadership) -> Any:
-                return call(function, *before, leader, *after, **kwargs)
+        def run(*args: Any, **kwargs: Any) -> R:
+            exit_on_sigterm()
+            return leading(*args, **kwargs)
 
-            result: R = election._work(self._client._backend, self._stored_value(None), work, self._timeout)
-            return result
+        def start(*args: Any, **kwargs: Any) -> Background:
+            lead = bind(args, kwargs, None)
 
-        return wraps(leading)(_LeaderOnlyMethod(_with_run(leading))) if position else _with_run(leading)
+            @as_coroutine
+            def campaign(backend: Backend) -> None:
+                lead(backend)
 
-    def run_while_leader(self, function: Callable[[Leadership], object], *, value: CandidateValue = None) -> Background:
-        """Run the function in the background whenever this process leads, until it returns as the leader.
+            handle = self._client._background(campaign, name=f"lead {self.name}")
+            handle.outlasts_close = True
+            return handle
 
-        This process stays a candidate until then, also through failures of the server. The function gets the guard. It
-        must return when ``leader.lost`` is set: before another process can lead, after resigning, and when the client
-        or the returned handle is closed. An exception of the function ends the campaign and is kept in the handle.
-        Closing the client and exiting wait until the function has returned.
-
-        After `HistoryLost` it waits one TTL before it campaigns again, because the old leader may not know yet.
-
-        Raises:
-            UsageError: If the function is a coroutine function in blocking code.
-            ClosedError: If the client was closed.
-        """
-        check_callback(function)
-        stored = self._stored_value(value)
-
-        @as_coroutine
-        def program(backend: Backend) -> None:
-            self._work(backend, stored, function, None)
-
-        campaign = self._client._background(program, name=f"lead {self.name}")
-        campaign.outlasts_close = True
-        return campaign
+        vars(leading).update(run=run, start=start)
+        return wraps(leading)(_LeaderOnlyMethod(leading)) if position else leading
 
     def _work(self, backend: Backend, value: bytes, function: Callable[[Leadership], R], timeout: Timeout) -> R:
         """Lead and call the function, until it returns while this process leads.
 
         Without a timeout the campaign continues through all failures of the server.
         """
-        endures = timeout is None or isinstance(timeout, Default)
         lead = partial(self._lead, backend, value, timeout)
         while True:
-            leader = run_blocking(retry_forever(backend, repr(self), lead, ttl=self._ttl) if endures else lead())
+            leader = run_blocking(
+                retry_forever(backend, repr(self), lead, ttl=self._ttl) if timeout is None else lead()
+            )
             lost = True  # if it was lost before the block
             try:
                 with leader:
@@ -355,8 +352,8 @@ class Election(Contended):
                             result = call(function, leader)
                         finally:
                             # Read inside the block: leaving it resigns. Closing the client sets `lost`, not `state`.
-                            lost = bool(leader.lost) or leader.state is LeaseState.LOST
-                    if not lost and leader.release():
+                            lost = leader.ended.is_set()
+                    if not lost and run_blocking(leader._release()):
                         return result
             except HistoryLost as error:  # A request of the function can reveal it before `lost` is set.
                 logger.warning("%r was interrupted and will continue: %s", self, error)

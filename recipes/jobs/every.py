@@ -33,6 +33,7 @@ from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
+from coord._core.validation import check_int
 from coord.errors import LeaseLost, OutcomeUnknown, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
@@ -43,7 +44,7 @@ from coord.recipes._base.names import encode_name, name_fields
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier, retry_forever
 from coord.recipes._base.wait_queue import AcquireOptions, Ownership, PlaceLost, WaitQueue, check_place, election_rules
-from coord.recipes.jobs.once import Run, new_run, parse_run
+from coord.recipes.jobs.runs import JobRun, new_run, parse_run
 
 logger = logging.getLogger("coord.every")
 P = ParamSpec("P")
@@ -232,7 +233,7 @@ class JobOptions(NamedTuple):
     ttl: float
 
 
-RunBody = Callable[[G, Run], Awaitable[Run]]
+RunBody = Callable[[G, JobRun], Awaitable[JobRun]]
 """Runs the job and returns the run with its end. Never raises an exception of the job."""
 
 
@@ -319,11 +320,11 @@ class PeriodicJob(Generic[G]):
     def _key(self, due: int) -> bytes:
         return self._runs + b"%016d" % due
 
-    async def _begin(self, guard: G, by: bytes, due: int, recent: list[int], retrier: Retrier) -> Run | None:
+    async def _begin(self, guard: G, by: bytes, due: int, recent: list[int], retrier: Retrier) -> JobRun | None:
         """Record that a run begins. Returns None if this or a later run was begun already."""
         key = self._key(due)
         mine = new_run(guard, by, self._wall(), due=due / 1000)
-        writes: tuple[Op, ...] = (Put(key, mine.encode()),)
+        writes: tuple[Op, ...] = (Put(key, mine._encode()),)
         if len(recent) >= self._options.keep:
             writes += (Delete(self._runs, self._key(recent[self._options.keep - 1]) + b"\0"),)
         answer = await retrier.txn(
@@ -341,10 +342,10 @@ class PeriodicJob(Generic[G]):
             return None
         return run  # An earlier attempt succeeded and its answer was lost: this leader begins no run twice.
 
-    async def _finish(self, guard: G, run: Run, retrier: Retrier) -> None:
+    async def _finish(self, guard: G, run: JobRun, retrier: Retrier) -> None:
         key = self._key(round(run.due * 1000))
         exists = Compare(key, Attribute.CREATE, Relation.GREATER, 0)
-        request = Txn((*guard.proof, exists), (Put(key, run.encode()),), (Get(guard.key, keys_only=True),))
+        request = Txn((*guard.proof, exists), (Put(key, run._encode()),), (Get(guard.key, keys_only=True),))
         try:
             answer, _ = await retrier.resolve(request)
         except OutcomeUnknown as unknown:
@@ -352,7 +353,7 @@ class PeriodicJob(Generic[G]):
         if not answer.succeeded:
             check_place(answer, guard.fence)
 
-    async def latest(self, limit: int, deadline: float | None) -> list[Run]:
+    async def latest(self, limit: int, deadline: float | None) -> list[JobRun]:
         """The latest runs, latest first. Unfinished runs whose process does not lead any more are LOST.
 
         Raises:
@@ -363,7 +364,7 @@ class PeriodicJob(Generic[G]):
         runs = Get(self._runs, self._end, limit=limit, order=Order.DESCEND)
         request = Txn(then=(runs, Get(prefix, prefix_end(prefix), keys_only=True)))
         seen = await self._backend.txn(request, deadline=deadline)
-        return [parse_run(item).judged(seen.range(1).items) for item in seen.range(0).items]
+        return [parse_run(item)._judged(seen.range(1).items) for item in seen.range(0).items]
 
     async def reset(self, deadline: float | None) -> None:
         """Forget all runs.
@@ -426,8 +427,7 @@ class AsyncEvery:
         if name_fields(name):
             text = f"the name {name!r} refers to arguments, but a periodic job is called without arguments"
             raise UsageError(text)
-        if isinstance(keep, bool) or not isinstance(keep, int) or not 1 <= keep <= MAX_KEPT_RUNS:
-            raise UsageError(f"keep must be an integer from 1 to {MAX_KEPT_RUNS}, not {keep!r}")
+        check_int(keep, "keep", minimum=1, maximum=MAX_KEPT_RUNS)
         late = None if grace is None else max(_milliseconds(seconds(grace, "grace")), MIN_GRACE)
         schedule = _schedule(every, timezone, _milliseconds(seconds(offset, "offset")), late)
         self._options = JobOptions(self._key, schedule, keep, ttl_seconds(ttl))
@@ -472,7 +472,7 @@ class AsyncEvery:
         exit_on_sigterm()
         await run_async(self._program(self._client._backend, function))
 
-    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]]) -> AsyncScheduled[P, R]:
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]]) -> AsyncScheduledFunction[P, R]:
         """Decorator: the function can still be called, and has the methods `start`, `run` and `history`.
 
         Nothing runs before `start` or `run` is called, so importing a module does not start jobs.
@@ -480,16 +480,15 @@ class AsyncEvery:
         Raises:
             UsageError: If the function cannot be called without arguments.
         """
-        return AsyncScheduled(self, function)
+        return AsyncScheduledFunction(self, function)
 
-    async def history(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> list[Run]:
+    async def history(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> list[JobRun]:
         """The latest runs, latest first. A run is LOST if it has no end and its process does not lead any more.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        if isinstance(limit, bool) or not isinstance(limit, int) or not 1 <= limit <= MAX_KEPT_RUNS:
-            raise UsageError(f"limit must be an integer from 1 to {MAX_KEPT_RUNS}, not {limit!r}")
+        check_int(limit, "limit", minimum=1, maximum=MAX_KEPT_RUNS)
         return await run_async(self._job(self._client._backend).latest(limit, client_deadline(self._client, timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
@@ -512,15 +511,15 @@ class AsyncEvery:
         job, by = self._job(backend), describe_caller(self._client)
 
         @async_as_coroutine
-        async def body(held: AsyncGuard, run: Run) -> Run:
+        async def body(held: AsyncGuard, run: JobRun) -> JobRun:
             try:
                 await async_call(function, **({} if self._guard is None else {self._guard: held}))
             except BaseException as error:
                 if not ended_itself(error):
                     raise
                 logger.exception("a run of %r failed", self.name)
-                return run.failed(time.time(), error)
-            return run.done(time.time(), None)
+                return run._failed(time.time(), error)
+            return run._done(time.time(), None)
 
         @async_as_coroutine
         async def lead() -> None:
@@ -539,7 +538,7 @@ class AsyncEvery:
         return PeriodicJob(backend, self._options, time.time, functools.partial(AsyncGuard, backend, self.name))
 
 
-class AsyncScheduled(Generic[P, R]):
+class AsyncScheduledFunction(Generic[P, R]):
     """A decorated function with its schedule. Calling it calls the function at once, in this process."""
 
     def __init__(self, schedule: AsyncEvery, function: Callable[P, Coroutine[Any, Any, R]]) -> None:
@@ -559,6 +558,6 @@ class AsyncScheduled(Generic[P, R]):
         """See `AsyncEvery.run`."""
         await self.schedule.run(self._function)
 
-    async def history(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> list[Run]:
+    async def history(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> list[JobRun]:
         """See `AsyncEvery.history`."""
         return await self.schedule.history(limit, timeout=timeout)

@@ -22,7 +22,7 @@ from coord.errors import Compacted
 from coord.ops import Get, Txn
 from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.keys import RWLOCKS, SEMAPHORES, looks_like_place, own_range, permit_count_of, place_in
-from coord.recipes.locks.lock import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
+from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
 from coord.recipes.locks.semaphore import parse_count
 
 PAGE: Final = 1000  # keys in one read
@@ -30,7 +30,7 @@ BATCH: Final = 100  # values in one read; etcd refuses more than 128 operations
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class LockWait:
     """Somebody who waits for a lock.
 
     Attributes:
@@ -71,20 +71,20 @@ class LockState:
         """Those who hold it."""
         return tuple(each for each in self.contenders if each.holds)
 
-    def waits(self) -> Iterator[Wait]:
+    def waits(self) -> Iterator[LockWait]:
         """The waiters, each with the nearest contenders that keep it out."""
         for position, each in enumerate(self.contenders):
             if each.holds:
                 continue
             ahead = self.contenders[:position]
             if each.mode == "read":
-                yield Wait(self.name, each, (next(other for other in reversed(ahead) if other.mode == "write"),))
+                yield LockWait(self.name, each, (next(other for other in reversed(ahead) if other.mode == "write"),))
             elif each.mode == "write":
-                yield Wait(self.name, each, _readers_or_writer(ahead))
+                yield LockWait(self.name, each, _readers_or_writer(ahead))
             elif each.mode == "permit" and ahead[-1].holds:
-                yield Wait(self.name, each, ahead, any_of=True)
+                yield LockWait(self.name, each, ahead, any_of=True)
             else:
-                yield Wait(self.name, each, ahead[-1:])
+                yield LockWait(self.name, each, ahead[-1:])
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,18 +99,18 @@ class LockGraph:
     revision: int
     locks: tuple[LockState, ...]
 
-    def waits(self) -> list[Wait]:
+    def waits(self) -> list[LockWait]:
         """The waiters of all locks."""
         return [wait for lock in self.locks for wait in lock.waits()]
 
-    def cycles(self) -> list[tuple[Wait, ...]]:
+    def cycles(self) -> list[tuple[LockWait, ...]]:
         """The deadlocks: owners that wait for each other in a circle, until somebody gives up or dies.
 
         Returns one circle for each group of owners that block each other. Each wait is for the owner of the next one.
         An owner that waits for a lock that it holds itself is a circle of one.
         """
         stuck = _stuck(self.waits())
-        found: list[tuple[Wait, ...]] = []
+        found: list[tuple[LockWait, ...]] = []
         told: set[str] = set()
         for owner in sorted(stuck):
             circle = _circle(owner, stuck) if owner not in told else ()
@@ -135,12 +135,12 @@ def _readers_or_writer(ahead: Sequence[Contender]) -> tuple[Contender, ...]:
     return tuple(found)
 
 
-def _stuck(waits: Iterable[Wait]) -> dict[str, list[Wait]]:
+def _stuck(waits: Iterable[LockWait]) -> dict[str, list[LockWait]]:
     """The owners that can never go on, with their waits.
 
     An owner that waits for nobody can go on, then those that wait only for it, and so on. The rest is stuck.
     """
-    stuck: dict[str, list[Wait]] = defaultdict(list)
+    stuck: dict[str, list[LockWait]] = defaultdict(list)
     for wait in waits:
         stuck[who(wait.waiter)].append(wait)
     going = True
@@ -153,12 +153,12 @@ def _stuck(waits: Iterable[Wait]) -> dict[str, list[Wait]]:
     return dict(stuck)
 
 
-def _can_end(wait: Wait, stuck: Mapping[str, object]) -> bool:
+def _can_end(wait: LockWait, stuck: Mapping[str, object]) -> bool:
     free = [who(each) not in stuck for each in wait.blockers]
     return any(free) if wait.any_of else all(free)
 
 
-def _reached(owner: str, stuck: Mapping[str, Sequence[Wait]]) -> set[str]:
+def _reached(owner: str, stuck: Mapping[str, Sequence[LockWait]]) -> set[str]:
     """The stuck owners that an owner waits for, directly or through others."""
     found: set[str] = set()
     left = [owner]
@@ -170,9 +170,9 @@ def _reached(owner: str, stuck: Mapping[str, Sequence[Wait]]) -> set[str]:
     return found
 
 
-def _circle(owner: str, stuck: Mapping[str, Sequence[Wait]]) -> tuple[Wait, ...]:
+def _circle(owner: str, stuck: Mapping[str, Sequence[LockWait]]) -> tuple[LockWait, ...]:
     """The shortest circle through an owner; empty if it only waits for a circle of others."""
-    ways: deque[tuple[Wait, ...]] = deque((wait,) for wait in stuck[owner])
+    ways: deque[tuple[LockWait, ...]] = deque((wait,) for wait in stuck[owner])
     seen: set[str] = set()
     while ways:
         way = ways.popleft()

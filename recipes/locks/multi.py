@@ -1,25 +1,28 @@
-"""Several names as one lock: all of them or none.
+"""Several locks, acquired together or not at all.
 
-The names are acquired one after the other, each through its own queue, and always in the same order. So of any calls
-that want overlapping sets, one can always go on. Who gives up in the middle releases what it had acquired.
+The locks are acquired one by one in sorted order, so callers with overlapping sets cannot deadlock. A caller that gives
+up releases the locks that it has already acquired.
 """
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
-from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeVar
+from functools import partial
+from typing import Any, Final, Self, TypeVar
 
 from coord._core.backend import Backend, Session
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
-from coord._core.model import DEFAULT, KeyValue
+from coord._core.keys import as_text
+from coord._core.model import DEFAULT
 from coord.errors import UsageError
-from coord.ops import Attribute, Compare, Relation, Txn
+from coord.ops import Compare, Txn
 from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard, GuardBase
-from coord.recipes._base.keys import RESERVED, is_reserved
-from coord.recipes._base.names import encode_name
+from coord.recipes._base.keys import check_unreserved
+from coord.recipes._base.names import CallName, encode_name
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import (
@@ -27,166 +30,119 @@ from coord.recipes._base.wait_queue import (
     Ownership,
     PlaceLost,
     WaitQueue,
+    acquire_options,
     lock_rules,
     with_session,
 )
-from coord.recipes.locks.lock import AsyncAcquirable, Contender, lock_contenders
+from coord.recipes.locks.acquirable import AsyncAcquirable, async_finish_releases
+from coord.recipes.locks.contenders import Contender, lock_contenders
 
 G = TypeVar("G")
+Won = Mapping[str, Ownership]
 
-MOST_NAMES: Final = 100
-"""etcd allows a transaction 128 conditions, and those of the guard have one for each name."""
-
-
-class Won(NamedTuple):
-    """One of several names that was acquired.
-
-    Attributes:
-        name: As text.
-        ownership: Its place in the queue.
-    """
-
-    name: str
-    ownership: Ownership
+MAX_NAMES: Final = 100
+"""etcd allows 128 conditions in a transaction, and a fenced write needs one for each name."""
 
 
 class _Kept:
-    """Owns a name while the others are waited for: if it is collected, the keeper deletes the key."""
-
-    __slots__ = ("__weakref__", "ownership")
+    """Owns one key while the caller waits for the remaining locks."""
 
     def __init__(self, ownership: Ownership) -> None:
         self.ownership = ownership
 
 
-class WaitQueues:
-    """The queues of several names.
+async def take_all(
+    backend: Backend, names: Sequence[bytes], value: bytes, options: AcquireOptions, own: Callable[[Won], G]
+) -> G:
+    """Like `WaitQueue.take`, for several names. If one of them is lost along the way, start again with the first."""
 
-    Args:
-        backend: The client.
-        names: Each once, in the order in which they are acquired.
-    """
-
-    def __init__(self, backend: Backend, names: Sequence[bytes]) -> None:
-        self._backend = backend
-        self._names = [name.decode("utf-8", "backslashreplace") for name in names]
-        self._queues = [WaitQueue(backend, lock_rules(name)) for name in names]
-
-    async def take(self, value: bytes, options: AcquireOptions, own: Callable[[Sequence[Won]], G]) -> G:
-        """Acquire all of them and return ``own(won)``. No key is left after any other exit.
-
-        If the lease is lost before the last one is acquired, it starts again with the first.
-
-        Raises:
-            LockTimeout: If one was not acquired before the deadline, or at once if `options` say not to wait.
-            LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: As `WaitQueue.take`.
-        """
-        name = ", ".join(self._names).encode()
-        return await with_session(self._backend, options, lambda each: self._take_with(each, value, options, own), name)
-
-    async def _take_with(
-        self, session: Session, value: bytes, options: AcquireOptions, own: Callable[[Sequence[Won]], G]
-    ) -> G:
+    async def attempt(session: Session) -> G:
         kept: list[_Kept] = []
         try:
-            for queue in self._queues:
-                kept.append(await queue.take_with(session, value, options, _Kept))
-            won = [Won(name, each.ownership) for name, each in zip(self._names, kept, strict=True)]
-            if len(won) > 1:
-                await self._check(won, Retrier(self._backend, options.deadline, session))
+            for name in names:
+                kept.append(await WaitQueue(backend, lock_rules(name)).take_with(session, value, options, _Kept))
+            won = {as_text(name): each.ownership for name, each in zip(names, kept, strict=True)}
+            # The first key may have been deleted during the wait for the last.
+            retrier = Retrier(backend, options.deadline, session)
+            if len(kept) > 1 and not (await retrier.txn(Txn(compares=proof_of(won)))).succeeded:
+                raise PlaceLost
             session.check()
             owner = own(won)
-            for each in won:
-                self._backend.hold(each.ownership.ticket, owner)
+            for each in kept:
+                backend.hold(each.ownership.ticket, owner)
             return owner
         except BaseException:
-            await self._backend.withdraw(*(each.ownership.ticket for each in kept))
+            await backend.withdraw(*(each.ownership.ticket for each in kept))
             raise
 
-    async def places(self, deadline: float | None, limit: int) -> list[KeyValue]:
-        """The keys of the contenders of the first name that somebody holds; see `WaitQueue.places`."""
-        for queue in self._queues:
-            found = await queue.places(deadline, limit)
-            if found:
-                return found
-        return []
+    return await with_session(backend, options, attempt, b", ".join(names))
 
-    async def _check(self, won: Sequence[Won], retrier: Retrier) -> None:
-        """Check that all are still owned: the first key may have been deleted while the last one was waited for."""
-        if not (await retrier.txn(Txn(compares=proof_of(won)))).succeeded:
-            raise PlaceLost
+
+def proof_of(won: Won) -> tuple[Compare, ...]:
+    """Return the conditions that all keys are still owned."""
+    return tuple(owns(each.ticket.key, each.fence) for each in won.values())
+
+
+def in_order(names: Sequence[str | bytes]) -> list[bytes]:
+    """Validate, deduplicate and sort the names."""
+    keys = sorted({check_unreserved(encode_name(name, "a lock")) for name in names})
+    if not 1 <= len(keys) <= MAX_NAMES:
+        raise UsageError(f"expected 1 to {MAX_NAMES} names, got {len(keys)}")
+    return keys
 
 
 class MultiGuardBase(GuardBase):
-    """A guard of several names. Its own key and fence are those of the last one."""
+    """The part of a multi-lock guard that blocking and asyncio code share."""
 
-    __slots__ = ()
-
-    _won: Sequence[Won]
+    def __init__(self, backend: Backend, name: str, won: Won, on_lost: Callable[[Any], object] | None = None) -> None:
+        self._won = won
+        waited = sum(each.waited for each in won.values())
+        super().__init__(backend, name, list(won.values())[-1]._replace(waited=waited), on_lost)
 
     @property
     def fences(self) -> Mapping[str, int]:
-        """The fencing token of each name."""
-        return MappingProxyType({each.name: each.ownership.fence for each in self._won})
+        """The fencing token of each lock."""
+        return {name: each.fence for name, each in self._won.items()}
 
     @property
     def keys(self) -> Mapping[str, bytes]:
-        """The owned key of each name."""
-        return MappingProxyType({each.name: each.ownership.ticket.key for each in self._won})
+        """The owned key of each lock."""
+        return {name: each.ticket.key for name, each in self._won.items()}
 
     @property
     def proof(self) -> tuple[Compare, ...]:
-        """Conditions for a transaction that hold only while this guard owns all names."""
+        """Transaction conditions that are true only while this guard holds all of its locks."""
         return proof_of(self._won)
 
     async def _withdraw(self) -> bool:
-        return await self._backend.withdraw(*(each.ownership.ticket for each in reversed(self._won)))
+        return await self._backend.withdraw(*(each.ticket for each in reversed(list(self._won.values()))))
 
 
 class AsyncMultiGuard(MultiGuardBase, AsyncGuard):
-    """The guard of several names."""
-
-    __slots__ = ("_won",)
-
-    def __init__(
-        self, backend: Backend, name: str, won: Sequence[Won], on_lost: Callable[[Any], object] | None = None
-    ) -> None:
-        self._won = won
-        waited = sum(each.ownership.waited for each in won)
-        super().__init__(backend, name, won[-1].ownership._replace(waited=waited), on_lost)
-
-
-def proof_of(won: Sequence[Won]) -> tuple[Compare, ...]:
-    """Conditions that every key is still the one that was acquired."""
-    return tuple(
-        Compare(each.ownership.ticket.key, Attribute.CREATE, Relation.EQUAL, each.ownership.fence) for each in won
-    )
+    """The guard of several locks. `key` and `fence` refer to the last of them."""
 
 
 class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
-    """Several names as one lock, all or none: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
+    """Several locks, all or none: ``async with client.locks("accounts/7", "accounts/9") as held: ...``.
 
-    A name given twice counts once, and the order does not matter: two calls with the same names in another order do not
-    block each other for ever. A plain `lock` of one of the names takes part.
+    Order and duplicates do not matter. Each name is an ordinary `lock`.
 
     Args:
-        names: What is locked, up to 100 names.
-        ttl: Seconds after which a holder that dies or cannot reach the server loses all of them.
-        timeout: Seconds that `acquire` and blocks wait in all. DEFAULT and None mean for ever, 0 does not wait.
-        on_lost: Called with the guard if ownership is lost.
+        names: The names of up to 100 locks.
+        ttl: As for `lock`.
+        timeout: As for `lock`. It covers all names together.
+        on_lost: As for `lock`.
 
     Raises:
-        UsageError: If there is no name, one is empty, there are too many, or a duration is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> async with coord.aio.connect("memory://") as client:
         ...     async with client.locks("accounts/9", "accounts/7") as held:
-        ...         print(list(held.fences), await client.lock("accounts/7").try_acquire())
-        ['accounts/7', 'accounts/9'] None
+        ...         print(list(held.fences), await client.lock("accounts/7").locked())
+        ['accounts/7', 'accounts/9'] True
     """
-
-    _guard = AsyncMultiGuard
 
     def __init__(
         self,
@@ -196,37 +152,33 @@ class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncMultiGuard], object] | None = None,
     ) -> None:
-        self._names = in_order(names)
+        self._templates, self._names = names, in_order(names)
         super().__init__(client, b", ".join(self._names), ttl=ttl, timeout=timeout, on_lost=on_lost)
 
-    async def _take(self, options: AcquireOptions) -> AsyncMultiGuard:
+    def _per_call(self, function: Callable[..., Any], guard: str | None = None) -> Callable[[Any, Any], Self]:
+        templates = [CallName(name, function, guard) for name in self._templates]
+
+        def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
+            other = copy.copy(self)
+            other._names = in_order([each.fill(args, kwargs) for each in templates])
+            other._set_name(b", ".join(other._names))
+            return other
+
+        return named
+
+    async def _take(self, timeout: Timeout) -> AsyncMultiGuard:
+        if self._releasing:
+            await async_finish_releases(self._releasing)
         backend = self._client._backend
-
-        def own(won: Sequence[Won]) -> AsyncMultiGuard:
-            return AsyncMultiGuard(backend, self.name, won, self._on_lost)
-
-        return await run_async(WaitQueues(backend, self._names).take(describe_caller(self._client), options, own))
+        own = partial(AsyncMultiGuard, backend, self.name, on_lost=self._on_lost)
+        options = acquire_options(backend, self._ttl, timeout)
+        return await run_async(take_all(backend, self._names, describe_caller(self._client), options, own))
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
-        """The contenders of the first name that somebody holds."""
+        """Return the contenders of the first lock that is held."""
         backend = self._client._backend
-        return lock_contenders(
-            await run_async(WaitQueues(backend, self._names).places(call_deadline(backend, timeout), limit))
-        )
-
-
-def in_order(names: Sequence[str | bytes]) -> list[bytes]:
-    """Each name once, in the order in which everybody acquires them.
-
-    Raises:
-        UsageError: If there is none, one is empty or reserved, or there are too many.
-    """
-    found = sorted({encode_name(name, "a lock") for name in names})
-    if not found:
-        raise UsageError("give at least one name")
-    for name in found:
-        if is_reserved(name):
-            raise UsageError(f"the name of a lock is {name.decode(errors='backslashreplace')!r}: {RESERVED}")
-    if len(found) > MOST_NAMES:
-        raise UsageError(f"{len(found)} names are too many for one lock; at most {MOST_NAMES} are allowed")
-    return found
+        deadline = call_deadline(backend, timeout)
+        for name in self._names:
+            if places := await run_async(WaitQueue(backend, lock_rules(name)).places(deadline, limit)):
+                return lock_contenders(places)
+        return []

@@ -25,8 +25,8 @@ from coord.errors import LockLost, LockTimeout, UsageError
 from coord.recipes._base.client import HasBackend
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import AcquireOptions, Ownership, WaitQueue, lock_rules
-from coord.recipes.locks.lock import AsyncAcquirable
+from coord.recipes._base.wait_queue import Ownership, acquire_options
+from coord.recipes.locks.acquirable import AsyncAcquirable, async_finish_releases
 
 M = TypeVar("M")
 
@@ -136,9 +136,11 @@ class Holds:
 class ReentrantBase(GuardBase):
     """One of several guards of an owner. The release of the last one releases the lock."""
 
-    __slots__ = ()
-
-    _hold: SharedHold
+    def __init__(
+        self, backend: Backend, name: str, hold: SharedHold, on_lost: Callable[[Any], object] | None = None
+    ) -> None:
+        self._hold = hold
+        super().__init__(backend, name, hold.ownership._replace(waited=0.0) if hold.depth else hold.ownership, on_lost)
 
     @property
     def depth(self) -> int:
@@ -159,13 +161,6 @@ class ReentrantBase(GuardBase):
 
 class AsyncReentrantGuard(ReentrantBase, AsyncGuard):
     """The guard of a re-entrant lock."""
-
-    __slots__ = ("_hold",)
-
-    def __init__(self, backend: Backend, name: str, hold: SharedHold, on_lost: Callable[[Any], object] | None) -> None:
-        self._hold = hold
-        ownership = hold.ownership._replace(waited=0.0) if hold.depth else hold.ownership
-        super().__init__(backend, name, ownership, on_lost)
 
 
 _holds: weakref.WeakKeyDictionary[object, Holds] = weakref.WeakKeyDictionary()
@@ -212,27 +207,23 @@ class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
         if owner is not None and (not isinstance(owner, str) or not owner):
-            raise UsageError(f"owner is text that is not empty, or None for the caller, not {owner!r}")
+            raise UsageError(f"owner must be a non-empty str or None, got {owner!r}")
         self._owner = owner
-
-    def __repr__(self) -> str:
-        whose = "" if self._owner is None else f" owner={self._owner!r}"
-        return f"<{type(self).__name__} {self.name!r}{whose} ttl={self._ttl:g}>"
 
     def _caller(self) -> Hashable:
         return self._owner or async_caller()
 
-    def _queue(self, backend: Backend) -> WaitQueue:
-        return WaitQueue(backend, lock_rules(self._key))
-
-    async def _take(self, options: AcquireOptions) -> AsyncReentrantGuard:
+    async def _take(self, timeout: Timeout) -> AsyncReentrantGuard:
+        if self._releasing:
+            await async_finish_releases(self._releasing)
         backend = self._client._backend
+        options = acquire_options(backend, self._ttl, timeout)
         holds = _holds.get(backend) or _holds.setdefault(backend, Holds(threading.RLock()))
         owner = (self._key, self._caller())
         gate = holds.gate(owner, async_mutex)
         left = None if options.deadline is None else max(0.0, options.deadline - backend.now())
         if not await async_acquire_lock(gate, left if options.wait else 0.0):
-            raise LockTimeout(f"another call of its owner waits for {self.name!r}", name=self.name)
+            raise LockTimeout(f"another call with the same owner is waiting for {self.name!r}", name=self.name)
         try:
             acquire = partial(self._queue(backend).take, describe_caller(self._client, self._owner), options)
             while True:

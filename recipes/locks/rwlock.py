@@ -17,7 +17,8 @@ from coord._core.model import DEFAULT
 from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.wait_queue import WaitQueue, reader_rules, writer_rules
-from coord.recipes.locks.lock import AsyncLock, Contender, rwlock_contenders
+from coord.recipes.locks.contenders import Contender, rwlock_contenders
+from coord.recipes.locks.lock import AsyncLock
 
 
 class _AsyncSide(AsyncLock):
@@ -63,7 +64,7 @@ class AsyncRWLock:
         >>> async with coord.aio.connect("memory://") as client:
         ...     stock = client.rwlock("stock")
         ...     async with stock.read(), stock.read():
-        ...         await stock.write().try_acquire() is None
+        ...         await stock.write().acquire(blocking=False) is False
         ...     async with stock.write() as held:
         ...         answer = await held.put("apples", "12")
         True

@@ -21,16 +21,19 @@ from coord._core.backend import Backend, Ticket, WatchTarget
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT, KeyValue, TxnResult
+from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.ops import Attribute, Compare, Get, Order, Put, Relation, Target, Txn, missing
 from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.keys import permit_count_of
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, WaitQueue, check_place, not_acquired, permit_rules
-from coord.recipes.locks.lock import AsyncAcquirable, Contender, semaphore_contenders
+from coord.recipes.locks.acquirable import AsyncAcquirable
+from coord.recipes.locks.contenders import Contender, semaphore_contenders
 
-MOST_PERMITS: Final = 10_000  # a waiter reads as many keys
+MAX_PERMITS: Final = 10_000  # a waiter reads as many keys
 
 
 class PermitQueue(WaitQueue):
@@ -132,7 +135,7 @@ class PermitQueue(WaitQueue):
 
     async def _announce(self, ticket: Ticket, fence: int, retrier: Retrier) -> None:
         """Write the own key once more: the waiter behind watches it to learn that this one holds a permit."""
-        created = Compare(ticket.key, Attribute.CREATE, Relation.EQUAL, fence)
+        created = owns(ticket.key, fence)
         again = Put(ticket.key, ignore_value=True, ignore_lease=True)
         if not (await retrier.txn(Txn((created,), (again,)))).succeeded:
             raise PlaceLost
@@ -189,8 +192,6 @@ def parse_count(value: bytes) -> int:
 class AsyncPermit(AsyncGuard):
     """The guard of a permit."""
 
-    __slots__ = ()
-
     _kind = "Permit"
 
 
@@ -201,7 +202,7 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
 
     Args:
         name: What the permits are for.
-        permits: How many there are. The first user's number is stored. Users with another number get a UsageError when
+        value: How many there are. The first user's number is stored. Users with another number get a UsageError when
             they ask for a permit.
         ttl: Seconds after which the permit of a holder that dies or cannot reach the server is free again.
         timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
@@ -215,7 +216,7 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
         >>> async with coord.aio.connect("memory://") as client:
         ...     pool = client.semaphore("pool", 2)
         ...     async with pool, pool:
-        ...         await pool.try_acquire() is None
+        ...         await pool.acquire(blocking=False) is False
         True
     """
 
@@ -225,24 +226,24 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
         self,
         client: HasBackend,
         name: str | bytes,
-        permits: int,
+        value: int = 1,
         *,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncPermit], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._permits = _checked(permits)
+        self._permits = check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} permits={self._permits} ttl={self._ttl:g}>"
+        return f"<{type(self).__name__} {self.name!r} value={self._permits} ttl={self._ttl:g}>"
 
     @property
-    def permits(self) -> int:
+    def value(self) -> int:
         """How many permits there are, as far as this object knows."""
         return self._permits
 
-    async def resize(self, permits: int, *, timeout: Timeout = DEFAULT) -> None:
+    async def resize(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
         """Change the number of permits for everybody. Waiters notice at once, and holders keep their permits.
 
         Other objects that were made with the old number are refused from now on.
@@ -252,20 +253,18 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
             CallTimeout: If it was not answered in time; it may have been carried out.
             RequestRefused, HistoryLost, ClosedError.
         """
+        check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
         backend = self._client._backend
-        await run_async(resize(backend, self._key, _checked(permits), call_deadline(backend, timeout)))
-        self._permits = permits
+        await run_async(resize(backend, self._key, value, call_deadline(backend, timeout)))
+        self._permits = value
 
     def _queue(self, backend: Backend) -> PermitQueue:
         return PermitQueue(backend, self._key, self._permits)
+
+    async def _locked(self, timeout: Timeout) -> bool:
+        return len(await self._contenders(timeout)) >= self._permits
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend
         places, permits = await run_async(self._queue(backend).holding(call_deadline(backend, timeout), limit))
         return semaphore_contenders(places, permits)
-
-
-def _checked(permits: int) -> int:
-    if isinstance(permits, bool) or not isinstance(permits, int) or not 1 <= permits <= MOST_PERMITS:
-        raise UsageError(f"permits is a whole number from 1 to {MOST_PERMITS}, not {permits!r}")
-    return permits

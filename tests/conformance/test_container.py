@@ -32,7 +32,7 @@ def answers(path: str) -> bool:
 def test_a_lock_is_held_on_etcd_in_a_container(url: str) -> None:
     with coord.connect(url) as client, client.lock("stock") as held:
         assert held.fence > 0
-        assert client.lock("stock").try_acquire() is None
+        assert client.lock("stock").acquire(blocking=False) is False
 
 
 def test_a_service_is_found_on_etcd_in_a_container(url: str) -> None:

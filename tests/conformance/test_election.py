@@ -12,7 +12,7 @@ import coord
 from coord._core.model import LeaseState
 from coord.errors import CallTimeout, LeadershipLost, NoCandidate
 from coord.recipes._blocking.election import Election, Leadership
-from coord.recipes.election import Report
+from coord.recipes.election import RoleReport
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
 
@@ -113,7 +113,7 @@ def test_a_function_runs_while_this_process_leads(client: coord.Client, other: c
         ended.append(leader.term)
 
     election = client.election("cron")
-    running = election.run_while_leader(work, value="worker")
+    running = election.leader_only(work, value="worker").start()
     until(lambda: len(began) == 1, "it leads")
     other_leads = in_thread(lambda: other.election("cron").campaign("b", timeout=PATIENCE))
     stands(election, 2)
@@ -139,7 +139,7 @@ def test_a_client_that_is_closed_ends_what_runs(server: ServerProcess, prefix: b
             told.set()
 
     with coord.connect(server.endpoint, namespace=prefix) as client:
-        client.election("cron").run_while_leader(work)
+        client.election("cron").leader_only(work).start()
         assert began.wait(PATIENCE)
     assert told.is_set()
 
@@ -147,19 +147,19 @@ def test_a_client_that_is_closed_ends_what_runs(server: ServerProcess, prefix: b
 def test_roles_are_reported(client: coord.Client, other: coord.Client) -> None:
     held = other.election("cron").campaign("other")
     reports = client.election("cron", ttl=3).transitions("me", interval=0.2)
-    assert [next(reports).report for _ in range(2)] == [Report.FIRST_FOLLOWER, Report.STILL_FOLLOWER]
+    assert [next(reports).report for _ in range(2)] == [RoleReport.FIRST_FOLLOWER, RoleReport.STILL_FOLLOWER]
     held.resign()
     told = [next(reports)]
-    while told[-1].report is Report.STILL_FOLLOWER:
+    while told[-1].report is RoleReport.STILL_FOLLOWER:
         told.append(next(reports))
     leader = told[-1].leader
     assert leader is not None
-    assert next(reports).report is Report.STILL_LEADER
+    assert next(reports).report is RoleReport.STILL_LEADER
     other.delete(leader.key)
     told = [next(reports)]
-    while told[-1].report is Report.STILL_LEADER:
+    while told[-1].report is RoleReport.STILL_LEADER:
         told.append(next(reports))
-    assert told[-1].report is Report.TURNED_FOLLOWER, "a leader hears that its key was deleted"
+    assert told[-1].report is RoleReport.TURNED_FOLLOWER, "a leader hears that its key was deleted"
     reports.close()  # type: ignore[attr-defined]  # it is a generator
     assert client.election("cron").candidates() == []
 

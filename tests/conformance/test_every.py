@@ -7,7 +7,7 @@ import threading
 
 import coord
 from coord.recipes._base.guard import Guard
-from coord.recipes.jobs.once import Outcome
+from coord.recipes.jobs.runs import RunOutcome
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, until
 
@@ -33,7 +33,7 @@ def test_one_of_two_runs_it_and_then_the_other(client: coord.Client, other: coor
     assert second.stop()
     runs = job.history()
     assert len({run.due for run in runs}) == 4
-    assert {run.outcome for run in runs} <= {Outcome.DONE, Outcome.LOST}
+    assert {run.outcome for run in runs} <= {RunOutcome.DONE, RunOutcome.LOST}
     until(lambda: not client.range("coord/every/cleanup/line/", prefix=True).items, "no place")
 
 

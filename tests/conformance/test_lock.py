@@ -20,11 +20,11 @@ from tests.support.waiting import PATIENCE, in_thread, until
 def test_two_clients_exclude_each_other(client: coord.Client, other: coord.Client) -> None:
     with client.lock("stock") as held:
         assert held.state is LeaseState.HELD
-        assert other.lock("stock").try_acquire() is None
+        assert other.lock("stock").acquire(blocking=False) is False
         with pytest.raises(LockTimeout):
             other.lock("stock", timeout=0.2).acquire()
         assert [each.key for each in client.lock("stock").contenders()] == [held.key]
-    after = other.lock("stock").acquire(timeout=5)
+    after = other.lock("stock", timeout=5).acquire()
     assert after.fence > held.fence
     after.release()
     assert client.lock("stock").holder() is None
@@ -32,8 +32,8 @@ def test_two_clients_exclude_each_other(client: coord.Client, other: coord.Clien
 
 def test_data_below_the_name_blocks_nobody(client: coord.Client, other: coord.Client) -> None:
     client.put("users/12", "Ann")  # has the form of a place, but for the lease
-    with client.lock("users").acquire(timeout=PATIENCE):
-        assert other.lock("users").try_acquire() is None
+    with client.lock("users", timeout=PATIENCE).acquire():
+        assert other.lock("users").acquire(blocking=False) is False
         assert [each.holds for each in other.lock("users").contenders()] == [True]
 
 
@@ -104,7 +104,7 @@ def test_a_revoked_lease_is_noticed(client: coord.Client, other: coord.Client) -
     with pytest.raises(LockLost) as caught:
         held.check()
     assert caught.value.cause == "expired"
-    after = other.lock("stock").acquire(timeout=5)
+    after = other.lock("stock", timeout=5).acquire()
     after.release()
 
 
@@ -153,8 +153,8 @@ def test_we_wait_for_etcdctl(
             holder = lock.holder()
             assert holder is not None
             assert prefix + holder.key == shown.encode()
-            assert lock.try_acquire() is None
-            waiting = in_thread(lambda: lock.acquire(timeout=PATIENCE))
+            assert lock.acquire(blocking=False) is False
+            waiting = in_thread(lambda: lock.acquire())
             until(lambda: len(lock.contenders()) == 2, "we stand in the queue")
             command.terminate()
             held = waiting()

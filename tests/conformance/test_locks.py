@@ -36,15 +36,15 @@ def test_transfers_in_all_directions_lose_no_money(client: coord.Client, other: 
 
 def test_a_plain_lock_takes_part(client: coord.Client, other: coord.Client) -> None:
     held = other.lock("b").acquire()
-    assert client.locks("a", "b").try_acquire() is None
+    assert client.locks("a", "b").acquire(blocking=False) is False
     waiting = in_thread(lambda: client.locks("b", "a", timeout=PATIENCE).acquire())
     until(lambda: len(other.lock("b").contenders()) == 2, "it stands in the queue of the second")
-    assert other.lock("a").try_acquire() is None
+    assert other.lock("a").acquire(blocking=False) is False
     held.release()
     all_of_them = waiting()
     assert list(all_of_them.fences) == ["a", "b"]
     all_of_them.release()
-    other.locks("a", "b").acquire(timeout=0).release()
+    other.locks("a", "b", timeout=0).acquire().release()
 
 
 def test_a_revoked_lease_costs_all_of_them(client: coord.Client, other: coord.Client) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 import coord
 from coord.errors import OnceFailed
-from coord.recipes.jobs.once import Outcome
+from coord.recipes.jobs.runs import RunOutcome
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread
 
@@ -25,12 +25,12 @@ def test_one_of_many_runs_it(client: coord.Client, other: coord.Client) -> None:
     assert ran == [1]
     run = other.once("migrate").status()
     assert run is not None
-    assert (run.outcome, run.tries, run.result) == (Outcome.DONE, 1, 1)
+    assert (run.outcome, run.attempts, run.result) == (RunOutcome.DONE, 1, 1)
     assert [item.key for item in client.range("", prefix=True).items] == [b"coord/once/migrate/state"]
 
 
 def test_failures_and_what_a_lost_runner_leaves(client: coord.Client, other: coord.Client) -> None:
-    once = client.once("migrate", tries=2)
+    once = client.once("migrate", max_attempts=2)
 
     def fails() -> None:
         raise ValueError("no")
@@ -39,13 +39,13 @@ def test_failures_and_what_a_lost_runner_leaves(client: coord.Client, other: coo
         with once as first:
             client.lease.revoke(first.held.lease)
             with pytest.raises(ValueError, match="no"):
-                other.once("migrate", timeout=PATIENCE, tries=2).run(fails)
+                other.once("migrate", timeout=PATIENCE, max_attempts=2).run(fails)
 
     with pytest.raises(coord.LockLost):
         loses_it()
     with pytest.raises(OnceFailed) as caught:
         once.run(fails)
-    assert (caught.value.tries, caught.value.error) == (2, "ValueError: no")
+    assert (caught.value.attempts, caught.value.error) == (2, "ValueError: no")
     other.once("migrate").reset()
     assert once.run(lambda: "again") == "again"
 

@@ -17,12 +17,12 @@ def test_it_is_entered_again_and_others_wait(client: coord.Client, other: coord.
     with mine as outer:
         with mine as inner:
             assert inner.fence == outer.fence
-            assert other.rlock("stock").try_acquire() is None
-            assert other.lock("stock").try_acquire() is None
+            assert other.rlock("stock").acquire(blocking=False) is False
+            assert other.lock("stock").acquire(blocking=False) is False
         outer.put("k", "v")
-        assert other.lock("stock").try_acquire() is None
-        assert in_thread(mine.try_acquire)() is None
-    other.lock("stock").acquire(timeout=5).release()
+        assert other.lock("stock").acquire(blocking=False) is False
+        assert in_thread(lambda: mine.acquire(blocking=False))() is False
+    other.lock("stock", timeout=5).acquire().release()
 
 
 def test_threads_of_one_owner_share_it(client: coord.Client, other: coord.Client) -> None:
@@ -35,9 +35,9 @@ def test_threads_of_one_owner_share_it(client: coord.Client, other: coord.Client
     assert len({guard.fence for guard in guards}) == 1
     assert [each.owner.task for each in lock.contenders()] == ["job-7"]
     for guard in guards:
-        assert other.lock("stock").try_acquire() is None
+        assert other.lock("stock").acquire(blocking=False) is False
         guard.release()
-    other.lock("stock").acquire(timeout=5).release()
+    other.lock("stock", timeout=5).acquire().release()
 
 
 def test_a_revoked_lease_ends_all_of_it(client: coord.Client, other: coord.Client) -> None:
@@ -50,7 +50,7 @@ def test_a_revoked_lease_ends_all_of_it(client: coord.Client, other: coord.Clien
         lock.acquire()
     inner.release()
     outer.release()
-    lock.acquire(timeout=5).release()
+    lock.acquire().release()
 
 
 def test_functions_run_one_at_a_time(client: coord.Client, other: coord.Client) -> None:

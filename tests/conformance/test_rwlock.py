@@ -13,10 +13,10 @@ from tests.support.waiting import PATIENCE, in_thread, until
 def test_readers_share_and_writers_do_not(client: coord.Client, other: coord.Client) -> None:
     mine, theirs = client.rwlock("stock"), other.rwlock("stock")
     with mine.read(), theirs.read():
-        assert mine.write().try_acquire() is None
+        assert mine.write().acquire(blocking=False) is False
         assert [each.holds for each in theirs.contenders()] == [True, True]
     with theirs.write() as held:
-        assert mine.read().try_acquire() is None
+        assert mine.read().acquire(blocking=False) is False
         held.put("k", "v")
     assert mine.contenders() == []
 
@@ -26,11 +26,11 @@ def test_a_writer_goes_before_readers_that_came_later(client: coord.Client, othe
     first = client.rwlock("stock").read().acquire()
 
     def write() -> None:
-        with other.rwlock("stock").write().acquire(timeout=PATIENCE):
+        with other.rwlock("stock", timeout=PATIENCE).write().acquire():
             order.append("writer")
 
     def read() -> None:
-        with client.rwlock("stock").read().acquire(timeout=PATIENCE):
+        with client.rwlock("stock", timeout=PATIENCE).read().acquire():
             order.append("reader")
 
     writer = in_thread(write)
@@ -71,7 +71,7 @@ def test_giving_up_leaves_no_key(client: coord.Client, other: coord.Client) -> N
     with client.rwlock("stock").read() as held:
         for _ in range(3):
             try:
-                other.rwlock("stock").write().acquire(timeout=0.05).release()
+                other.rwlock("stock", timeout=0.05).write().acquire().release()
             except LockTimeout:
                 continue
             raise AssertionError("a writer came in")

@@ -76,7 +76,7 @@ def test_another_number_and_resize(client: coord.Client, other: coord.Client) ->
 def test_a_revoked_holder_frees_its_permit(client: coord.Client, other: coord.Client) -> None:
     held = client.semaphore("pool", 1, ttl=3).acquire()
     other.lease.revoke(held.lease)
-    other.semaphore("pool", 1).acquire(timeout=5).release()
+    other.semaphore("pool", 1, timeout=5).acquire().release()
     until(held.lost.is_set, "the holder hears of it")
 
 

@@ -48,8 +48,11 @@ def test_blocking_and_asyncio_code_share_server_and_namespace(given, coord_serve
 
     @app.get("/")
     async def busy() -> list[bool]:
-        attempts = [await asyncio.to_thread(stock.try_acquire), await coord.aio.lock("stock").try_acquire()]
-        return [held is None for held in attempts]
+        attempts = [
+            await asyncio.to_thread(lambda: stock.acquire(blocking=False)),
+            await coord.aio.lock("stock").acquire(blocking=False),
+        ]
+        return [held is False for held in attempts]
 
     with coord.connect(**settings) as other, other.lock("stock"):
         for _ in range(2):

@@ -15,6 +15,7 @@ from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
+from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.failures import ended_itself
@@ -34,7 +35,7 @@ from coord.recipes.jobs.every import (
     _schedule,
     logger,
 )
-from coord.recipes.jobs.once import Run
+from coord.recipes.jobs.runs import JobRun
 
 
 class Every:
@@ -86,8 +87,7 @@ class Every:
         if name_fields(name):
             text = f"the name {name!r} refers to arguments, but a periodic job is called without arguments"
             raise UsageError(text)
-        if isinstance(keep, bool) or not isinstance(keep, int) or not 1 <= keep <= MAX_KEPT_RUNS:
-            raise UsageError(f"keep must be an integer from 1 to {MAX_KEPT_RUNS}, not {keep!r}")
+        check_int(keep, "keep", minimum=1, maximum=MAX_KEPT_RUNS)
         late = None if grace is None else max(_milliseconds(seconds(grace, "grace")), MIN_GRACE)
         schedule = _schedule(every, timezone, _milliseconds(seconds(offset, "offset")), late)
         self._options = JobOptions(self._key, schedule, keep, ttl_seconds(ttl))
@@ -132,7 +132,7 @@ class Every:
         exit_on_sigterm()
         run_blocking(self._program(self._client._backend, function))
 
-    def __call__(self, function: Callable[P, R]) -> Scheduled[P, R]:
+    def __call__(self, function: Callable[P, R]) -> ScheduledFunction[P, R]:
         """Decorator: the function can still be called, and has the methods `start`, `run` and `history`.
 
         Nothing runs before `start` or `run` is called, so importing a module does not start jobs.
@@ -140,16 +140,15 @@ class Every:
         Raises:
             UsageError: If the function cannot be called without arguments.
         """
-        return Scheduled(self, function)
+        return ScheduledFunction(self, function)
 
-    def history(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> list[Run]:
+    def history(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> list[JobRun]:
         """The latest runs, latest first. A run is LOST if it has no end and its process does not lead any more.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        if isinstance(limit, bool) or not isinstance(limit, int) or not 1 <= limit <= MAX_KEPT_RUNS:
-            raise UsageError(f"limit must be an integer from 1 to {MAX_KEPT_RUNS}, not {limit!r}")
+        check_int(limit, "limit", minimum=1, maximum=MAX_KEPT_RUNS)
         return run_blocking(self._job(self._client._backend).latest(limit, client_deadline(self._client, timeout)))
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
@@ -172,15 +171,15 @@ class Every:
         job, by = self._job(backend), describe_caller(self._client)
 
         @as_coroutine
-        def body(held: Guard, run: Run) -> Run:
+        def body(held: Guard, run: JobRun) -> JobRun:
             try:
                 call(function, **({} if self._guard is None else {self._guard: held}))
             except BaseException as error:
                 if not ended_itself(error):
                     raise
                 logger.exception("a run of %r failed", self.name)
-                return run.failed(time.time(), error)
-            return run.done(time.time(), None)
+                return run._failed(time.time(), error)
+            return run._done(time.time(), None)
 
         @as_coroutine
         def lead() -> None:
@@ -199,7 +198,7 @@ class Every:
         return PeriodicJob(backend, self._options, time.time, functools.partial(Guard, backend, self.name))
 
 
-class Scheduled(Generic[P, R]):
+class ScheduledFunction(Generic[P, R]):
     """A decorated function with its schedule. Calling it calls the function at once, in this process."""
 
     def __init__(self, schedule: Every, function: Callable[P, R]) -> None:
@@ -219,6 +218,6 @@ class Scheduled(Generic[P, R]):
         """See `Every.run`."""
         self.schedule.run(self._function)
 
-    def history(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> list[Run]:
+    def history(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> list[JobRun]:
         """See `Every.history`."""
         return self.schedule.history(limit, timeout=timeout)

@@ -3,149 +3,64 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import json
 import time
 from collections.abc import Callable
-from types import TracebackType
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar
 
 from coord._core.callables import call, check_callback, check_function
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
-from coord._core.model import DEFAULT, Default
-from coord._core.waiting import caller
-from coord.errors import CoordError, LockLost, NotOwner, UsageError
+from coord._core.model import DEFAULT
+from coord._core.validation import check_int
+from coord.errors import AlreadyDone, AlreadyRunning
 from coord.recipes._base.client import RecipeClient, client_deadline
-from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import Guard
-from coord.recipes._base.names import CallName
 from coord.recipes._base.owner import describe_caller
-from coord.recipes.jobs.once import MAX_RESULT_BYTES, OnceJob, Outcome, P, Run, logger
-from coord.recipes.locks.lock import Guards, anybody
+from coord.recipes._base.wait_queue import acquire_options
+from coord.recipes._blocking._base.contended import Guarded
+from coord.recipes.jobs.once import OnceGuardBase, OnceJob, P
+from coord.recipes.jobs.runs import JobRun
 
 
-class Attempt:
-    """Tells whether this process runs the job: ``with client.once("migrate-42") as first: if first: ...``.
+class OnceGuard(OnceGuardBase, Guard):
+    """The guard of a run. Leaving its block records the job as done, or as failed if an exception was raised.
 
-    It is true if the job must be run in this block. Leaving the block then records that the job is done, or that it
-    failed if an exception was raised.
+    Attributes:
+        result: Set this to a JSON-serializable value to share it with later callers.
     """
 
-    def __init__(self, job: OnceJob[Guard], guard: Guard | None, run: Run | None) -> None:
-        self._job = job
-        self._guard = guard
-        self.name = job.name
-        self.run = run
-        """The run that begins now, or the latest one if the job is not run here. None if there is none."""
-        self.result: Any = None if guard is not None or run is None else run.result
-        """The recorded result. Who runs the job sets it, to a value that JSON can represent."""
 
-    def __bool__(self) -> bool:
-        return self._guard is not None
+class Once(Guarded[OnceGuard]):
+    """A job that runs once per cluster: ``@client.once("migrate-42")``.
 
-    def __repr__(self) -> str:
-        state = "mine" if self._guard is not None else "nothing" if self.run is None else self.run.outcome.value
-        return f"<{type(self).__name__} {self.name!r} {state}>"
-
-    @property
-    def done(self) -> bool:
-        """True if the job was done before, so that nothing is left to do. False also while another process runs it."""
-        return self._guard is None and self.run is not None and self.run.outcome is Outcome.DONE
-
-    @property
-    def held(self) -> Guard:
-        """The guard of the process that runs the job, with ``held.check()``, ``held.lost`` and ``held.txn()``.
-
-        Raises:
-            NotOwner: If this process does not run the job.
-        """
-        if self._guard is None:
-            raise NotOwner(f"the job {self.name!r} is not run by this process", name=self.name)
-        return self._guard
-
-    def __enter__(self) -> Self:
-        if self._guard is not None:
-            self._guard.__enter__()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        guard, begun = self._guard, self.run
-        if guard is None or begun is None:
-            return
-        recorded = contextlib.nullcontext()
-        try:
-            if error is None:
-                self._record_done(guard, begun)
-                # Once the job is recorded as done, a loss of ownership does not matter.
-                recorded = contextlib.suppress(LockLost)  # type: ignore[assignment]  # both are contexts of nothing
-            elif isinstance(error, Exception):
-                try:
-                    run_blocking(self._job.record(guard, begun.failed(time.time(), error)))
-                except CoordError as trouble:
-                    # The caller must get the job's own exception, and the run was recorded when it began.
-                    logger.warning("the failure of the job %r could not be recorded: %s", self.name, trouble)
-        finally:
-            with recorded:
-                guard.__exit__(kind, error, trace)
-
-    def _record_done(self, guard: Guard, begun: Run) -> None:
-        """Record that the job is done.
-
-        Raises:
-            UsageError: If the job is recorded as done, but its result cannot be recorded.
-            LockLost, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError: If the request fails for good.
-        """
-        done = begun.done(time.time(), self.result)
-        try:
-            problem = len(done.encode()) > MAX_RESULT_BYTES and f"is larger than {MAX_RESULT_BYTES} bytes"
-        except (TypeError, ValueError, RecursionError) as error:
-            problem = f"cannot be represented in JSON: {error}"
-        run_blocking(self._job.record(guard, begun.done(time.time(), None) if problem else done))
-        self.run = done
-        if problem:
-            raise UsageError(f"the job {self.name!r} is recorded as done, but without its result, which {problem}")
-
-
-class Once(Contended):
-    """A job that a cluster runs once: ``with client.once("migrate-42") as first: if first: ...``.
-
-    One process at a time runs the job. Once it is recorded as done, nobody runs it again. If the process dies before,
-    or the job raises an exception, the next one runs the job from the start.
-
-    One object may be used by several threads or tasks; one of them runs the job.
+    One process at a time runs the job. If it raises an exception or its process dies, the next caller starts over.
+    After it has succeeded, the decorator and `run` return the recorded result, and a block raises `AlreadyDone`.
 
     Args:
-        name: Name of the job.
-        ttl: Seconds after which a process that died loses the job. It does not limit how long the job may run.
-        timeout: Seconds to wait while another process runs the job. There is no limit by default, and 0 does not wait.
-        tries: How many times the job may be begun before it counts as failed. None means no limit.
-        wait: False to continue if another process runs the job, without knowing how that ends. The call only waits
-            until that process proves to be alive, up to about half its `ttl`. If it has died, the call runs the job.
-        on_lost: Called with the guard when ownership is lost: on the event loop in asyncio, otherwise on a thread of
-            its own.
+        name: The name of the job.
+        ttl: As for `lock`.
+        timeout: How long to wait for a run in another process. The default is to wait forever.
+        max_attempts: How many times the job may start before `OnceFailed` is raised. None means no limit.
+        wait: False to skip the job if another process is running it; a block then raises `AlreadyRunning`. Verifying
+            that the process is alive takes up to about half its `ttl`. If it has died, this call runs the job.
+        on_lost: As for `lock`.
 
     Raises:
-        UsageError: If the name is empty, a duration is invalid, or `tries` is not a positive integer.
+        UsageError: If an argument is invalid.
 
     Example:
-        >>> import coord
+        >>> import contextlib, coord
         >>> with coord.connect("memory://") as client:
         ...     for _ in range(3):
-        ...         with client.once("migrate-42") as first:
-        ...             if first:
+        ...         with contextlib.suppress(coord.errors.AlreadyDone):
+        ...             with client.once("migrate-42"):
         ...                 print("migrating")
-        ...     run = client.once("migrate-42").status()
-        ...     run.outcome
         migrating
-        <Outcome.DONE: 'done'>
     """
 
-    what: ClassVar[str] = "a job"
-    _check_callback = staticmethod(check_callback)
+    _what: ClassVar[str] = "a job"
     _client: RecipeClient
 
     def __init__(
@@ -155,80 +70,57 @@ class Once(Contended):
         *,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        tries: int | None = None,
+        max_attempts: int | None = None,
         wait: bool = True,
-        on_lost: Callable[[Guard], object] | None = None,
+        on_lost: Callable[[OnceGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        if tries is not None and (isinstance(tries, bool) or not isinstance(tries, int) or tries < 1):
-            raise UsageError(f"tries must be a positive integer or None, not {tries!r}")
-        self._tries = tries
+        self._max_attempts = None if max_attempts is None else check_int(max_attempts, "max_attempts", minimum=1)
         self._wait = wait
-        self._entered: Guards[Attempt] = Guards()
 
-    def __enter__(self) -> Attempt:
-        entering = caller()
-        attempt = self.begin()
-        attempt.__enter__()
-        self._entered[attempt] = entering
-        return attempt
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        attempt = self._entered.take(caller(), anybody)
-        if attempt is None:
-            raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name)
-        attempt.__exit__(kind, error, trace)
-
-    def begin(self) -> Attempt:
-        """Begin the job unless it is done, as soon as nobody else runs it. Returns a context manager.
-
-        The returned object is true if this process must run the job, and false if nothing is to be done. Leaving its
-        block records that the job is done, or that it failed if an exception was raised.
+    def begin(self) -> OnceGuard:
+        """Start a run and return its guard, to be used as a context manager.
 
         Raises:
-            OnceFailed: If the job was begun as many times as allowed, and is not done.
-            LockTimeout: If another process ran the job for longer than the timeout.
-            LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails for good.
+            AlreadyDone: If the job has succeeded before. The exception has its `result`.
+            AlreadyRunning: If `wait` is False and another process is running the job.
+            OnceFailed: If all attempts have failed.
+            LockTimeout: If another process was still running the job when the timeout expired.
+            RequestError: If a request fails.
         """
-        job, by = self._job(), describe_caller(self._client)
-        if self._wait:
-            guard, run = run_blocking(job.enter(by, self._options(DEFAULT)))
-        else:
-            guard, run = run_blocking(job.enter_or_skip(by, self._ttl))
-        return Attempt(job, guard, run)
+        return self._acquire(self._timeout)
 
     def run(self, function: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> Any:
-        """Run the function unless the job is done, and return its result, whichever process ran it.
+        """Run the function unless the job is done, and return its result, whichever process produced it.
 
-        The result is what JSON makes of it: a tuple becomes a list. The name of the job may refer to arguments of the
-        function: ``once("sync-{user}")`` is a job for each user.
+        The result passes through JSON, so a tuple becomes a list. It is None if the call was skipped because `wait` is
+        False. The name of the job may refer to the function's arguments: ``once("sync-{user}")``.
 
         Raises:
-            OnceFailed, LockTimeout, LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: As `begin`.
-            LockLost: If ownership was lost while the function ran. The job is not recorded as done, and another process
-                may run it.
-            OutcomeUnknown: If the function returned, and it is unknown whether that was recorded.
-            UsageError: If the job is recorded as done, but its result cannot be recorded. Also if the function is a
-                coroutine function in blocking code; then it did not run.
+            OnceFailed, LockTimeout, RequestError: As for `begin`.
+            LockLost: If ownership was lost during the run. The job is not recorded as done.
+            OutcomeUnknown: If the function returned, but that may not have been recorded.
+            UsageError: If the function is of the wrong kind, or its result cannot be recorded.
         """
         check_callback(function)
-        once = self._named(CallName(self._given_name, function).fill(args, kwargs))
-        with once.begin() as attempt:
-            if not attempt:
-                return attempt.result
-            attempt.result = call(function, *args, **kwargs)
-        return json.loads(json.dumps(attempt.result))  # as other processes get it
+        try:
+            guard = self._per_call(function)(args, kwargs).begin()
+        except AlreadyDone as done:
+            return done.result
+        except AlreadyRunning:
+            return None
+        with guard:
+            guard.result = call(function, *args, **kwargs)
+        return json.loads(json.dumps(guard.result))
 
     def __call__(self, function: Callable[P, object]) -> Callable[P, Any]:
-        """Decorator: each call is a call of `run`.
+        """Decorate a function so that each call goes through `run`.
 
         Raises:
-            UsageError: If the function cannot be decorated, or lacks an argument to which the name refers.
+            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
         """
         check_function(function)
-        CallName(self._given_name, function)
+        self._per_call(function)
 
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> Any:
@@ -236,28 +128,33 @@ class Once(Contended):
 
         return call
 
-    def status(self, *, timeout: Timeout = DEFAULT) -> Run | None:
-        """The latest run, None if the job was never begun.
+    def status(self, *, timeout: Timeout = DEFAULT) -> JobRun | None:
+        """Return the latest run, or None if the job has never started.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            RequestError: If the request fails.
         """
         return run_blocking(self._job().status(client_deadline(self._client, timeout)))
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Forget that the job was run, so that it is run again.
-
-        While another process runs the job, this waits, by default for the client's timeout.
+        """Delete the record of the job, so that it runs again. This waits for a run in progress.
 
         Raises:
-            LockTimeout: If another process ran the job for longer than the timeout. Nothing was changed.
-            OutcomeUnknown, LeaseLost, HistoryLost, RequestRefused, ClosedError: If a request fails.
+            LockTimeout: If the job was still running when the timeout expired, which defaults to the client's.
+            RequestError: If a request fails.
         """
-        # Bounded like a call, not like a wait: a reset should not hang for hours because the job is running.
-        options = self._options(self._client.timeout if isinstance(timeout, Default) else timeout)
+        limit = self._client.timeout if timeout is DEFAULT else timeout
+        options = acquire_options(self._client._backend, self._ttl, limit)
         run_blocking(self._job().reset(describe_caller(self._client), options))
 
-    def _job(self) -> OnceJob[Guard]:
+    def _acquire(self, timeout: Timeout) -> OnceGuard:
+        job, by = self._job(), describe_caller(self._client)
+        options = acquire_options(self._client._backend, self._ttl, timeout)
+        guard, run = run_blocking(job.enter(by, options) if self._wait else job.enter_or_skip(by, self._ttl))
+        guard._job, guard._run = job, run
+        return guard
+
+    def _job(self) -> OnceJob[OnceGuard]:
         backend = self._client._backend
-        make_guard = functools.partial(Guard, backend, self.name, on_lost=self._on_lost)
-        return OnceJob(backend, self._key, self._tries, time.time, make_guard)
+        make_guard = functools.partial(OnceGuard, backend, self.name, on_lost=self._on_lost)
+        return OnceJob(backend, self._key, self._max_attempts, time.time, make_guard)

@@ -5,62 +5,55 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from types import TracebackType
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 from coord._core.callables import call, check_callback, check_function
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.model import DEFAULT, LONGEST_TTL
-from coord._core.waiting import caller
-from coord.errors import NotOwner, UsageError
+from coord.errors import AlreadyDone, AlreadyRunning, LockTimeout, UsageError
 from coord.recipes._base.client import HasBackend
-from coord.recipes._base.contended import Contended
 from coord.recipes._base.guard import Guard
-from coord.recipes._base.names import CallName
 from coord.recipes._base.owner import describe_caller
-from coord.recipes.jobs.unique import Entered, OnConflict, P, R, UniqueRuns
-from coord.recipes.locks.lock import Guards, anybody
+from coord.recipes._base.wait_queue import acquire_options
+from coord.recipes._blocking._base.contended import Guarded
+from coord.recipes.jobs.skipping import already_running, enter_or_skip
+from coord.recipes.jobs.unique import P, R, UniqueGuardBase, UniqueRuns
 
 
-class Unique(Contended):
-    """Work that runs at most once at a time, and once per period: ``@client.unique("sync-{user}", expiry="10m")``.
+class UniqueGuard(UniqueGuardBase, Guard):
+    """The guard of a run of `unique`. Leaving its block without an exception records the run as successful."""
 
-    A run that raised an exception does not count for the period, so it can be repeated at once. If the process dies,
-    others can run it `ttl` seconds later.
 
-    As a decorator or with `run`, the name may refer to arguments of the function. As a block, it gives the guard of the
-    run, or None if it is too early and the block should do nothing.
+class Unique(Guarded[UniqueGuard]):
+    """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
+
+    Only successful runs count for the period. With the decorator and `run`, the name may refer to the function's
+    arguments. A block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
 
     Args:
-        name: Name of the work.
-        expiry: Shortest time from the beginning of a run that succeeded to the next one, such as ``"10m"``. None only
-            prevents runs at the same time.
-        on_conflict: What a call that comes too early does: "skip" the work and return None, "wait", or "raise"
-            `LockTimeout`. If the work is running in another process, "skip" returns only once that process has
-            succeeded or renewed its lease, which takes up to about half its `ttl`. If it has died, the call runs the
-            work.
-        ttl: Seconds after which a process that died does not prevent other runs any more. It does not limit how long
-            the work may take.
-        timeout: Seconds for which "wait" waits. There is no limit by default.
-        on_lost: Called with the guard when ownership is lost: on the event loop in asyncio, otherwise on a thread of
-            its own.
+        name: The name of the work.
+        expiry: The minimum time from the start of a successful run to the next run. None only prevents overlap.
+        on_conflict: What to do if the work is running or has already run in this period. "wait" waits. "raise"
+            immediately raises `AlreadyRunning` or `AlreadyDone`. "skip" returns None, but first verifies that the other
+            process is alive, which takes up to about half its `ttl`. If it has died, this call runs the work.
+        ttl: As for `lock`.
+        timeout: How long "wait" waits before raising `LockTimeout`. The default is to wait forever.
+        on_lost: As for `lock`.
 
     Raises:
-        UsageError: If the name is empty, or another argument is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
+        >>> def sync():
+        ...     return "synchronized"
         >>> with coord.connect("memory://") as client:
-        ...     for _ in range(3):
-        ...         with client.unique("sync-7", expiry="10m") as held:
-        ...             if held:
-        ...                 print("synchronizing")
-        synchronizing
+        ...     [client.unique("sync", expiry="10m").run(sync) for _ in range(2)]
+        ['synchronized', None]
     """
 
-    what: ClassVar[str] = "unique work"
-    _check_callback = staticmethod(check_callback)
+    _what: ClassVar[str] = "a job"
 
     def __init__(
         self,
@@ -68,74 +61,67 @@ class Unique(Contended):
         name: str | bytes,
         *,
         expiry: Duration | None = None,
-        on_conflict: OnConflict = "skip",
+        on_conflict: Literal["skip", "wait", "raise"] = "skip",
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
-        on_lost: Callable[[Guard], object] | None = None,
+        on_lost: Callable[[UniqueGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
         self._expiry = 0.0 if expiry is None else seconds(expiry, "expiry")
         if expiry is not None and not 0 < self._expiry <= LONGEST_TTL:
-            raise UsageError(f"expiry must be more than 0 and at most {LONGEST_TTL} seconds, not {expiry!r}")
+            raise UsageError(f"expiry must be greater than 0 and at most {LONGEST_TTL} seconds, got {expiry!r}")
         if on_conflict not in ("skip", "wait", "raise"):
-            raise UsageError(f"on_conflict must be 'skip', 'wait' or 'raise', not {on_conflict!r}")
+            raise UsageError(f"on_conflict must be 'skip', 'wait' or 'raise', got {on_conflict!r}")
         self._on_conflict = on_conflict
-        self._entered: Guards[Entered[Guard]] = Guards()
-
-    def __enter__(self) -> Guard | None:
-        entering = caller()
-        backend, by = self._client._backend, describe_caller(self._client)
-        runs = UniqueRuns(backend, self._key, functools.partial(Guard, backend, self.name, on_lost=self._on_lost))
-        if self._on_conflict == "skip":
-            guard = run_blocking(runs.enter_or_skip(by, self._ttl))
-        else:
-            guard = run_blocking(runs.enter(by, self._options(DEFAULT if self._on_conflict == "wait" else 0)))
-        if guard is not None:
-            guard.__enter__()
-        self._entered[Entered(runs, guard, by, backend.now())] = entering
-        return guard
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        entered = self._entered.take(caller(), anybody)
-        if entered is None:
-            raise NotOwner(f"{self.name!r}: __exit__ was called without a matching __enter__", name=self.name)
-        guard = entered.guard
-        if guard is None:
-            return
-        try:
-            left = entered.began + self._expiry - self._client._backend.now()
-            if error is None and guard.remaining() > 0:
-                run_blocking(entered.runs.record(guard, entered.by, left))
-        finally:
-            guard.__exit__(kind, error, trace)
 
     def run(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R | None:
-        """Run the function and return its result, or None if it is too early and `on_conflict` is "skip".
+        """Run the function and return its result, or None if the call was skipped.
 
         Raises:
-            LockTimeout: If it is too early and `on_conflict` is "raise", or "wait" and the timeout passed. Also if the
-                server did not answer.
-            LockLost: If ownership was lost while the function ran. Another process may have run it at the same time.
-            UsageError: If the function is a coroutine function in blocking code. It did not run.
-            LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails for good.
+            AlreadyRunning, AlreadyDone: If there is a conflict and `on_conflict` is "raise".
+            LockTimeout: If `on_conflict` is "wait" and the timeout expired.
+            LockLost: If ownership was lost during the run, so that another run may have overlapped with it.
+            UsageError: If the function is of the wrong kind.
+            RequestError: If a request fails.
         """
         check_callback(function)
-        with self._named(CallName(self._given_name, function).fill(args, kwargs)) as held:
-            return None if held is None else call(function, *args, **kwargs)
+        try:
+            guard = self._per_call(function)(args, kwargs)._acquire(self._timeout)
+        except (AlreadyRunning, AlreadyDone):
+            if self._on_conflict != "skip":
+                raise
+            return None
+        with guard:
+            return call(function, *args, **kwargs)
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R | None]:
-        """Decorator: each call is a call of `run`.
+        """Decorate a function so that each call goes through `run`.
 
         Raises:
-            UsageError: If the function cannot be decorated, or lacks an argument to which the name refers.
+            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
         """
         check_function(function)
-        CallName(self._given_name, function)
+        self._per_call(function)
 
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> R | None:
             return self.run(function, *args, **kwargs)
 
         return call
+
+    def _acquire(self, timeout: Timeout) -> UniqueGuard:
+        backend, by = self._client._backend, describe_caller(self._client)
+        make_guard = functools.partial(UniqueGuard, backend, self.name, on_lost=self._on_lost)
+        runs = UniqueRuns(backend, self._key, make_guard)
+        enter = functools.partial(runs.enter, by)
+        if self._on_conflict == "skip":
+            guard = run_blocking(enter_or_skip(backend, self._key, runs.line, self._ttl, enter))
+        elif self._on_conflict == "wait":
+            guard = run_blocking(enter(acquire_options(backend, self._ttl, timeout)))
+        else:
+            try:
+                guard = run_blocking(enter(acquire_options(backend, self._ttl, 0)))
+            except LockTimeout:
+                raise already_running(self._key) from None
+        guard._runs, guard._by, guard._period_end = runs, by, backend.now() + self._expiry
+        return guard

@@ -3,59 +3,50 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any
+import copy
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Self
 
-from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.guard import Guard
+from coord.recipes._base.names import CallName
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import AcquireOptions
-from coord.recipes._blocking.locks.lock import Acquirable
-from coord.recipes.locks.lock import Contender, lock_contenders
-from coord.recipes.locks.multi import MultiGuardBase, WaitQueues, Won, in_order
+from coord.recipes._base.wait_queue import WaitQueue, acquire_options, lock_rules
+from coord.recipes._blocking.locks.acquirable import Acquirable
+from coord.recipes.locks.acquirable import finish_releases
+from coord.recipes.locks.contenders import Contender, lock_contenders
+from coord.recipes.locks.multi import MultiGuardBase, in_order, take_all
 
 
 class MultiGuard(MultiGuardBase, Guard):
-    """The guard of several names."""
-
-    __slots__ = ("_won",)
-
-    def __init__(
-        self, backend: Backend, name: str, won: Sequence[Won], on_lost: Callable[[Any], object] | None = None
-    ) -> None:
-        self._won = won
-        waited = sum(each.ownership.waited for each in won)
-        super().__init__(backend, name, won[-1].ownership._replace(waited=waited), on_lost)
+    """The guard of several locks. `key` and `fence` refer to the last of them."""
 
 
 class Locks(Acquirable[MultiGuard]):
-    """Several names as one lock, all or none: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
+    """Several locks, all or none: ``with client.locks("accounts/7", "accounts/9") as held: ...``.
 
-    A name given twice counts once, and the order does not matter: two calls with the same names in another order do not
-    block each other for ever. A plain `lock` of one of the names takes part.
+    Order and duplicates do not matter. Each name is an ordinary `lock`.
 
     Args:
-        names: What is locked, up to 100 names.
-        ttl: Seconds after which a holder that dies or cannot reach the server loses all of them.
-        timeout: Seconds that `acquire` and blocks wait in all. DEFAULT and None mean for ever, 0 does not wait.
-        on_lost: Called with the guard if ownership is lost.
+        names: The names of up to 100 locks.
+        ttl: As for `lock`.
+        timeout: As for `lock`. It covers all names together.
+        on_lost: As for `lock`.
 
     Raises:
-        UsageError: If there is no name, one is empty, there are too many, or a duration is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
         ...     with client.locks("accounts/9", "accounts/7") as held:
-        ...         print(list(held.fences), client.lock("accounts/7").try_acquire())
-        ['accounts/7', 'accounts/9'] None
+        ...         print(list(held.fences), client.lock("accounts/7").locked())
+        ['accounts/7', 'accounts/9'] True
     """
-
-    _guard = MultiGuard
 
     def __init__(
         self,
@@ -65,20 +56,33 @@ class Locks(Acquirable[MultiGuard]):
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[MultiGuard], object] | None = None,
     ) -> None:
-        self._names = in_order(names)
+        self._templates, self._names = names, in_order(names)
         super().__init__(client, b", ".join(self._names), ttl=ttl, timeout=timeout, on_lost=on_lost)
 
-    def _take(self, options: AcquireOptions) -> MultiGuard:
+    def _per_call(self, function: Callable[..., Any], guard: str | None = None) -> Callable[[Any, Any], Self]:
+        templates = [CallName(name, function, guard) for name in self._templates]
+
+        def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
+            other = copy.copy(self)
+            other._names = in_order([each.fill(args, kwargs) for each in templates])
+            other._set_name(b", ".join(other._names))
+            return other
+
+        return named
+
+    def _take(self, timeout: Timeout) -> MultiGuard:
+        if self._releasing:
+            finish_releases(self._releasing)
         backend = self._client._backend
-
-        def own(won: Sequence[Won]) -> MultiGuard:
-            return MultiGuard(backend, self.name, won, self._on_lost)
-
-        return run_blocking(WaitQueues(backend, self._names).take(describe_caller(self._client), options, own))
+        own = partial(MultiGuard, backend, self.name, on_lost=self._on_lost)
+        options = acquire_options(backend, self._ttl, timeout)
+        return run_blocking(take_all(backend, self._names, describe_caller(self._client), options, own))
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
-        """The contenders of the first name that somebody holds."""
+        """Return the contenders of the first lock that is held."""
         backend = self._client._backend
-        return lock_contenders(
-            run_blocking(WaitQueues(backend, self._names).places(call_deadline(backend, timeout), limit))
-        )
+        deadline = call_deadline(backend, timeout)
+        for name in self._names:
+            if places := run_blocking(WaitQueue(backend, lock_rules(name)).places(deadline, limit)):
+                return lock_contenders(places)
+        return []

@@ -6,9 +6,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Any
 
-from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
@@ -17,20 +15,14 @@ from coord.errors import LockTimeout, UsageError
 from coord.recipes._base.client import HasBackend
 from coord.recipes._base.guard import Guard
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, lock_rules
-from coord.recipes._blocking.locks.lock import Acquirable
-from coord.recipes.locks.rlock import Holds, ReentrantBase, SharedHold, _holds
+from coord.recipes._base.wait_queue import acquire_options
+from coord.recipes._blocking.locks.acquirable import Acquirable
+from coord.recipes.locks.acquirable import finish_releases
+from coord.recipes.locks.rlock import Holds, ReentrantBase, _holds
 
 
 class ReentrantGuard(ReentrantBase, Guard):
     """The guard of a re-entrant lock."""
-
-    __slots__ = ("_hold",)
-
-    def __init__(self, backend: Backend, name: str, hold: SharedHold, on_lost: Callable[[Any], object] | None) -> None:
-        self._hold = hold
-        ownership = hold.ownership._replace(waited=0.0) if hold.depth else hold.ownership
-        super().__init__(backend, name, ownership, on_lost)
 
 
 class RLock(Acquirable[ReentrantGuard]):
@@ -71,27 +63,23 @@ class RLock(Acquirable[ReentrantGuard]):
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
         if owner is not None and (not isinstance(owner, str) or not owner):
-            raise UsageError(f"owner is text that is not empty, or None for the caller, not {owner!r}")
+            raise UsageError(f"owner must be a non-empty str or None, got {owner!r}")
         self._owner = owner
-
-    def __repr__(self) -> str:
-        whose = "" if self._owner is None else f" owner={self._owner!r}"
-        return f"<{type(self).__name__} {self.name!r}{whose} ttl={self._ttl:g}>"
 
     def _caller(self) -> Hashable:
         return self._owner or caller()
 
-    def _queue(self, backend: Backend) -> WaitQueue:
-        return WaitQueue(backend, lock_rules(self._key))
-
-    def _take(self, options: AcquireOptions) -> ReentrantGuard:
+    def _take(self, timeout: Timeout) -> ReentrantGuard:
+        if self._releasing:
+            finish_releases(self._releasing)
         backend = self._client._backend
+        options = acquire_options(backend, self._ttl, timeout)
         holds = _holds.get(backend) or _holds.setdefault(backend, Holds(threading.RLock()))
         owner = (self._key, self._caller())
         gate = holds.gate(owner, mutex)
         left = None if options.deadline is None else max(0.0, options.deadline - backend.now())
         if not acquire_lock(gate, left if options.wait else 0.0):
-            raise LockTimeout(f"another call of its owner waits for {self.name!r}", name=self.name)
+            raise LockTimeout(f"another call with the same owner is waiting for {self.name!r}", name=self.name)
         try:
             acquire = partial(self._queue(backend).take, describe_caller(self._client, self._owner), options)
             while True:

@@ -13,7 +13,7 @@ from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.guard import Guard
 from coord.recipes._base.wait_queue import WaitQueue, reader_rules, writer_rules
 from coord.recipes._blocking.locks.lock import Lock
-from coord.recipes.locks.lock import Contender, rwlock_contenders
+from coord.recipes.locks.contenders import Contender, rwlock_contenders
 
 
 class _Side(Lock):
@@ -59,7 +59,7 @@ class RWLock:
         >>> with coord.connect("memory://") as client:
         ...     stock = client.rwlock("stock")
         ...     with stock.read(), stock.read():
-        ...         stock.write().try_acquire() is None
+        ...         stock.write().acquire(blocking=False) is False
         ...     with stock.write() as held:
         ...         answer = held.put("apples", "12")
         True

@@ -9,17 +9,16 @@ from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
+from coord._core.validation import check_int
 from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.guard import Guard
-from coord.recipes._blocking.locks.lock import Acquirable
-from coord.recipes.locks.lock import Contender, semaphore_contenders
-from coord.recipes.locks.semaphore import PermitQueue, _checked, resize
+from coord.recipes._blocking.locks.acquirable import Acquirable
+from coord.recipes.locks.contenders import Contender, semaphore_contenders
+from coord.recipes.locks.semaphore import MAX_PERMITS, PermitQueue, resize
 
 
 class Permit(Guard):
     """The guard of a permit."""
-
-    __slots__ = ()
 
     _kind = "Permit"
 
@@ -31,7 +30,7 @@ class Semaphore(Acquirable[Permit]):
 
     Args:
         name: What the permits are for.
-        permits: How many there are. The first user's number is stored. Users with another number get a UsageError when
+        value: How many there are. The first user's number is stored. Users with another number get a UsageError when
             they ask for a permit.
         ttl: Seconds after which the permit of a holder that dies or cannot reach the server is free again.
         timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
@@ -45,7 +44,7 @@ class Semaphore(Acquirable[Permit]):
         >>> with coord.connect("memory://") as client:
         ...     pool = client.semaphore("pool", 2)
         ...     with pool, pool:
-        ...         pool.try_acquire() is None
+        ...         pool.acquire(blocking=False) is False
         True
     """
 
@@ -55,24 +54,24 @@ class Semaphore(Acquirable[Permit]):
         self,
         client: HasBackend,
         name: str | bytes,
-        permits: int,
+        value: int = 1,
         *,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Permit], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._permits = _checked(permits)
+        self._permits = check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} permits={self._permits} ttl={self._ttl:g}>"
+        return f"<{type(self).__name__} {self.name!r} value={self._permits} ttl={self._ttl:g}>"
 
     @property
-    def permits(self) -> int:
+    def value(self) -> int:
         """How many permits there are, as far as this object knows."""
         return self._permits
 
-    def resize(self, permits: int, *, timeout: Timeout = DEFAULT) -> None:
+    def resize(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
         """Change the number of permits for everybody. Waiters notice at once, and holders keep their permits.
 
         Other objects that were made with the old number are refused from now on.
@@ -82,12 +81,16 @@ class Semaphore(Acquirable[Permit]):
             CallTimeout: If it was not answered in time; it may have been carried out.
             RequestRefused, HistoryLost, ClosedError.
         """
+        check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
         backend = self._client._backend
-        run_blocking(resize(backend, self._key, _checked(permits), call_deadline(backend, timeout)))
-        self._permits = permits
+        run_blocking(resize(backend, self._key, value, call_deadline(backend, timeout)))
+        self._permits = value
 
     def _queue(self, backend: Backend) -> PermitQueue:
         return PermitQueue(backend, self._key, self._permits)
+
+    def _locked(self, timeout: Timeout) -> bool:
+        return len(self._contenders(timeout)) >= self._permits
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend

@@ -3,16 +3,12 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 
-from coord._core.callables import call, check_function, parameters
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
-from coord.errors import UsageError
 from coord.recipes._base.client import HasBackend
 from coord.recipes._base.guard import Guard
-from coord.recipes._base.names import CallName
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes.locks.synchronized import P, R
 
@@ -26,37 +22,17 @@ def synchronized(
     on_lost: Callable[[Guard], object] | None = None,
     guard: str | None = None,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Run a function under a lock, so that one call runs at a time: ``@client.synchronized("nightly")``.
+    """Run each call of a function under a lock: ``@client.synchronized("nightly")``.
 
     Args:
-        name: Of the lock. It may refer to the arguments of the call: ``"user/{user_id}"`` locks each user separately.
-            Bytes are taken as they are.
+        name: The name of the lock. A str may refer to the function's arguments: ``"user/{user_id}"``.
         ttl: As for `lock`.
-        timeout: As for `lock`. A call that does not get the lock in time raises `LockTimeout`, and the function is not
-            run.
+        timeout: As for `lock`. If it expires, the call raises `LockTimeout` without running the function.
         on_lost: As for `lock`.
-        guard: Name of the keyword argument in which the function gets the guard of the lock.
+        guard: The name of the keyword argument that receives the guard.
 
     Raises:
-        UsageError: If the name is empty or refers to something that is no argument, or a duration is invalid.
+        UsageError: If an argument is invalid.
     """
-    Lock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)  # checks the arguments now
-
-    def decorate(function: Callable[P, R]) -> Callable[P, R]:
-        check_function(function)
-        if guard is not None and guard not in parameters(function):
-            what = getattr(function, "__qualname__", repr(function))
-            raise UsageError(f"{what} has no parameter {guard!r} for the guard")
-        call_name = CallName(name, function, guard)
-
-        @functools.wraps(function)
-        def locked(*args: P.args, **kwargs: P.kwargs) -> R:
-            lock = Lock(client, call_name.fill(args, kwargs), ttl=ttl, timeout=timeout, on_lost=on_lost)
-            with lock as held:
-                if guard is not None:
-                    kwargs[guard] = held
-                return call(function, *args, **kwargs)
-
-        return locked
-
-    return decorate
+    lock = Lock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+    return lambda function: lock._decorate(function, guard)

@@ -22,12 +22,12 @@ TTL = 3
 Acquired = Callable[[], None]
 
 
-def run_while_leader(client: coord.Client, acquired: Acquired) -> None:
+def background_leader(client: coord.Client, acquired: Acquired) -> None:
     def work(leader: coord.Leadership) -> None:
         acquired()
         leader.lost.wait()
 
-    client.election("background", ttl=TTL).run_while_leader(work).wait(timeout=None)
+    client.election("background", ttl=TTL).leader_only(work).start().wait(timeout=None)
 
 
 def leader_only(client: coord.Client, acquired: Acquired) -> None:
@@ -64,7 +64,7 @@ def queue(client: coord.Client, acquired: Acquired) -> None:
             acquired()
 
 
-LOOPS = (run_while_leader, leader_only, transitions, every, partitioner, queue)
+LOOPS = (background_leader, leader_only, transitions, every, partitioner, queue)
 
 
 def test_all_loops_continue_one_ttl_after_the_server_lost_its_data() -> None:

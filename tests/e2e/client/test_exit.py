@@ -25,7 +25,7 @@ def work():
         leads.set()
         leader.lost.wait()
 
-    coord.election("cron").run_while_leader(lead)
+    coord.election("cron").leader_only(lead).start()
     assert ran.wait(30) and leads.wait(30)
 
 def child_work():

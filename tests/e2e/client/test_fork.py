@@ -365,10 +365,10 @@ async def choose(client):
 
 async def taken():
     async with coord.aio.default_client():
-        return await coord.aio.lock("default").try_acquire() is None
+        return await coord.aio.lock("default").acquire(blocking=False) is False
 
 def work():
-    assert coord.lock("default").try_acquire() is None
+    assert coord.lock("default").acquire(blocking=False) is False
     assert asyncio.run(taken())
     coord.lock("childs").acquire()
     sys.exit(0)  # closes the default client of the child, which gives its lock back
@@ -381,7 +381,7 @@ with coord.lock("default") as held:
         work()
     check(child)
     held.check()
-    assert coord.lock("childs").try_acquire() is not None
+    assert coord.lock("childs").acquire(blocking=False) is not False
 """,
     )
 
@@ -459,7 +459,7 @@ with coord.connect(url) as client:
     async def on_asyncio():
         await coord.aio.lock("l").acquire()
 
-    uses["the default client"] = lambda: coord.lock("l").acquire(timeout=5)
+    uses["the default client"] = lambda: coord.lock("l", timeout=5).acquire()
     uses["the default client of asyncio"] = lambda: asyncio.run(on_asyncio())
     for name, use in uses.items():
         def refused():

@@ -85,7 +85,7 @@ def test_go_waits_for_our_lock(client: coord.Client, peer: Peer, name: str) -> N
 def test_we_wait_for_a_lock_of_go(client: coord.Client, peer: Peer, name: str) -> None:
     holder = peer("mutex", name)
     holder.wait_for("have")
-    assert client.lock(name).try_acquire() is None
+    assert client.lock(name).acquire(blocking=False) is False
     (seen,) = client.lock(name).contenders()
     assert f"have {seen.key.decode()} " in holder.text
     holder.tell("go")

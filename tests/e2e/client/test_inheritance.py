@@ -27,7 +27,7 @@ STOCK = coord.lock("stock")
 def work():
     assert "secret" not in str(os.environ)
     try:
-        return "acquired" if STOCK.try_acquire() else "busy"
+        return "acquired" if STOCK.acquire(blocking=False) else "busy"
     except coord.CoordError as error:
         return type(error).__name__
 

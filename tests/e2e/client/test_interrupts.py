@@ -78,10 +78,7 @@ def entered(lock: Lock) -> None:
 
 
 def waited_in_vain(lock: Lock) -> None:
-    try:
-        lock.acquire(timeout=0.02)
-    except coord.LockTimeout:
-        return
+    lock.acquire(timeout=0.02)
 
 
 @pytest.fixture(scope="module")

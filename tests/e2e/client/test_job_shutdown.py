@@ -50,7 +50,7 @@ with coord.connect(url) as client:
 """,
     "exit while a leader waits": """
 client = coord.connect(url)
-client.election("job").run_while_leader(consumer)
+client.election("job").leader_only(consumer).start()
 started.wait()
 """,
     "lifespan": """

@@ -65,13 +65,13 @@ app.conf.beat_schedule = {{"report": {{"task": "shop.report", "schedule": period
 
 @app.task
 def report():
-    held = coord.lock("stock", ttl=2).try_acquire()
-    print("stock is locked" if held is None else "stock is free")
-    if held is not None:
+    held = coord.lock("stock", ttl=2).acquire(blocking=False)
+    print("stock is locked" if not held else "stock is free")
+    if held:
         held.release()
 
 
-@app.task(autoretry_for=(coord.LockTimeout,), default_retry_delay=0.2, max_retries=None, acks_late=True,
+@app.task(autoretry_for=(coord.AlreadyRunning,), default_retry_delay=0.2, max_retries=None, acks_late=True,
           reject_on_worker_lost=True)
 @coord.unique("sync-{{user}}", on_conflict="raise", ttl=2)
 def sync(user, seconds):

@@ -58,7 +58,7 @@ def test_works(notebook: Notebook, client: coord.Client) -> None:
 def test_holder_killed(notebook: Notebook, client: coord.Client) -> None:
     """A lock that a cell holds is free after its kernel was killed."""
     notebook.run("held = coord.lock('stock', ttl=2).acquire()")
-    assert client.lock("stock").try_acquire() is None
+    assert client.lock("stock").acquire(blocking=False) is False
     notebook.kernel.shutdown_kernel(now=True)
     with client.lock("stock", timeout=30):
         pass

@@ -30,7 +30,7 @@ from coord.integrations import kubernetes
 kubernetes.SERVICE_ACCOUNT = pathlib.Path(sys.argv[1])
 coord.exit_on_sigterm()
 label = kubernetes.leader_label("coord.example/leader")
-coord.election("orders", ttl=2).run_while_leader(label)
+coord.election("orders", ttl=2).leader_only(label).start()
 while True:
     signal.pause()
 """

@@ -45,7 +45,7 @@ def child(api: str, endpoint: str, namespace: str) -> None:
     faulthandler.dump_traceback_later(SECONDS, exit=True)
 
     async def role(stage: Stage) -> None:
-        if await stage.do(stage.client.lock("lock").try_acquire()) is not None:
+        if await stage.do(stage.client.lock("lock").acquire(blocking=False)) is not False:
             wrong.append("the parent's lock was free")
         own = await stage.do(stage.client.lock("own").acquire())
         await stage.do(own.put("written", "by the child"))

@@ -87,7 +87,7 @@ async def job(stage: Stage) -> Guard:
 
 @holds
 async def once(stage: Stage) -> Guard:
-    return _guard((await stage.do(stage.client.once("once").begin())).held)
+    return _guard(await stage.do(stage.client.once("once").begin()))
 
 
 # --- what is in the store as long as one is there

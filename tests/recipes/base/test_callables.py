@@ -30,7 +30,7 @@ async def work(*_: object) -> None:
         lambda client: client.unique("x").run(work),
         lambda client: client.every("5m", name="x").start(work),
         lambda client: client.every("5m", name="x")(work),
-        lambda client: client.election("x").run_while_leader(work),
+        lambda client: client.election("x").leader_only(work).start(),
         lambda client: client.election("x").leader_only(work),
         lambda client: client.stm(work),
         lambda client: client.lock("x", on_lost=work),
@@ -171,7 +171,7 @@ RUNNERS: dict[str, Callable[[Any, Any], Any]] = {
     "unique": lambda client, function: client.unique("x", expiry="1h").run(function),
     "synchronized": lambda client, function: client.synchronized("x")(function)(),
     "leader_only": lambda client, function: client.election("x").leader_only(function)(),
-    "run_while_leader": lambda client, function: client.election("x").run_while_leader(function).wait(),
+    "leader_only, started": lambda client, function: client.election("x").leader_only(function).start().wait(),
     "service": lambda client, function: client.service("x", address="a:1")(function)(),
     "stm": lambda client, function: client.stm(function),
 }

@@ -27,7 +27,7 @@ def worked(client: Any) -> Queue:
 CALLS: dict[str, Callable[[Any], Callable[[], object]]] = {
     "put": lambda client: partial(Lock(client, "a").acquire().put, "k"),
     "contenders": lambda client: Lock(client, "a").contenders,
-    "try": lambda client: Lock(client, "a").try_acquire,
+    "try": lambda client: partial(Lock(client, "a").acquire, False),
     "readers": lambda client: RWLock(client, "a").contenders,
     "resize": lambda client: partial(Semaphore(client, "a", 2).resize, 3),
     "proclaim": lambda client: partial(Election(client, "a").campaign().proclaim, "x"),

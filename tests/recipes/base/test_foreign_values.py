@@ -17,7 +17,7 @@ from coord.recipes.config.rollout import parse_rollout
 from coord.recipes.config.schema import json_or_text
 from coord.recipes.jobs import progress as part
 from coord.recipes.jobs import progress as status
-from coord.recipes.jobs.once import parse_run
+from coord.recipes.jobs.runs import parse_run
 from coord.recipes.membership.party import parse_member
 from coord.recipes.queue import operations as putting
 from coord.recipes.queue import storage as names

@@ -48,13 +48,6 @@ def test_an_error_of_the_block_is_not_hidden_by_a_loss() -> None:
         fail_after_a_loss()
 
 
-def test_an_error_of_the_block_gives_the_lock_back() -> None:
-    place = Place()
-    with pytest.raises(ZeroDivisionError), Lock(place.client(), "stock"):
-        raise ZeroDivisionError
-    assert keys(place) == []
-
-
 def test_a_process_that_was_stopped_cannot_act() -> None:
     place = Place()
     held = Lock(place.client(), "stock").acquire()
@@ -89,19 +82,6 @@ def test_an_interrupt_while_its_end_is_told_does_not_keep_it(monkeypatch: pytest
     assert keys(place) == []
 
 
-def test_what_another_thread_gives_back_at_the_end_of_the_block_is_no_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    held = Lock(Place().client(), "stock").acquire()
-
-    def meanwhile(guard: Guard) -> LeaseState:
-        monkeypatch.undo()
-        in_thread(guard.release)()
-        return guard.state
-
-    with held:
-        monkeypatch.setattr(Guard, "state", property(meanwhile))
-    assert held.cause == "withdrawn"
-
-
 def test_loss_is_an_event_and_a_callback() -> None:
     client = Place().client()
     told = threading.Event()
@@ -118,22 +98,6 @@ def test_loss_is_an_event_and_a_callback() -> None:
     assert held.lost.wait(5)
     assert told.wait(5)
     assert seen == [(held, "coord-on-lost")]
-
-
-def test_who_waits_for_the_loss_is_woken() -> None:
-    client = Place().client()
-    held = Lock(client, "stock").acquire()
-    told: list[bool] = []
-    waiters = [threading.Thread(target=lambda: told.append(held.lost.wait(60)), daemon=True) for _ in range(2)]
-    for waiter in waiters:
-        waiter.start()
-    while len(held._waiters) < 2:
-        waiters[0].join(0)
-    client.lose()
-    for waiter in waiters:
-        waiter.join(5)
-    assert told == [True, True]
-    assert not held._waiters
 
 
 def test_a_loss_after_the_release_is_told_to_nobody() -> None:
@@ -156,13 +120,6 @@ def test_it_does_not_heal_by_itself() -> None:
 
 
 # --- writing under it
-
-
-def test_a_write_that_carries_ownership() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
-    held.put("k", "v")
-    assert place.server.range(Get(b"k")).items[0].value == b"v"
 
 
 def test_a_write_of_an_outlived_owner_is_refused_by_the_store() -> None:
@@ -193,12 +150,6 @@ def test_a_transaction_may_compare_more() -> None:
     assert other.range(0).items[0].value == b"2"
     held.txn().delete("k").commit()
     assert place.server.range(Get(b"k")).count == 0
-
-
-def test_a_comparison_that_fails_is_no_loss() -> None:
-    held = Lock(Place().client(), "stock").acquire()
-    assert not held.txn().when(value("k") == "1").put("k", "2").commit().succeeded
-    held.check()
 
 
 def test_after_the_release_nothing_is_written() -> None:

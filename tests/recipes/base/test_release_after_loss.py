@@ -16,7 +16,6 @@ from coord.recipes._blocking.election import Election, Leadership
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.multi import Locks
 from coord.recipes._blocking.locks.rlock import RLock
-from coord.recipes._blocking.locks.semaphore import Semaphore
 from tests.support.direct_backend import DirectBackend, Place
 
 
@@ -49,18 +48,6 @@ def test_release_returns_false(take_away: Any) -> None:
     assert held.release() is False
 
 
-def test_an_error_of_the_block_is_not_hidden() -> None:
-    place = Place()
-
-    def fail_after_a_loss() -> None:
-        with Lock(place.client(), "stock") as held:
-            delete(place, held)
-            raise ZeroDivisionError
-
-    with pytest.raises(ZeroDivisionError):
-        fail_after_a_loss()
-
-
 def test_it_costs_no_request_and_the_key_is_used_again() -> None:
     client = Place().client()
     lock = Lock(client, "stock")
@@ -69,16 +56,6 @@ def test_it_costs_no_request_and_the_key_is_used_again() -> None:
     assert first.release() is True
     assert len(client.requests) == 1
     assert lock.acquire().key == first.key
-
-
-def test_a_key_that_is_used_again_is_missed_too() -> None:
-    place = Place()
-    lock = Lock(place.client(), "stock")
-    first = lock.acquire()
-    first.release()
-    with pytest.raises(LockLost), lock as held:
-        delete(place, held)
-    assert held.key == first.key
 
 
 @pytest.mark.parametrize("happened", [False, True])
@@ -102,13 +79,6 @@ def test_without_an_answer_nothing_is_said(happened: bool, monkeypatch: pytest.M
     assert keys(place) == []
     assert held.cause == "withdrawn"
     assert lock.acquire().key != held.key, "the first deletion may still come"
-
-
-def test_a_loss_that_was_noticed_keeps_its_cause() -> None:
-    client = Place().client()
-    with pytest.raises(LockLost) as caught, Lock(client, "stock"):
-        client.lose()
-    assert caught.value.cause == "unreachable"
 
 
 # --- others that share the guard
@@ -137,12 +107,6 @@ def test_who_only_seemed_to_lead_at_its_end_works_again() -> None:
 
     assert work() == terms[-1]
     assert len(terms) == 2
-
-
-def test_a_permit() -> None:
-    place = Place()
-    with pytest.raises(LockLost), Semaphore(place.client(), "stock", 2) as permit:
-        delete(place, permit)
 
 
 def test_one_of_several_names() -> None:

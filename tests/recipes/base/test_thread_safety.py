@@ -20,6 +20,7 @@ from coord.errors import ClosedError
 from coord.recipes import cache, election
 from coord.recipes import counter as number
 from coord.recipes import rate_limit as bucket
+from coord.recipes._base import contended as taking
 from coord.recipes._base import view as live
 from coord.recipes._blocking.counter import Counter
 from coord.recipes._blocking.election import Election
@@ -27,7 +28,6 @@ from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
 from coord.recipes._blocking.queue.queue import Queue
 from coord.recipes._blocking.rate_limit import RateLimit
-from coord.recipes.locks import lock as taking
 from coord.recipes.queue import operations as putting
 from tests.client.interrupts import HANG_SECONDS, Interrupt, Work, everywhere
 from tests.support.direct_backend import DirectBackend, Place

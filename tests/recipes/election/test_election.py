@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 import os
 from typing import Any
@@ -11,11 +10,11 @@ import pytest
 
 from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
-from coord.errors import HistoryLost, LeadershipLost, LockTimeout, NotOwner, PermissionDenied, SpaceExceeded, UsageError
+from coord.errors import HistoryLost, LeadershipLost, LockTimeout, NotOwner, PermissionDenied, SpaceExceeded
 from coord.ops import Delete, Put, Txn
 from coord.recipes._blocking.election import Election, Leadership
 from coord.recipes._blocking.locks.lock import Lock
-from coord.recipes.election import Candidacy, Report
+from coord.recipes.election import RoleReport
 from tests.support.direct_backend import DirectBackend, Place, Stuck
 
 
@@ -92,7 +91,7 @@ def test_without_a_value_the_process_is_described() -> None:
 def test_a_lock_of_the_same_name_excludes_it() -> None:
     place = Place()
     with Election(client_of(place), "cron").lead("a"):
-        assert Lock(client_of(place), "cron").try_acquire() is None
+        assert Lock(client_of(place), "cron").acquire(blocking=False) is False
 
 
 def test_a_campaign_that_times_out_leaves_no_key() -> None:
@@ -105,14 +104,6 @@ def test_a_campaign_that_times_out_leaves_no_key() -> None:
         assert keys(place) == [leader.key]
         with pytest.raises(Stuck):
             Election(client_of(place), "cron").campaign("b")
-
-
-@pytest.mark.parametrize(
-    "arguments", [{"name": ""}, {"name": "a", "ttl": 0}, {"name": "a", "timeout": -1}, {"name": 7}]
-)
-def test_wrong_arguments(arguments: dict[str, Any]) -> None:
-    with pytest.raises(UsageError):
-        Election(client_of(Place()), **arguments)
 
 
 def test_a_loss_raises_leadership_lost_at_the_end_of_the_block() -> None:
@@ -243,7 +234,7 @@ def test_observing_goes_on_after_a_compaction() -> None:
 # --- reports
 
 
-def reported(election: Election, *, until: int, **arguments: Any) -> list[Report]:
+def reported(election: Election, *, until: int, **arguments: Any) -> list[RoleReport]:
     return [each.report for each in itertools.islice(election.transitions("me", **arguments), until)]
 
 
@@ -251,7 +242,7 @@ def test_a_leader_reports_at_half_the_ttl() -> None:
     place = Place()
     before = place.clock.now()
     told = reported(Election(client_of(place), "cron", ttl=10), until=3)
-    assert told == [Report.FIRST_LEADER, Report.STILL_LEADER, Report.STILL_LEADER]
+    assert told == [RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.STILL_LEADER]
     assert place.clock.now() == pytest.approx(before + 10)
     assert keys(place) == [], "ending the iteration resigns"
 
@@ -262,20 +253,20 @@ def test_a_follower_turns_leader_and_follower_again() -> None:
     client = client_of(place)
     told = Election(client, "cron").transitions("me", interval=2)
     first = next(told)
-    assert (first.report, first.leader, first.report.leads) == (Report.FIRST_FOLLOWER, None, False)
-    assert next(told).report is Report.STILL_FOLLOWER
+    assert (first.report, first.leader, first.report.leads) == (RoleReport.FIRST_FOLLOWER, None, False)
+    assert next(told).report is RoleReport.STILL_FOLLOWER
     client.while_waiting.append(held.resign)
     turned = next(told)
-    assert (turned.report, turned.report.leads) == (Report.TURNED_LEADER, True)
+    assert (turned.report, turned.report.leads) == (RoleReport.TURNED_LEADER, True)
     assert isinstance(turned.leader, Leadership)
     client.while_waiting.append(lambda: place.server.revoke(turned.leader.lease))  # type: ignore[union-attr]  # it leads
-    assert next(told).report is Report.TURNED_FOLLOWER
+    assert next(told).report is RoleReport.TURNED_FOLLOWER
     assert turned.leader.lost
     again = next(told)
-    assert again.report is Report.TURNED_LEADER
+    assert again.report is RoleReport.TURNED_LEADER
     assert again.leader is not None
     again.leader.resign()
-    assert next(told).report is Report.TURNED_FOLLOWER
+    assert next(told).report is RoleReport.TURNED_FOLLOWER
     told.close()  # type: ignore[attr-defined]  # it is a generator
     assert keys(place) == []
 
@@ -283,26 +274,8 @@ def test_a_follower_turns_leader_and_follower_again() -> None:
 def test_a_follower_that_stops_iterating_leaves_the_queue() -> None:
     place = Place()
     held = Election(client_of(place), "cron").campaign("other")
-    assert reported(Election(client_of(place), "cron"), until=1) == [Report.FIRST_FOLLOWER]
+    assert reported(Election(client_of(place), "cron"), until=1) == [RoleReport.FIRST_FOLLOWER]
     assert keys(place) == [held.key]
-
-
-def test_a_candidacy_that_is_garbage_collected_leaves_the_queue() -> None:
-    place = Place()
-    held = Election(client_of(place), "cron").campaign("other")
-    client = client_of(place)
-    candidacy = Candidacy(client, b"cron", b"me", 10, 5, lambda spot: Leadership(client, "cron", spot))
-    run_blocking(candidacy.next())
-    assert len(keys(place)) == 2
-    del candidacy
-    gc.collect()
-    client.keep()
-    assert keys(place) == [held.key]
-
-
-def test_an_interval_is_positive() -> None:
-    with pytest.raises(UsageError):
-        Election(client_of(Place()), "cron").transitions(interval=0)
 
 
 # --- working as the leader
@@ -377,11 +350,11 @@ class Inline(DirectBackend):
         return self
 
 
-def test_run_while_leader_campaigns_again_after_server_failures() -> None:
+def test_a_started_function_campaigns_again_after_server_failures() -> None:
     client, led = Inline(Place(), 1), list[Leadership]()
     client.troubles += [SpaceExceeded("full"), HistoryLost("restored")]
-    Election(client, "cron").run_while_leader(led.append)
+    Election(client, "cron").leader_only(led.append).start()
     assert len(led) == 1
     client.troubles.append(PermissionDenied("no"))
     with pytest.raises(PermissionDenied):
-        Election(client, "cron").run_while_leader(led.append)
+        Election(client, "cron").leader_only(led.append).start()

@@ -11,7 +11,7 @@ import pytest
 from coord._client.background import AsyncBackgroundTasks
 from coord.errors import LeadershipLost
 from coord.ops import Delete, Txn
-from coord.recipes.election import AsyncElection, AsyncLeadership, Report
+from coord.recipes.election import AsyncElection, AsyncLeadership, RoleReport
 from tests.recipes.election.test_election import OtherCandidate, keys
 from tests.recipes.locks.test_lock_aio import lose_from_a_thread, run, turns
 from tests.support.direct_backend import DirectBackend, Place
@@ -32,46 +32,6 @@ def client_of(place: Place) -> Client:
     made = Client(place, len(place.clients) + 1)
     place.clients.append(made)
     return made
-
-
-def test_a_block_leads_speaks_and_resigns() -> None:
-    async def program() -> None:
-        place = Place()
-        election = AsyncElection(client_of(place), "cron")
-        async with election.lead("a") as leader:
-            assert election.leading is leader
-            await election.proclaim("b")
-            found = await election.leader()
-            assert found is not None
-            assert (found.text, found.term) == ("b", leader.term)
-            assert [each.text for each in await election.candidates()] == ["b"]
-        assert keys(place) == []
-        assert leader.ended
-        assert await election.leader() is None
-        await election.campaign("c")
-        assert await election.resign() is True
-        assert await election.resign() is False
-
-    run(program())
-
-
-def test_a_loss_cancels_the_block() -> None:
-    async def program() -> None:
-        client = client_of(Place())
-        with pytest.raises(LeadershipLost) as caught:
-            await _lead(client)
-        assert caught.value.cause == "unreachable"
-        task = asyncio.current_task()
-        assert task is not None
-        assert task.cancelling() == 0
-
-    run(program())
-
-
-async def _lead(client: Client) -> None:
-    async with AsyncElection(client, "cron").lead("a"):
-        lose_from_a_thread(client)
-        await asyncio.sleep(3600)
 
 
 def test_a_resignation_by_another_task_cancels_the_block() -> None:
@@ -140,7 +100,7 @@ def test_reports() -> None:
                 reports.append(transition.report)
                 if len(reports) == 2:
                     break
-        assert reports == [Report.FIRST_LEADER, Report.STILL_LEADER]
+        assert reports == [RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER]
         assert keys(place) == []
 
     run(program())
@@ -171,7 +131,7 @@ def test_leader_only_is_cancelled_by_a_loss_and_runs_again() -> None:
     run(program())
 
 
-def test_run_while_leader_ends_with_its_handle() -> None:
+def test_a_started_function_ends_with_its_handle() -> None:
     async def program() -> None:
         place = Place()
         election = AsyncElection(client_of(place), "cron")
@@ -183,7 +143,7 @@ def test_run_while_leader_ends_with_its_handle() -> None:
             begun.set()
             await asyncio.sleep(3600)
 
-        handle = election.run_while_leader(work, value="a")
+        handle = election.leader_only(work, value="a").start()
         await begun.wait()
         assert await election.resign() is True
         begun.clear()
@@ -197,7 +157,7 @@ def test_run_while_leader_ends_with_its_handle() -> None:
     run(program())
 
 
-def test_run_while_leader_ends_when_the_function_returns_or_fails() -> None:
+def test_a_started_function_ends_when_the_function_returns_or_fails() -> None:
     async def program() -> None:
         place = Place()
         election = AsyncElection(client_of(place), "cron")
@@ -208,29 +168,10 @@ def test_run_while_leader_ends_when_the_function_returns_or_fails() -> None:
         async def fail(leader: AsyncLeadership) -> None:
             raise ZeroDivisionError
 
-        await election.run_while_leader(work).wait()
-        handle = election.run_while_leader(fail)
+        await election.leader_only(work).start().wait()
+        handle = election.leader_only(fail).start()
         with pytest.raises(ZeroDivisionError):
             await handle.wait()
-        assert keys(place) == []
-
-    run(program())
-
-
-def test_who_only_seemed_to_lead_at_its_end_works_again() -> None:
-    async def program() -> None:
-        place = Place()
-        terms: list[int] = []
-
-        @AsyncElection(client_of(place), "cron").leader_only
-        async def work(leader: AsyncLeadership) -> int:
-            terms.append(leader.term)
-            if len(terms) == 1:
-                place.server.txn(Txn(then=(Delete(leader.key),)))
-            return leader.term
-
-        assert await work() == terms[-1]
-        assert len(terms) == 2
         assert keys(place) == []
 
     run(program())

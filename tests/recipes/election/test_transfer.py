@@ -15,6 +15,7 @@ from coord.errors import (
     OutcomeUnknown,
     PermissionDenied,
     Unavailable,
+    WaitTimeout,
 )
 from coord.ops import Delete, Put, Txn
 from coord.recipes import election as election_module
@@ -89,10 +90,10 @@ def test_a_transfer_waits_for_a_go_candidate_in_front() -> None:
     leader = election.campaign("a")
     add_go_candidate(place)
     target = OtherCandidate(place, b"c")
-    with pytest.raises(CallTimeout):
+    with pytest.raises(WaitTimeout):
         election.transfer("c", timeout=0)
     before = place.clock.now()
-    with pytest.raises(CallTimeout):
+    with pytest.raises(WaitTimeout):
         election.transfer("c", timeout=3)
     assert place.clock.now() == pytest.approx(before + 3)
     leader.check()

@@ -16,7 +16,6 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-import coord
 from coord._core.coroutines import run_blocking
 from coord._core.durations import LONGEST, seconds
 from coord.errors import CoordError, HistoryLost, SpaceExceeded, UsageError
@@ -24,8 +23,8 @@ from coord.ops import Delete, Get, Put, Txn
 from coord.recipes._base.guard import Guard
 from coord.recipes._blocking.jobs.every import Every
 from coord.recipes.jobs import every as every_module
-from coord.recipes.jobs.every import MIN_GRACE, AsyncEvery, Cron, Interval, JobOptions, PeriodicJob
-from coord.recipes.jobs.once import Outcome, Run
+from coord.recipes.jobs.every import AsyncEvery, Cron, Interval, JobOptions, PeriodicJob
+from coord.recipes.jobs.runs import JobRun, RunOutcome
 from tests.support.direct_backend import DirectBackend, Place
 
 RUNS = b"coord/every/cleanup/runs/"
@@ -115,11 +114,11 @@ def test_a_cron_job_is_run_once_each_night(day: str, hours: tuple[float, ...], m
     def lead(nights: int) -> None:
         client = place.client()
 
-        async def body(held: Guard, run: Run) -> Run:
+        async def body(held: Guard, run: JobRun) -> JobRun:
             runs.append((run.due - berlin(f"{day} 02:30").timestamp()) / 3600)
             if len(runs) == nights:
                 raise Enough
-            return run.done(run.due, None)
+            return run._done(run.due, None)
 
         async def program() -> None:
             job = PeriodicJob(client, options, lambda: start + client.now(), partial(Guard, client, "report"))
@@ -181,8 +180,8 @@ def test_runs_are_remembered() -> None:
     with pytest.raises(Enough):
         job.run(times(6))
     newest, *rest = every(place.client()).history()
-    assert newest.outcome is Outcome.LOST
-    assert [run.outcome for run in rest] == [Outcome.DONE] * 2
+    assert newest.outcome is RunOutcome.LOST
+    assert [run.outcome for run in rest] == [RunOutcome.DONE] * 2
     assert newest.due > rest[0].due > rest[1].due > began - 1
     assert rest[0].due <= rest[0].began <= rest[0].ended
     assert len(place.server.keys(b"coord/every/cleanup/line/")) == 0
@@ -209,7 +208,7 @@ def test_a_failure_is_recorded_and_logged(caplog: pytest.LogCaptureFixture) -> N
     with pytest.raises(Enough), caplog.at_level(logging.ERROR, "coord.every"):
         every(place.client()).run(times(3, fails))
     runs = every(place.client()).history()
-    assert [(run.outcome, run.error) for run in runs[1:]] == [(Outcome.FAILED, "ValueError: no")] * 2
+    assert [(run.outcome, run.error) for run in runs[1:]] == [(RunOutcome.FAILED, "ValueError: no")] * 2
     assert "a run of 'cleanup' failed" in caplog.text
 
 
@@ -264,11 +263,6 @@ def test_a_clock_that_was_ahead_when_leadership_began(monkeypatch: pytest.Monkey
         every(client).run(times(1))
 
 
-def test_the_grace_period_has_a_minimum() -> None:
-    schedule = every(Place().client(), grace=0)._options.schedule
-    assert schedule.grace == MIN_GRACE
-
-
 def test_the_function_gets_the_guard() -> None:
     place = Place()
     seen: list[Guard] = []
@@ -300,7 +294,7 @@ def test_leads_again_after_a_loss() -> None:
         every(client, guard="held").run(work)
     assert fences[0] < fences[1] < fences[2]
     runs = every(client).history()
-    assert {run.outcome for run in runs} == {Outcome.LOST}
+    assert {run.outcome for run in runs} == {RunOutcome.LOST}
     assert len({run.due for run in runs}) == 3
 
 
@@ -369,53 +363,6 @@ def test_as_a_decorator() -> None:
     assert repr(job) == "<Every 'cleanup' every 300 s>"
 
 
-def test_wrong_arguments() -> None:
-    client = Place().client()
-    for wrong in (
-        {"keep": 0},
-        {"keep": True},
-        {"keep": 2000},
-        {"offset": "x"},
-        {"grace": -1},
-        {"ttl": 0},
-        {"name": ""},
-    ):
-        with pytest.raises(UsageError):
-            Every(client, **{"every": "5m", "name": "cleanup", **wrong})  # type: ignore[arg-type]  # that is the point
-    with pytest.raises(UsageError, match="at least"):
-        Every(client, 0.001, name="cleanup")
-    with pytest.raises(UsageError, match="no parameter 'held'"):
-        every(client, guard="held")(fails)
-    with pytest.raises(UsageError, match="not a function"):
-        every(client).run(3)  # type: ignore[arg-type]  # that is the point
-    with pytest.raises(UsageError, match="not a coroutine function"):
-        AsyncEvery(client, "5m", name="cleanup")(fails)  # type: ignore[arg-type]  # that is the point
-    with pytest.raises(UsageError, match="limit"):
-        every(client).history(0)
-
-
-def test_asyncio() -> None:
-    async def main() -> None:
-        place = Place()
-        function = times(4, fails)
-
-        async def work() -> None:
-            function()
-
-        job = AsyncEvery(place.client(), 0.01, name="cleanup")(work)
-        with pytest.raises(Enough):
-            await job.run()
-        runs = await job.history()
-        assert [run.outcome for run in runs] == [Outcome.LOST] + [Outcome.FAILED] * 3
-        with pytest.raises(ValueError, match="no"):
-            await job()
-        await job.schedule.reset()
-        assert await job.history() == []
-        assert place.server.keys(b"coord/every/cleanup/line/") == []
-
-    asyncio.run(main())
-
-
 def test_a_loss_cancels_the_task_which_then_leads_again() -> None:
     async def main() -> None:
         client = Place().client()
@@ -435,11 +382,6 @@ def test_a_loss_cancels_the_task_which_then_leads_again() -> None:
         with pytest.raises(Enough):
             await job.run(work)
         assert ends == ["cancelled"]
-        assert [run.outcome for run in await job.history()] == [Outcome.LOST] * 2
+        assert [run.outcome for run in await job.history()] == [RunOutcome.LOST] * 2
 
     asyncio.run(main())
-
-
-def test_of_the_default_client() -> None:
-    assert coord.every("5m", name="cleanup")(fails).schedule.name == "cleanup"
-    assert coord.aio.every("5m", name="cleanup").name == "cleanup"

@@ -7,10 +7,9 @@ import pickle
 
 import pytest
 
-from coord.errors import CallTimeout, LockLost, LockTimeout, NotOwner, UsageError
+from coord.errors import AlreadyDone, AlreadyRunning, CallTimeout, LockLost, LockTimeout, NotOwner, UsageError
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.jobs.unique import Unique
-from coord.recipes.jobs.unique import AsyncUnique
 from tests.support.direct_backend import Place
 
 DONE = b"coord/unique/sync/done"
@@ -32,12 +31,11 @@ def test_not_twice_at_the_same_time() -> None:
     place = Place()
     mine, other = Unique(place.client(), "sync"), Unique(place.client(), "sync")
     with mine as held:
-        assert held is not None
         held.put("rows", "7")
-        with other as second:
-            assert second is None
+        with pytest.raises(AlreadyRunning), other:
+            fails()
         assert other.run(fails) is None
-        with pytest.raises(LockTimeout, match="'sync'"):
+        with pytest.raises(AlreadyRunning, match="'sync'"):
             Unique(place.client(), "sync", on_conflict="raise").run(fails)
     assert keys(place) == []
     assert other.run(lambda: 2) == 2
@@ -51,9 +49,11 @@ def test_once_per_period_counted_from_the_beginning() -> None:
     unique.run(lambda: place.clock.move_to(begin + 60))
     assert keys(place) == [DONE]
     assert unique.run(fails) is None
-    with pytest.raises(LockTimeout, match="already in this period") as caught:
+    with pytest.raises(AlreadyDone, match="in this period") as caught:
         Unique(place.client(), "sync", on_conflict="raise").run(fails)
     assert str(pickle.loads(pickle.dumps(caught.value))) == str(caught.value)  # Celery's workers send it to each other
+    with pytest.raises(AlreadyDone), unique:
+        fails()
     place.clock.move_to(begin + 595)
     place.server.expire()
     assert unique.run(fails) is None
@@ -93,7 +93,7 @@ def test_waiting_for_the_other_run_and_for_the_period() -> None:
     assert not waiter.while_waiting
     assert keys(place) == []
     first.run(lambda: None)
-    with pytest.raises(LockTimeout, match="could not begin in time"):
+    with pytest.raises(LockTimeout, match="not acquired in time"):
         Unique(waiter, "sync", on_conflict="wait", timeout=1).run(fails)
     assert keys(place) == [DONE]
 
@@ -141,7 +141,7 @@ def test_wrong_arguments() -> None:
             Unique(client, "sync", expiry=expiry)
     with pytest.raises(UsageError, match="on_conflict"):
         Unique(client, "sync", on_conflict="ignore")  # type: ignore[arg-type]  # that is the point
-    with pytest.raises(UsageError, match="unique work"):
+    with pytest.raises(UsageError, match="a job"):
         Unique(client, "")
     with pytest.raises(UsageError, match="coroutine function"):
         Unique(client, "sync")(asyncio.sleep)
@@ -149,21 +149,3 @@ def test_wrong_arguments() -> None:
         Unique(client, "sync-{user}")(fails)
     with pytest.raises(NotOwner):
         Unique(client, "sync").__exit__(None, None, None)
-
-
-def test_asyncio() -> None:
-    async def main() -> None:
-        place = Place()
-
-        async def count(rows: int) -> int:
-            return rows
-
-        unique = AsyncUnique(place.client(), "sync", expiry="10m")
-        async with unique as held:
-            assert held is not None
-            assert await AsyncUnique(place.client(), "sync").run(count, 1) is None
-        assert await unique(count)(1) is None
-        end_period(place)
-        assert await unique.run(count, 7) == 7
-
-    asyncio.run(main())

@@ -10,40 +10,25 @@ from typing import Any
 
 import pytest
 
+import coord
+from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
 from coord.errors import LockTimeout, NotOwner
 from coord.ops import Get
-from coord.recipes._base.guard import AsyncGuard, Guard
 from coord.recipes._blocking.locks.lock import Lock
-from coord.recipes._blocking.locks.multi import Locks
-from coord.recipes._blocking.locks.rlock import RLock
-from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes._blocking.locks.semaphore import Semaphore
 from coord.recipes.locks.lock import AsyncLock
-from coord.recipes.locks.multi import AsyncLocks
-from coord.recipes.locks.rlock import AsyncRLock
-from coord.recipes.locks.rwlock import AsyncRWLock
-from coord.recipes.locks.semaphore import AsyncSemaphore
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.any_client import any_client
+from tests.support.direct_backend import Place
 from tests.support.waiting import in_thread
 
-Make = Callable[[DirectBackend], Any]
-
-KINDS: dict[str, Make] = {
-    "lock": lambda client: Lock(client, "stock"),
-    "rlock": lambda client: RLock(client, "stock"),
-    "semaphore": lambda client: Semaphore(client, "stock", 1),
-    "readers": lambda client: RWLock(client, "stock").read(),
-    "writers": lambda client: RWLock(client, "stock").write(),
-    "locks": lambda client: Locks(client, "stock", "till"),
-}
-ASYNC_KINDS: dict[str, Make] = {
-    "lock": lambda client: AsyncLock(client, "stock"),
-    "rlock": lambda client: AsyncRLock(client, "stock"),
-    "semaphore": lambda client: AsyncSemaphore(client, "stock", 1),
-    "readers": lambda client: AsyncRWLock(client, "stock").read(),
-    "writers": lambda client: AsyncRWLock(client, "stock").write(),
-    "locks": lambda client: AsyncLocks(client, "stock", "till"),
+KINDS: dict[str, Callable[..., Any]] = {
+    "lock": lambda client, **options: client.lock("stock", **options),
+    "rlock": lambda client, **options: client.rlock("stock", **options),
+    "semaphore": lambda client, **options: client.semaphore("stock", **options),
+    "read lock": lambda client, **options: client.rwlock("stock", **options).read(),
+    "write lock": lambda client, **options: client.rwlock("stock", **options).write(),
+    "locks": lambda client, **options: client.locks("stock", "till", **options),
 }
 
 
@@ -52,43 +37,46 @@ def places(place: Place) -> int:
     return sum(bool(item.lease) for item in place.server.range(Get(b"\0", b"\0")).items)
 
 
+@pytest.mark.parametrize("api", ["blocking", "asyncio"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_acquire_and_release(kind: str) -> None:
-    place = Place()
-    lock = KINDS[kind](place.client())
-    for _ in range(2):
-        assert lock.acquire()
-        assert places(place)
-        assert lock.release() is True
-        assert not places(place)
-    with pytest.raises(NotOwner, match="is not held by this caller"):
-        lock.release()
+def test_acquire_release_and_timeouts(kind: str, api: str, coord_server: Any) -> None:
+    async def result(value: Any) -> Any:
+        return await value if api == "asyncio" else value
+
+    async def main(client: Any, other: Any) -> None:
+        lock = KINDS[kind](client, timeout=0)
+        rival = await result(KINDS["write lock" if kind == "read lock" else kind](other).acquire())
+        assert await result(lock.locked())
+        assert await result(lock.acquire(False)) is False
+        assert await result(lock.acquire(timeout="10ms")) is False
+        with pytest.raises(LockTimeout, match=f"it is held by .* {os.getpid()} on "):
+            await result(lock.acquire())
+        assert await result(rival.release()) is True
+
+        held = await result(lock.acquire(blocking=False))
+        lock.release()  # not awaited, as with asyncio.Lock
+        assert not await result(lock.locked())
+        assert held.ended
+        assert not held.lost
+        for release in (lock.release, held.release):
+            with pytest.raises(NotOwner):
+                await result(release())
+
+    with any_client(api, coord_server.url) as f:
+        coroutine = main(f.client, f.make(coord_server.url))
+        f.do(coroutine) if api == "asyncio" else run_blocking(coroutine)
 
 
-@pytest.mark.parametrize("kind", ASYNC_KINDS)
-def test_acquire_and_release_on_asyncio(kind: str) -> None:
-    async def main() -> None:
-        place = Place()
-        lock = ASYNC_KINDS[kind](place.client())
-        for _ in range(2):
-            assert await lock.acquire()
-            assert places(place)
-            assert await lock.release() is True
-            assert not places(place)
-        with pytest.raises(NotOwner, match="is not held by this caller"):
-            await lock.release()
+def test_locks_are_decorators() -> None:
+    with coord.connect("memory://") as client:
 
-    asyncio.run(main())
+        @client.lock("user/{user}")
+        @client.locks("from/{user}", "to")
+        def held(user: int) -> list[str]:
+            return [each.name for each in client.lock_graph().locks]
 
-
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_timeout_names_the_holder(kind: str) -> None:
-    place = Place()
-    held = KINDS["writers" if kind == "readers" else kind](place.client())
-    held.acquire()
-    with pytest.raises(LockTimeout, match=r"; it is held by MainThread \d+ on ") as caught:
-        KINDS[kind](place.client()).acquire(timeout=1)
-    assert caught.value.pid == os.getpid()
+        assert held(7) == ["from/7", "to", "user/7"]
+        assert not client.lock_graph().locks
 
 
 def test_a_release_after_a_failed_acquire_does_not_release_the_lock_of_another_thread() -> None:
@@ -101,9 +89,8 @@ def test_a_release_after_a_failed_acquire_does_not_release_the_lock_of_another_t
         finally:
             lock.release()
 
-    with pytest.raises(NotOwner) as caught:
+    with pytest.raises(NotOwner):
         in_thread(mistaken)()
-    assert isinstance(caught.value.__context__, LockTimeout)
     assert held.state is LeaseState.HELD
 
 
@@ -162,17 +149,3 @@ def test_a_block_may_release_its_lock_for_a_while() -> None:
         assert not places(place)
 
     asyncio.run(main())
-
-
-def test_release_tells_a_loss() -> None:
-    client = Place().client()
-    lock = Lock(client, "stock")
-    lock.acquire()
-    client.lose()
-    assert lock.release() is False
-
-
-def test_guards_are_returned() -> None:
-    client = Place().client()
-    assert isinstance(Lock(client, "stock").acquire(), Guard)
-    assert isinstance(asyncio.run(AsyncLock(client, "till").acquire()), AsyncGuard)

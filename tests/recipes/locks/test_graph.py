@@ -14,8 +14,8 @@ from coord.recipes._base.keys import RWLOCKS, SEMAPHORES, permits_of, place_in, 
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes._blocking.locks.semaphore import Semaphore
+from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
 from coord.recipes.locks.graph import LockGraph, LockState, read_graph, who
-from coord.recipes.locks.lock import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
 from tests.support.direct_backend import Place
 
 

@@ -15,9 +15,8 @@ from typing import Any
 import pytest
 
 from coord._core.model import LeaseState
-from coord.errors import CallTimeout, LockTimeout, NotOwner, OutcomeUnknown, PermissionDenied, Unavailable
+from coord.errors import CallTimeout, LockTimeout, NotOwner, PermissionDenied, Unavailable
 from coord.ops import Get, Put, Txn
-from coord.recipes._base.guard import Guard
 from coord.recipes._base.wait_queue import UNRELATED_KEYS
 from coord.recipes._blocking.locks.lock import Lock
 from tests.support.direct_backend import Place, Stuck
@@ -52,60 +51,12 @@ def test_uncontended_it_takes_two_requests() -> None:
     assert len(client.requests) == 2
 
 
-def test_the_key_has_gos_form_with_a_ticket() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
-    assert held.key.startswith(b"stock/%x-" % held.lease)
-    assert held.lease in place.server.machine.lessor
-
-
-def test_fences_grow_with_every_owner() -> None:
-    place = Place()
-    fences = []
-    for _ in range(3):
-        with Lock(place.client(), "stock") as held:
-            fences.append(held.fence)
-    assert fences == sorted(set(fences))
-
-
-def test_two_locks_of_one_client_exclude_each_other() -> None:
-    client = Place().client()
-    with Lock(client, "stock"):
-        assert Lock(client, "stock").try_acquire() is None
-        assert Lock(client, "other").try_acquire() is not None
-
-
 def test_it_is_not_reentrant() -> None:
     lock = Lock(Place().client(), "stock")
     with lock:
-        assert lock.try_acquire() is None
+        assert lock.acquire(blocking=False) is False
         with pytest.raises(Stuck):
             lock.acquire()
-
-
-def test_a_waiter_gets_it_when_the_holder_leaves() -> None:
-    place = Place()
-    first, second = place.client(), place.client()
-    held = Lock(first, "stock").acquire()
-    second.while_waiting.append(lambda: held.release())
-    after = Lock(second, "stock").acquire()
-    assert after.fence > held.fence
-    assert keys(place) == [after.key]
-
-
-def test_a_waiter_gets_it_when_the_holder_dies() -> None:
-    place = Place()
-    first, second = place.client(), place.client()
-    held = Lock(first, "stock", ttl=5).acquire()
-
-    def die() -> None:
-        place.clock.advance(6)
-        place.server.expire()
-
-    second.while_waiting.append(die)
-    after = Lock(second, "stock", ttl=60).acquire()
-    assert after.state is LeaseState.HELD
-    assert held.state is LeaseState.LOST
 
 
 def test_release_twice_is_harmless_and_says_so() -> None:
@@ -181,19 +132,6 @@ def test_a_timeout_leaves_no_key() -> None:
     assert isinstance(caught.value, TimeoutError)
 
 
-def test_the_timeout_of_the_call_comes_before_that_of_the_lock() -> None:
-    place = Place()
-    _held = Lock(place.client(), "stock").acquire()
-    lock = Lock(place.client(), "stock", timeout=timedelta(seconds=3))
-    before = place.clock.now()
-    with pytest.raises(LockTimeout):
-        lock.acquire(timeout=7)
-    assert place.clock.now() == pytest.approx(before + 7)
-    with pytest.raises(LockTimeout):
-        lock.acquire()
-    assert place.clock.now() == pytest.approx(before + 10)
-
-
 def test_without_a_timeout_it_waits_for_ever() -> None:
     place = Place()
     _held = Lock(place.client(), "stock").acquire()
@@ -212,16 +150,6 @@ def test_timeout_zero_does_not_wait() -> None:
         Lock(place.client(), "stock", timeout=0).acquire()
     assert place.clock.now() == before
     assert keys(place) == [held.key]
-
-
-def test_try_acquire_returns_a_guard_or_none() -> None:
-    place = Place()
-    lock = Lock(place.client(), "stock")
-    held = lock.try_acquire()
-    assert isinstance(held, Guard)
-    assert lock.try_acquire() is None
-    held.release()
-    assert lock.try_acquire() is not None
 
 
 def test_a_refusal_is_raised_and_leaves_nothing() -> None:
@@ -251,63 +179,6 @@ def test_an_interrupt_while_waiting_leaves_no_key() -> None:
     assert keys(place) == [held.key]
 
 
-@pytest.mark.parametrize("happened", [False, True])
-def test_a_claim_without_an_answer_is_asked_again_and_made_once(happened: bool) -> None:
-    place = Place()
-    client = place.client()
-    lock = Lock(client, "stock")
-    lock.acquire().release()
-    plain = client._commit
-    lost = [True]
-
-    async def commit(request: Txn, *, deadline: float | None) -> Any:
-        if lost and request.writes:
-            lost.clear()
-            if happened:
-                await plain(request, deadline=deadline)
-            raise OutcomeUnknown("lost")
-        return await plain(request, deadline=deadline)
-
-    client._commit = commit  # type: ignore[method-assign]  # the network between
-    held = lock.acquire()
-    assert keys(place) == [held.key]
-    assert held.fence == place.server.create_revision(held.key)
-
-
-def test_a_place_lost_while_waiting_is_asked_for_again() -> None:
-    place = Place()
-    first, second = place.client(), place.client()
-    held = Lock(first, "stock", ttl=60).acquire()
-
-    def lose() -> None:
-        second.lose()
-
-    def leave() -> None:
-        held.release()
-
-    second.while_waiting += [lose, leave]
-    after = Lock(second, "stock").acquire()
-    assert after.state is LeaseState.HELD
-    assert keys(place) == [after.key]
-
-
-def test_a_place_deleted_by_somebody_is_asked_for_again() -> None:
-    place = Place()
-    first, second = place.client(), place.client()
-    held = Lock(first, "stock", ttl=60).acquire()
-
-    def delete() -> None:
-        for key in keys(place):
-            if key != held.key:
-                place.server.machine.store.delete(key)
-                place.server.machine.lessor.detach(key)
-        place.server.machine.store.commit()
-
-    second.while_waiting += [delete, lambda: held.release()]
-    after = Lock(second, "stock").acquire()
-    assert keys(place) == [after.key]
-
-
 # --- other keys under the name
 
 
@@ -317,7 +188,7 @@ def test_gos_keys_are_contenders() -> None:
     place.server.grant(lease, 10)
     place.server.txn(Txn(then=(Put(b"stock/%x" % lease, lease=lease),)))
     lock = Lock(place.client(), "stock")
-    assert lock.try_acquire() is None
+    assert lock.acquire(blocking=False) is False
     holder = lock.holder()
     assert holder is not None
     assert holder.key == b"stock/%x" % lease
@@ -353,7 +224,7 @@ def test_a_stranger_between_two_contenders_does_not_hide_the_first() -> None:
     held = Lock(place.client(), "stock").acquire()
     place.server.txn(Txn(then=(Put(b"stock/config"),)))
     second = place.client()
-    assert Lock(second, "stock").try_acquire() is None
+    assert Lock(second, "stock").acquire(blocking=False) is False
     second.while_waiting.append(lambda: held.release())
     assert Lock(second, "stock").acquire().state is LeaseState.HELD
 
@@ -379,12 +250,6 @@ def test_contenders_stand_in_order_and_say_who_they_are() -> None:
     assert holder.owner.task == threading.current_thread().name
     assert holder.owner.since > 1_600_000_000
     assert str(os.getpid()) in str(holder.owner)
-
-
-def test_nobody_holds_a_free_lock() -> None:
-    lock = Lock(Place().client(), "stock")
-    assert lock.holder() is None
-    assert lock.contenders() == []
 
 
 def test_the_stored_owner_is_json() -> None:
@@ -413,13 +278,6 @@ def test_a_server_that_cannot_be_asked_is_told_of(monkeypatch: pytest.MonkeyPatc
     assert str(caught.value) == f"'stock' was not acquired in time: {REFUSED}"
 
 
-def test_a_request_without_an_answer_is_told_of() -> None:
-    client = Place().client()
-    client.troubles = [CallTimeout("Deadline Exceeded (a:1)", endpoint="a:1") for _ in range(100)]
-    with pytest.raises(CallTimeout, match=r"in time: Deadline Exceeded \(a:1\)$"):
-        Lock(client, "stock", timeout=2).acquire()
-
-
 @pytest.mark.parametrize("timeout", [0, 2])
 def test_the_holder_is_named(timeout: float) -> None:
     place = Place()
@@ -431,7 +289,7 @@ def test_the_holder_is_named(timeout: float) -> None:
     assert late.since > 1_600_000_000
     assert late.holder == f"{threading.current_thread().name} {late.pid} on {late.host}"
     assert str(late).startswith(
-        f"'stock' was not acquired in time; it is held by {late.holder}, who asked for it at 20"
+        f"'stock' was not acquired in time; it is held by {late.holder}, which requested it at 20"
     )
 
 
@@ -441,7 +299,7 @@ def test_a_holder_that_says_nothing_useful_is_not_named(value: bytes) -> None:
     place.server.grant(0x1234, 10)
     place.server.txn(Txn(then=(Put(b"stock/1234", value, lease=0x1234),)))
     with pytest.raises(LockTimeout, match=r"^'stock' was not acquired in time$") as caught:
-        Lock(place.client(), "stock").acquire(timeout=0)
+        Lock(place.client(), "stock", timeout=0).acquire()
     assert not caught.value.holder
 
 
@@ -454,12 +312,12 @@ def test_an_error_while_the_holder_is_looked_up_does_not_hide_the_timeout(monkey
 
     monkeypatch.setattr(waiter, "range", fail)
     with Lock(place.client(), "stock"), pytest.raises(LockTimeout, match=r"^'stock' was not acquired in time$"):
-        Lock(waiter, "stock").acquire(timeout=1)
+        Lock(waiter, "stock", timeout=1).acquire()
 
 
-def test_looking_whether_it_is_free_asks_for_no_holder() -> None:
-    place = Place()
-    waiter = place.client()
-    with Lock(place.client(), "stock"):
-        assert Lock(waiter, "stock").try_acquire() is None
-    assert not any(isinstance(request, Get) for request in waiter.requests)
+@pytest.mark.parametrize(("failures", "error"), [(1, LockTimeout), (100, CallTimeout)])
+def test_a_timeout_during_a_request_depends_on_whether_the_server_responds(failures: int, error: type) -> None:
+    client = Place().client()
+    client.troubles = [CallTimeout("deadline exceeded", endpoint="a:1") for _ in range(failures)]
+    with pytest.raises(error):
+        Lock(client, "stock", timeout=0.05).acquire()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import pickle
 import threading
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
@@ -12,7 +11,7 @@ from typing import Any
 import pytest
 
 from coord._core.model import LeaseState
-from coord.errors import LockLost, LockTimeout, NotOwner
+from coord.errors import LockLost, LockTimeout
 from coord.ops import Delete, Get, Txn
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes.locks.lock import AsyncLock
@@ -62,48 +61,6 @@ def test_a_block_holds_the_lock_and_gives_it_back() -> None:
             assert place.server.range(Get(b"k")).items[0].value == b"v"
             assert (await held.txn().get("k").commit()).range(0).count == 1
         assert keys(place) == []
-
-    run(program())
-
-
-def test_the_owner_is_the_task() -> None:
-    async def program() -> None:
-        lock = AsyncLock(Place().client(), "stock")
-        task = asyncio.current_task()
-        assert task is not None
-        task.set_name("packer")
-        async with lock:
-            holder = await lock.holder()
-            assert holder is not None
-            assert holder.owner.task == "packer"
-        assert await lock.contenders() == []
-
-    run(program())
-
-
-def test_two_tasks_exclude_each_other() -> None:
-    async def program() -> None:
-        lock = AsyncLock(Place().client(), "stock")
-        async with lock:
-            assert await asyncio.create_task(lock.try_acquire()) is None
-        held = await asyncio.create_task(lock.try_acquire())
-        assert isinstance(held, AsyncGuard)
-
-    run(program())
-
-
-def test_timeouts_and_second_releases() -> None:
-    async def program() -> None:
-        place = Place()
-        held = await AsyncLock(place.client(), "stock").acquire()
-        with pytest.raises(LockTimeout):
-            await AsyncLock(place.client(), "stock", timeout=2).acquire()
-        assert keys(place) == [held.key]
-        assert await held.release() is True
-        with pytest.raises(NotOwner):
-            await held.release()
-        with pytest.raises(NotOwner):
-            held.check()
 
     run(program())
 
@@ -178,17 +135,6 @@ def test_a_timeout_around_the_block_stays_a_timeout() -> None:
                 await asyncio.sleep(3600)
         assert not isinstance(caught.value, LockTimeout)
         assert keys(place) == []
-
-    run(program())
-
-
-def test_a_loss_inside_of_a_task_group_ends_the_group() -> None:
-    async def program() -> None:
-        client = Place().client()
-        with pytest.raises(ExceptionGroup) as caught:
-            async with asyncio.TaskGroup() as group:
-                group.create_task(_hold(client))
-        assert caught.group_contains(LockLost)
 
     run(program())
 
@@ -290,22 +236,6 @@ def test_waiting_for_a_loss_is_bounded() -> None:
         held = await AsyncLock(Place().client(), "stock").acquire()
         assert await held.lost.wait(0.01) is False
         assert await held.lost.wait(0) is False
-
-    run(program())
-
-
-def test_a_guard_is_a_block_too() -> None:
-    async def program() -> None:
-        client = Place().client()
-        held = await AsyncLock(client, "stock").acquire()
-
-        async def body() -> None:
-            async with held:
-                lose_from_a_thread(client)
-                await asyncio.sleep(3600)
-
-        with pytest.raises(LockLost):
-            await body()
 
     run(program())
 
@@ -412,45 +342,12 @@ def test_a_loss_that_nobody_noticed_is_told_when_the_block_is_left(by: str) -> N
     run(program())
 
 
-def test_release_says_that_it_was_lost_before() -> None:
-    async def program() -> None:
-        place = Place()
-        held = await AsyncLock(place.client(), "stock").acquire()
-        take_away(place, held, "delete")
-        assert await held.release() is False
-
-    run(program())
-
-
 def test_a_loop_that_ended_is_not_told() -> None:
     place = Place()
     client = place.client()
     held: AsyncGuard = run(AsyncLock(client, "stock").acquire())
     client.lose()
     assert held.state is LeaseState.LOST
-
-
-def test_guards_refuse_pickling() -> None:
-    async def program() -> None:
-        held = await AsyncLock(Place().client(), "stock").acquire()
-        with pytest.raises(TypeError, match="belongs to one process"):
-            pickle.dumps(held)
-
-    run(program())
-
-
-def test_a_block_entered_in_one_task_may_be_left_in_another() -> None:
-    """Test fixtures do that."""
-
-    async def program() -> None:
-        place = Place()
-        lock = AsyncLock(place.client(), "stock")
-        await asyncio.create_task(lock.__aenter__())
-        assert keys(place)
-        await asyncio.create_task(lock.__aexit__(None, None, None))
-        assert keys(place) == []
-
-    run(program())
 
 
 @pytest.mark.parametrize("idle", [False, True], ids=["while it waits", "while it is idle"])

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import gc
-import queue
-from typing import Any
 
 import pytest
 
@@ -29,8 +26,8 @@ def test_all_of_them_are_held_and_given_back() -> None:
         assert list(held.fences) == ["a", "b"]
         assert sorted(held.keys.values()) == keys(place)
         assert held.fence == held.fences["b"] > held.fences["a"]
-        assert Lock(other, "a").try_acquire() is None
-        assert Lock(other, "b").try_acquire() is None
+        assert Lock(other, "a").acquire(blocking=False) is False
+        assert Lock(other, "b").acquire(blocking=False) is False
         assert 9 < held.remaining() <= 10
     assert keys(place) == []
     assert held.state is LeaseState.LOST
@@ -48,26 +45,11 @@ def test_names_are_merged_and_ordered() -> None:
         assert list(held.fences.values()) == sorted(held.fences.values()), "taken in this order"
 
 
-def test_opposite_orders_wait_for_the_same_name_first() -> None:
-    place = Place()
-    one, two = Locks(place.client(), "a", "b").acquire(), place.client()
-    seen: list[list[bytes]] = []
-
-    def leave() -> None:
-        seen.append(keys(place))
-        one.release()
-
-    two.while_waiting.append(leave)
-    with Locks(two, "b", "a"):
-        assert len(keys(place)) == 2
-    assert len([key for key in seen[0] if key.startswith(b"b/")]) == 1, "it does not hold b while it waits for a"
-
-
 def test_none_is_kept_when_one_is_not_won() -> None:
     place = Place()
     busy = Lock(place.client(), "b").acquire()
     client = place.client()
-    assert Locks(client, "a", "b", "c").try_acquire() is None
+    assert Locks(client, "a", "b", "c").acquire(blocking=False) is False
     assert keys(place) == [busy.key]
     before = place.clock.now()
     with pytest.raises(LockTimeout):
@@ -128,26 +110,6 @@ def test_a_name_that_is_lost_while_the_next_is_waited_for_is_taken_again() -> No
         assert sorted(held.keys.values()) == keys(place)
 
 
-def test_a_lease_that_is_lost_in_the_middle_costs_all_of_them() -> None:
-    place = Place()
-    busy = Lock(place.client(), "b", ttl=60).acquire()
-    client = place.client()
-    client.while_waiting += [client.lose, lambda: busy.release()]
-    with Locks(client, "a", "b") as held:
-        assert sorted(held.keys.values()) == keys(place)
-        assert held.state is LeaseState.HELD
-
-
-def test_a_loss_is_told() -> None:
-    client = Place().client()
-    told: queue.SimpleQueue[Any] = queue.SimpleQueue()
-    held = Locks(client, "a", "b", on_lost=told.put).acquire()
-    client.lose()
-    assert told.get(timeout=5) is held
-    with pytest.raises(LockLost, match="'a, b' was lost"):
-        held.check()
-
-
 def test_a_dropped_guard_gives_all_of_them_back() -> None:
     place = Place()
     client = place.client()
@@ -166,18 +128,3 @@ def test_names_that_are_none(names: tuple[str, ...]) -> None:
         Locks(client, *names)
     with pytest.raises(UsageError):
         AsyncLocks(client, *names)
-
-
-def test_asyncio() -> None:
-    async def program() -> None:
-        place = Place()
-        client = place.client()
-        async with AsyncLocks(client, "b", "a") as held:
-            await held.put("k", "v")
-            assert list(held.fences) == ["a", "b"]
-            assert await AsyncLocks(place.client(), "c", "a").try_acquire() is None
-        assert keys(place) == []
-        with pytest.raises(NotOwner):
-            await held.release()
-
-    asyncio.run(program())

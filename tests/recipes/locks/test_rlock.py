@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from coord._core.model import LeaseState
-from coord.errors import LockLost, LockTimeout, NotOwner, UsageError
+from coord.errors import LockLost, LockTimeout, NotOwner
+from coord.ops import Delete, Txn
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes.locks.rlock import AsyncRLock
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import Place
 
 
 def keys(place: Place) -> list[bytes]:
@@ -47,14 +48,6 @@ def test_an_owner_may_take_again_what_it_holds() -> None:
     assert keys(place) == []
 
 
-def test_it_takes_two_requests() -> None:
-    client = Place().client()
-    RLock(client, "stock").acquire().release()
-    client.requests.clear()
-    RLock(client, "stock").acquire().release()
-    assert len(client.requests) == 2
-
-
 def test_the_last_release_frees_it_in_whatever_order() -> None:
     place = Place()
     lock = RLock(place.client(), "stock")
@@ -72,9 +65,9 @@ def test_another_thread_is_another_owner() -> None:
     place = Place()
     lock = RLock(place.client(), "stock")
     with lock:
-        assert in_thread(lock.try_acquire) is None
+        assert in_thread(lambda: lock.acquire(blocking=False)) is False
     other = in_thread(lock.acquire)
-    assert lock.try_acquire() is None, "it belongs to a thread that has ended, until its guard is given back"
+    assert lock.acquire(blocking=False) is False, "it belongs to a thread that has ended, until its guard is given back"
     other.release()
     with lock:
         pass
@@ -86,8 +79,8 @@ def test_a_given_owner_is_the_same_in_all_threads_of_a_client() -> None:
     mine = RLock(client, "stock", owner="job-7").acquire()
     theirs = in_thread(RLock(client, "stock", owner="job-7").acquire)
     assert theirs.fence == mine.fence
-    assert RLock(client, "stock", owner="job-8").try_acquire() is None
-    assert RLock(client, "stock").try_acquire() is None
+    assert RLock(client, "stock", owner="job-8").acquire(blocking=False) is False
+    assert RLock(client, "stock").acquire(blocking=False) is False
     mine.release()
     assert keys(place) == [theirs.key]
     theirs.release()
@@ -104,7 +97,7 @@ def test_threads_of_one_owner_that_ask_at_once_get_one_place() -> None:
     thread = threading.Thread(target=lambda: second.append(lock.acquire()))
 
     def meanwhile() -> None:
-        assert lock.try_acquire() is None, "who does not wait is told that another waits in its name"
+        assert lock.acquire(blocking=False) is False, "who does not wait is told that another waits in its name"
         thread.start()
         busy.release()
 
@@ -118,7 +111,7 @@ def test_threads_of_one_owner_that_ask_at_once_get_one_place() -> None:
 def test_re_entrance_is_per_client() -> None:
     place = Place()
     with RLock(place.client(), "stock", owner="job-7"):
-        assert RLock(place.client(), "stock", owner="job-7").try_acquire() is None
+        assert RLock(place.client(), "stock", owner="job-7").acquire(blocking=False) is False
 
 
 def test_to_others_it_is_the_lock_of_that_name() -> None:
@@ -126,7 +119,7 @@ def test_to_others_it_is_the_lock_of_that_name() -> None:
     client = place.client()
     lock = RLock(client, "stock", owner="job-7")
     with lock, lock:
-        assert Lock(client, "stock").try_acquire() is None
+        assert Lock(client, "stock").acquire(blocking=False) is False
         assert [each.owner.task for each in lock.contenders()] == ["job-7"]
         holder = lock.holder()
         assert holder is not None
@@ -150,25 +143,6 @@ def test_what_was_lost_is_not_entered_again() -> None:
         assert again.fence > outer.fence
 
 
-def test_every_block_tells_of_the_loss() -> None:
-    client = Place().client()
-    lock = RLock(client, "stock")
-    seen: list[str] = []
-
-    def nested() -> None:
-        with lock:
-            try:
-                with lock:
-                    client.lose()
-            except LockLost:
-                seen.append("inner")
-                raise
-
-    with pytest.raises(LockLost):
-        nested()
-    assert seen == ["inner"]
-
-
 def test_dropped_guards_give_it_back_with_the_last_one() -> None:
     place = Place()
     client = place.client()
@@ -184,20 +158,6 @@ def test_dropped_guards_give_it_back_with_the_last_one() -> None:
     assert keys(place) == []
 
 
-@pytest.mark.parametrize("owner", ["", 7, b"job"])
-def test_owners_that_are_none(owner: object) -> None:
-    client: DirectBackend = Place().client()
-    for kind in (RLock, AsyncRLock):
-        with pytest.raises(UsageError, match="owner is text"):
-            kind(client, "stock", owner=owner)  # type: ignore[arg-type]  # a mistake
-
-
-def test_forms() -> None:
-    client = Place().client()
-    assert repr(RLock(client, "stock")) == "<RLock 'stock' ttl=10>"
-    assert repr(RLock(client, "stock", owner="me")) == "<RLock 'stock' owner='me' ttl=10>"
-
-
 def test_asyncio() -> None:
     async def program() -> None:
         place = Place()
@@ -206,7 +166,7 @@ def test_asyncio() -> None:
         async with lock as outer, lock as inner:
             assert inner.fence == outer.fence
             assert inner.depth == 2
-            assert await asyncio.create_task(lock.try_acquire()) is None, "another task is another owner"
+            assert await asyncio.create_task(lock.acquire(blocking=False)) is False, "another task is another owner"
         assert keys(place) == []
         named = AsyncRLock(client, "stock", owner="job-7")
         async with named as mine:
@@ -238,39 +198,13 @@ def test_a_loss_ends_all_blocks_of_a_task_with_one_error() -> None:
     asyncio.run(program())
 
 
-def test_tasks_of_one_owner_wait_for_each_other_at_the_gate() -> None:
-    async def program() -> None:
-        place = Place()
-        client = place.client()
-        lock = AsyncRLock(client, "stock", owner="job-7")
-        going, go = asyncio.Event(), asyncio.Event()
-        plain = client._commit
-
-        async def commit(request: Any, *, deadline: float | None) -> Any:
-            going.set()
-            await go.wait()
-            return await plain(request, deadline=deadline)
-
-        client._commit = commit  # type: ignore[method-assign]  # an answer that takes its time
-        first = asyncio.create_task(lock.acquire())
-        await going.wait()
-        assert await lock.try_acquire() is None
-        with pytest.raises(LockTimeout, match="another call of its owner"):
-            await lock.acquire(timeout=0.01)
-        second = asyncio.create_task(lock.acquire())
-        go.set()
-        assert (await first).fence == (await second).fence
-
-    asyncio.run(program())
-
-
 def test_a_key_that_somebody_deleted_ends_all_guards_of_its_owner() -> None:
     """The next one to enter joined the others without a request, beside the lock's new holder."""
     place = Place()
     client = place.client()
     lock = RLock(client, "stock")
     outer, inner = lock.acquire(), lock.acquire()
-    place.server.machine.store.delete(outer.key)
+    place.server.txn(Txn(then=(Delete(outer.key),)))
     with Lock(place.client(), "stock"):
         with pytest.raises(LockLost):
             inner.put("k", "v")

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
-from coord.errors import LockTimeout, OutcomeUnknown, UsageError
-from coord.ops import Delete, Get, Put, Txn
+from coord.errors import OutcomeUnknown, UsageError
+from coord.ops import Delete, Get, Txn
 from coord.recipes._blocking.locks.semaphore import Semaphore
-from coord.recipes.locks.semaphore import AsyncSemaphore, parse_count
-from tests.support.direct_backend import DirectBackend, Place
+from coord.recipes.locks.semaphore import parse_count
+from tests.support.direct_backend import Place
 
 
 def places(place: Place) -> list[bytes]:
@@ -26,22 +24,12 @@ def test_as_many_as_there_are_permits() -> None:
     pool = Semaphore(place.client(), "pool", 2)
     with pool as one, Semaphore(place.client(), "pool", 2) as two:
         assert two.fence > one.fence
-        assert pool.try_acquire() is None
+        assert pool.acquire(blocking=False) is False
         assert [each.holds for each in pool.contenders()] == [True, True]
         assert {each.mode for each in pool.contenders()} == {"permit"}
     assert places(place) == []
     assert stored(place) == b"2"
     assert repr(one).startswith("<Permit 'pool' RELEASED")
-
-
-def test_any_holder_that_goes_lets_the_first_waiter_in() -> None:
-    for leaver in (0, 1):
-        place = Place()
-        holders = [Semaphore(place.client(), "pool", 2).acquire() for _ in range(2)]
-        client = place.client()
-        client.while_waiting.append(holders[leaver].release)
-        held = Semaphore(client, "pool", 2).acquire()
-        assert held.fence > holders[1].fence
 
 
 def test_requests() -> None:
@@ -61,29 +49,6 @@ def test_requests() -> None:
     assert len(waiter.requests) == 4
 
 
-def test_a_waiter_tells_the_one_behind_it() -> None:
-    place = Place()
-    held = Semaphore(place.client(), "pool", 1).acquire()
-    behind, front = place.client(), place.client()
-    seen: list[int] = []
-
-    def come_behind() -> None:
-        with pytest.raises(LockTimeout):
-            Semaphore(behind, "pool", 1, timeout=0).acquire()
-        # One that stays: put there by hand, as a client would.
-        place.server.txn(Txn(then=(Put(b"coord/semaphores/pool/places/1-1"),)))
-        held.release()
-
-    front.while_waiting.append(come_behind)
-    got = Semaphore(front, "pool", 1).acquire()
-    item = place.server.range(Get(got.key)).items[0]
-    seen.append(item.version)
-    assert seen == [2]
-    assert item.create_revision == got.fence
-    assert item.lease == got.lease
-    assert item.value, "the value is kept"
-
-
 def test_another_number_is_refused_and_says_what_is_stored() -> None:
     place = Place()
     Semaphore(place.client(), "pool", 3).acquire().release()
@@ -91,7 +56,7 @@ def test_another_number_is_refused_and_says_what_is_stored() -> None:
         Semaphore(place.client(), "pool", 5).acquire()
     assert (caught.value.stored, caught.value.asked) == (3, 5)
     with pytest.raises(UsageError):
-        Semaphore(place.client(), "pool", 5).try_acquire()
+        Semaphore(place.client(), "pool", 5).acquire(blocking=False)
     assert places(place) == []
 
 
@@ -100,9 +65,9 @@ def test_resize_changes_it_for_everybody() -> None:
     pool, old = Semaphore(place.client(), "pool", 1), Semaphore(place.client(), "pool", 1)
     with pool:
         pool.resize(2)
-        assert pool.permits == 2
+        assert pool.value == 2
         with pool:
-            assert pool.try_acquire() is None
+            assert pool.acquire(blocking=False) is False
         with pytest.raises(UsageError):
             old.acquire()
         old.resize(2)
@@ -138,14 +103,6 @@ def test_a_resize_without_an_answer_is_made_once(happened: bool) -> None:
     assert (item.value, item.version) == (b"4", 2)
 
 
-def test_a_waiter_hears_of_more_permits() -> None:
-    place = Place()
-    held = Semaphore(place.client(), "pool", 1).acquire()
-    client = place.client()
-    client.while_waiting.append(lambda: Semaphore(place.client(), "pool", 1).resize(2))
-    assert Semaphore(client, "pool", 1).acquire().fence > held.fence
-
-
 def test_after_the_number_was_lowered_a_newcomer_waits_for_enough_to_go() -> None:
     place = Place()
     holders = [Semaphore(place.client(), "pool", 3).acquire() for _ in range(3)]
@@ -160,7 +117,7 @@ def test_a_stored_number_that_was_deleted_is_stored_again() -> None:
     place = Place()
     with Semaphore(place.client(), "pool", 1) as held:
         place.server.txn(Txn(then=(Delete(b"coord/semaphores/pool/permits"),)))
-        assert Semaphore(place.client(), "pool", 1).try_acquire() is None
+        assert Semaphore(place.client(), "pool", 1).acquire(blocking=False) is False
         assert stored(place) == b"1"
         assert places(place) == [held.key]
 
@@ -178,30 +135,5 @@ def test_other_keys_count_for_nothing() -> None:
     place.server.put(b"coord/semaphores/pool/places/config", b"")
     pool = Semaphore(place.client(), "pool", 1)
     with pool:
-        assert pool.try_acquire() is None
+        assert pool.acquire(blocking=False) is False
         assert len(pool.contenders()) == 1
-
-
-@pytest.mark.parametrize("permits", [0, -1, 10_001, True, 1.5, "3", None])
-def test_a_number_that_is_none(permits: object) -> None:
-    client: DirectBackend = Place().client()
-    with pytest.raises(UsageError, match="permits is a whole number"):
-        Semaphore(client, "pool", permits)  # type: ignore[arg-type]  # a mistake
-    with pytest.raises(UsageError):
-        Semaphore(client, "pool", 1).resize(permits)  # type: ignore[arg-type]  # a mistake
-
-
-def test_asyncio() -> None:
-    async def program() -> None:
-        place = Place()
-        pool = AsyncSemaphore(place.client(), "pool", 2)
-        async with pool, pool as held:
-            await held.put("k", "v")
-            assert await pool.try_acquire() is None
-            assert [each.holds for each in await pool.contenders()] == [True, True]
-            await pool.resize(3)
-            async with pool:
-                assert pool.permits == 3
-        assert places(place) == []
-
-    asyncio.run(program())

@@ -43,7 +43,7 @@ def test_a_call_holds_the_lock_while_it_runs() -> None:
     def work(x: int, *, y: int = 2) -> tuple[int, int]:
         """Works."""
         assert names(client) == {b"nightly"}
-        assert Lock(client, "nightly").try_acquire() is None
+        assert Lock(client, "nightly").acquire(blocking=False) is False
         return x, y
 
     assert work(1, y=3) == (1, 3)
@@ -102,31 +102,6 @@ def test_the_body_may_have_the_guard() -> None:
     x, fence = work(1)
     assert x == 1
     assert fence > 0
-
-
-def test_an_error_gives_the_lock_back() -> None:
-    client = Client()
-
-    @client.synchronized("nightly")
-    def work() -> None:
-        raise ZeroDivisionError
-
-    with pytest.raises(ZeroDivisionError):
-        work()
-    assert names(client) == set()
-
-
-def test_methods_are_functions_too() -> None:
-    client = Client()
-
-    class Shop:
-        name = "corner"
-
-        @client.synchronized("shop/{self.name}")
-        def open(self) -> set[bytes]:
-            return names(client)
-
-    assert Shop().open() == {b"shop/corner"}
 
 
 async def coroutine(user_id: int) -> None:

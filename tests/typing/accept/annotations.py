@@ -23,8 +23,8 @@ def given_back(job: Job) -> None:
 
 
 def program(client: coord.Client, other: coord.aio.Client) -> None:
-    client.election("cron").run_while_leader(nightly)
-    other.election("cron").run_while_leader(nightly_too)
+    client.election("cron").leader_only(nightly).start()
+    other.election("cron").leader_only(nightly_too).start()
     client.queue("mail", on_lost=given_back)
 
     @client.synchronized("report/{day}", guard="held")

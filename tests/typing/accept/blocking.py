@@ -61,10 +61,9 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
     with client.semaphore("pool", 3) as held:
         assert_type(held.fence, int)
 
-    with client.once("migrate-42", tries=3) as first:
-        if first:
-            assert_type(first.held.fence, int)
-            first.result = [1, 2]
+    with client.once("migrate-42", max_attempts=3) as first:
+        assert_type(first.fence, int)
+        first.result = [1, 2]
     done = client.once("migrate-42").status()
     if done is not None:
         assert_type(done.error, str)

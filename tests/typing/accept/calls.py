@@ -17,7 +17,7 @@ with coord.connect("memory://", timeout=None) as client, coord.use_as_default(cl
     with coord.lock("stock", ttl=timedelta(seconds=5), timeout=coord.DEFAULT) as held:
         assert_type(held.put("a", "1"), TxnResult)
         assert_type(held.txn().put("a", "1").commit(), TxnResult)
-    if (tried := client.lock("stock").try_acquire()) is not None:
+    if (tried := client.lock("stock").acquire(blocking=False)) is not False:
         assert_type(tried.release(), bool)
     with coord.register("orders", "a:1"), coord.discover("orders") as view:
         assert_type([each.address for each in view.instances], list[str])
@@ -42,7 +42,7 @@ async def work() -> None:
         assert_type(done, TxnResult)
         async with client.lock("stock", timeout=coord.DEFAULT) as held:
             assert_type(await held.txn().put("a", "1").commit(), TxnResult)
-        if (tried := await client.lock("stock").try_acquire()) is not None:
+        if (tried := await client.lock("stock").acquire(blocking=False)) is not False:
             assert_type(await tried.release(), bool)
         assert_type(await serve_on_asyncio(80), str)
         async with client.register("orders", "a:1"), client.discover("orders") as view:

@@ -9,7 +9,7 @@ client.lock("stock", timeout="soon")  # expect: arg-type
 client.txn().when(put("a", "1"))  # expect: arg-type
 client.txn().then(value("a") == "1")  # expect: arg-type
 coord.service("orders", address="a:1", wieght=2)  # expect: call-arg
-client.lock("stock").try_acquire().release()  # expect: union-attr
+client.lock("stock").acquire(blocking=False).release()  # expect: union-attr
 with client.lock("stock") as held:
     held.put("a", 1)  # expect: arg-type
     held.fences  # expect: attr-defined

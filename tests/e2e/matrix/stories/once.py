@@ -2,15 +2,17 @@
 
 import signal
 
+from coord.errors import AlreadyDone
 from tests.e2e.matrix.story import TTL, Cast, Stage, Story
 from tests.e2e.support.actors import Actor
 
 
 async def migrate(stage: Stage) -> None:
     """Run it when told, unless it is done."""
-    attempt = await stage.do(stage.client.once(stage.name, ttl=TTL).begin())
-    if not attempt:
-        stage.say(f"done as {attempt.result}")
+    try:
+        attempt = await stage.do(stage.client.once(stage.name, ttl=TTL).begin())
+    except AlreadyDone as done:
+        stage.say(f"done as {done.result}")
         return
     stage.say("have")
     word = await stage.told()

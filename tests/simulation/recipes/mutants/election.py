@@ -12,6 +12,7 @@ from coord.errors import CallTimeout, Compacted, OutcomeUnknown
 from coord.ops import Delete, Get, Txn
 from coord.recipes import election
 from coord.recipes._base.mirror import Mirror
+from coord.recipes._base.retry import Retrier
 from coord.recipes.election import (
     Candidacy,
     Candidate,
@@ -250,13 +251,13 @@ def _(stack: contextlib.ExitStack) -> None:
     faults=LOSSES,
 )
 def _(stack: contextlib.ExitStack) -> None:
-    async def commit(self: LeadershipTransfer, request: Txn) -> Any:
+    async def commit(self: Retrier, request: Txn) -> Any:
         try:
-            return await self._backend.txn(request, deadline=self._retrier.attempt())
+            return await self.backend.txn(request, deadline=self.attempt()), False
         except OutcomeUnknown as unknown:
             raise CallTimeout("taken for not done") from unknown
 
-    swap(stack, LeadershipTransfer, "_commit", commit)
+    swap(stack, Retrier, "resolve", commit)
 
 
 @mutant(

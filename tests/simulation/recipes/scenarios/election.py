@@ -24,13 +24,22 @@ from typing import Any
 
 from coord._client.leases.ledger import Ticket
 from coord._core.model import EventKind, LeaseState, WatchEvent
-from coord.errors import CallTimeout, CoordError, LeadershipLost, LockTimeout, NoCandidate, NotOwner, OutcomeUnknown
+from coord.errors import (
+    CallTimeout,
+    CoordError,
+    LeadershipLost,
+    LockTimeout,
+    NoCandidate,
+    NotOwner,
+    OutcomeUnknown,
+    WaitTimeout,
+)
 from coord.ops import Put, Txn, missing
 from coord.recipes._base.fencing import FencedTxnBase
 from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.keys import is_contender
 from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, election_rules
-from coord.recipes.election import Candidacy, Leader, LeadershipBase, LeadershipTransfer, Observer, Report
+from coord.recipes.election import Candidacy, Leader, LeadershipBase, LeadershipTransfer, Observer, RoleReport
 from tests.simulation.recipes.scenarios import lock
 from tests.simulation.recipes.scenarios.contention import NAME
 from tests.simulation.recipes.scenarios.lock import LockScenario
@@ -147,7 +156,7 @@ class ElectionScenario(LockScenario):
         backend, (_, target) = guard._backend, max(others)
         try:
             await LeadershipTransfer(guard, target, PATIENCE).complete()
-        except (NoCandidate, CallTimeout) as stays:
+        except (NoCandidate, WaitTimeout, CallTimeout) as stays:
             if guard._suspended or guard._released:
                 raise Violation(f"{guard!r} was given up although {stays!r}") from stays
             await backend.sleep(until=backend.now() + 1.0)  # it goes on leading
@@ -182,14 +191,14 @@ class ElectionScenario(LockScenario):
         backend, world = client.backend, self.world
         own = partial(SimLeadership, backend, "L", on_lost=None)
         candidacy = Candidacy(backend, NAME, b"reporter", world.ttl, world.ttl / 2, own)
-        reports: list[Report] = []
+        reports: list[RoleReport] = []
         guard: SimLeadership | None = None
         try:
             for _ in range(REPORTS):
                 told = await candidacy.next()
                 self._follows(told.report, reports)
                 reports.append(told.report)
-                if told.report in (Report.FIRST_LEADER, Report.TURNED_LEADER) and told.leader is not None:
+                if told.report in (RoleReport.FIRST_LEADER, RoleReport.TURNED_LEADER) and told.leader is not None:
                     guard = told.leader
                     self.enter(guard)
                 elif told.leader is not None and told.leader.state is LeaseState.LOST:
@@ -261,9 +270,9 @@ class ElectionScenario(LockScenario):
             if _state(observer.election.leader) != self._past[-1][1]:
                 raise Violation(f"an observer waits with {observer.election.leader}, there is {self._past[-1]}")
 
-    def _follows(self, report: Report, before: list[Report]) -> None:
-        first = report in (Report.FIRST_LEADER, Report.FIRST_FOLLOWER)
-        turned = report in (Report.TURNED_LEADER, Report.TURNED_FOLLOWER)
+    def _follows(self, report: RoleReport, before: list[RoleReport]) -> None:
+        first = report in (RoleReport.FIRST_LEADER, RoleReport.FIRST_FOLLOWER)
+        turned = report in (RoleReport.TURNED_LEADER, RoleReport.TURNED_FOLLOWER)
         if first == bool(before) or (before and turned != (report.leads != before[-1].leads)):
             raise Violation(f"{report} after {before}")
 

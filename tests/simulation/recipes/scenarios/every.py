@@ -20,7 +20,7 @@ from coord._core.model import EventKind, WatchEvent
 from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.wait_queue import Ownership, election_rules
 from coord.recipes.jobs.every import LEADERSHIP_ENDED, Interval, JobOptions, PeriodicJob, every_queue_of, every_runs_of
-from coord.recipes.jobs.once import Outcome, Run, parse_run
+from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
 from tests.simulation.recipes.scenarios.contention import NAME, Contention, SimGuard
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
@@ -97,7 +97,7 @@ class EveryScenario(Contention):
         options = JobOptions(NAME, Interval(int(PERIOD * 1000)), self.shape.keep, self.world.ttl)
         job = PeriodicJob(backend, options, lambda: self.wall(client, skew), own)
 
-        async def body(guard: SimGuard, run: Run) -> Run:
+        async def body(guard: SimGuard, run: JobRun) -> JobRun:
             self._may_run(run, self.wall(client, skew))
             self.enter(guard)
             try:
@@ -106,7 +106,7 @@ class EveryScenario(Contention):
                     await backend.sleep(until=backend.now() + self.shape.lasts)
             finally:
                 self.guards.pop(guard.key, None)
-            return run.failed(0.0, ValueError("no")) if self.shape.fails else run.done(0.0, None)
+            return run._failed(0.0, ValueError("no")) if self.shape.fails else run._done(0.0, None)
 
         while True:
             guard = await job.take(BY)
@@ -119,7 +119,7 @@ class EveryScenario(Contention):
 
     # --- what must be true
 
-    def _may_run(self, run: Run, wall: float) -> None:
+    def _may_run(self, run: JobRun, wall: float) -> None:
         if run.due in self._ran:
             raise Violation(f"the slot {run.due} is run twice")
         self._ran.add(run.due)
@@ -134,7 +134,7 @@ class EveryScenario(Contention):
             place = every_queue_of(NAME) + b"/" + run.place.encode()
             if self.world.server.create_revision(place) != run.fence:
                 raise Violation(f"recorded at {revision} for a run that owns nothing: {run}")
-            if run.outcome is not Outcome.RUNNING:
+            if run.outcome is not RunOutcome.RUNNING:
                 continue
             due = round(run.due * 1000)
             if due <= self._newest:

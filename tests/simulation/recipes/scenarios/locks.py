@@ -9,12 +9,13 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from coord.ops import Delete, Txn
 from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.wait_queue import QueueRules, election_rules
-from coord.recipes.locks.multi import MultiGuardBase, WaitQueues, Won, in_order
+from coord.recipes.locks.multi import MultiGuardBase, in_order, take_all
 from tests.simulation.recipes.scenarios.contention import DATA, NAME, Contention
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient
@@ -39,16 +40,6 @@ class Shape:
     meddled: bool = False
 
 
-class SimAllHeld(MultiGuardBase):
-    """A guard over several names without threads."""
-
-    __slots__ = ("_won",)
-
-    def __init__(self, backend: Any, won: Sequence[Won]) -> None:
-        self._won = won
-        super().__init__(backend, "L", won[-1].ownership, None)
-
-
 class LocksScenario(Contention):
     """One run: programs that want several names at once."""
 
@@ -66,8 +57,8 @@ class LocksScenario(Contention):
 
     async def _program(self, client: SimClient, names: str) -> int:
         shape = self.shape
-        lines = WaitQueues(client.backend, in_order([b"%s/%s" % (NAME, name.encode()) for name in names]))
-        return await self.take_turns(client, lines.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
+        take = partial(take_all, client.backend, in_order([b"%s/%s" % (NAME, name.encode()) for name in names]))
+        return await self.take_turns(client, take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
     async def _meddle(self, client: SimClient) -> None:
         await client.backend.sleep(until=client.backend.now() + 0.5)
@@ -79,14 +70,14 @@ class LocksScenario(Contention):
                 self.world.server.txn(Txn(then=(Delete(key),)))
                 return
 
-    def make_guard(self, backend: Any, place: Any) -> SimAllHeld:
+    def make_guard(self, backend: Any, place: Any) -> MultiGuardBase:
         """One over all names."""
-        return SimAllHeld(backend, place)
+        return MultiGuardBase(backend, "L", place)
 
     def places_of(self, guard: GuardBase) -> dict[bytes, int]:
         """One for each name."""
-        assert isinstance(guard, SimAllHeld)
-        return {each.ownership.ticket.key: each.ownership.fence for each in guard._won}
+        assert isinstance(guard, MultiGuardBase)
+        return {each.ticket.key: each.fence for each in guard._won.values()}
 
     def lane_of(self, key: bytes) -> QueueRules:
         """That of its name."""
@@ -110,7 +101,7 @@ class LocksScenario(Contention):
 
 def fences_of(guard: GuardBase) -> dict[str, int]:
     """The fence of each name."""
-    assert isinstance(guard, SimAllHeld)
+    assert isinstance(guard, MultiGuardBase)
     return dict(guard.fences)
 
 

@@ -19,10 +19,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from coord._core.model import EventKind, WatchEvent
-from coord.errors import CallTimeout, LockLost, LockTimeout, OnceFailed, OutcomeUnknown
+from coord.errors import AlreadyDone, AlreadyRunning, CallTimeout, LockLost, LockTimeout, OnceFailed, OutcomeUnknown
 from coord.ops import Get
 from coord.recipes._base.wait_queue import AcquireOptions, Ownership, election_rules
-from coord.recipes.jobs.once import OnceJob, Outcome, Run, once_queue_of, once_state_of, parse_run
+from coord.recipes.jobs.once import OnceJob, once_queue_of, once_state_of
+from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
 from tests.simulation.recipes.scenarios.contention import NAME, Contention, SimGuard
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
@@ -57,7 +58,7 @@ class OnceScenario(Contention):
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self._rules = election_rules(once_queue_of(NAME))
-        self._recorded: Run | None = None
+        self._recorded: JobRun | None = None
         self._ended: set[int] = set()  # fences of runs in which the job returned
         self._failures = shape.failures
         self.world.server.listeners.append(self._hear)
@@ -80,17 +81,15 @@ class OnceScenario(Contention):
         job = OnceJob(backend, NAME, self.shape.tries, self.world.clock.now, own)
         try:
             guard, run = await (job.enter_or_skip(BY, terms.ttl) if limit == 0 else job.enter(BY, terms))
-        except (LockTimeout, CallTimeout):
+        except (LockTimeout, CallTimeout, AlreadyRunning):
             self.timeouts += 1
             return
         except OnceFailed:
             self._is_used_up()
             return
-        if guard is None:
-            self._is_done(run)
+        except AlreadyDone:
+            self._is_done()
             return
-        if run is None:
-            raise Violation("somebody runs it and nothing is recorded")
         self.enter(guard)
         try:
             await self._work(client, job, guard, run)
@@ -98,13 +97,13 @@ class OnceScenario(Contention):
             self.guards.pop(guard.key, None)
             await guard._release()
 
-    async def _work(self, client: SimClient, job: OnceJob[SimGuard], guard: SimGuard, run: Run) -> None:
+    async def _work(self, client: SimClient, job: OnceJob[SimGuard], guard: SimGuard, run: JobRun) -> None:
         backend, failed = client.backend, self._failures > 0
         self._failures -= 1
         if self.shape.hold:
             await backend.sleep(until=backend.now() + self.shape.hold)
         self._ended.add(guard.fence)
-        ended = run.failed(backend.now(), ValueError("no")) if failed else run.done(backend.now(), 1)
+        ended = run._failed(backend.now(), ValueError("no")) if failed else run._done(backend.now(), 1)
         try:
             await job.record(guard, ended)
         except OutcomeUnknown:
@@ -128,28 +127,24 @@ class OnceScenario(Contention):
             if event.kind is EventKind.DELETE:
                 raise Violation("what was recorded was deleted")
             before, run = self._recorded, parse_run(event.item)
-            if before is not None and before.outcome is Outcome.DONE and run.fence != before.fence:
+            if before is not None and before.outcome is RunOutcome.DONE and run.fence != before.fence:
                 raise Violation("it was begun again, or ended, after it was done")
             place = once_queue_of(NAME) + b"/" + run.place.encode()
             if self.world.server.create_revision(place) != run.fence:
                 raise Violation(f"recorded at {revision} for a run that owns nothing: {run}")
-            if run.outcome is Outcome.RUNNING and before is not None and before.fence == run.fence:
+            if run.outcome is RunOutcome.RUNNING and before is not None and before.fence == run.fence:
                 raise Violation("one owner began twice")
-            if run.outcome is Outcome.RUNNING and run.tries != (0 if before is None else before.tries) + 1:
-                raise Violation(f"begun as try {run.tries} after {before}")
-            if self.shape.tries is not None and run.tries > self.shape.tries:
-                raise Violation(f"begun {run.tries} times, and {self.shape.tries} is all it may be")
-            if run.outcome is not Outcome.RUNNING and run.fence not in self._ended:
+            if run.outcome is RunOutcome.RUNNING and run.attempts != (0 if before is None else before.attempts) + 1:
+                raise Violation(f"begun as try {run.attempts} after {before}")
+            if self.shape.tries is not None and run.attempts > self.shape.tries:
+                raise Violation(f"begun {run.attempts} times, and {self.shape.tries} is all it may be")
+            if run.outcome is not RunOutcome.RUNNING and run.fence not in self._ended:
                 raise Violation(f"recorded as {run.outcome} before its body came to an end")
             self._recorded = run
 
-    def _is_done(self, told: Run | None) -> None:
-        if told is None or told.outcome is not Outcome.DONE:
-            if self.shape.limit != 0:
-                raise Violation(f"it is neither done nor to be run: {told}")
-            return
+    def _is_done(self) -> None:
         stored = self.world.server.range(Get(STATE)).first
-        if stored is None or parse_run(stored).outcome is not Outcome.DONE:
+        if stored is None or parse_run(stored).outcome is not RunOutcome.DONE:
             raise Violation("somebody was told that it is done, and it is not")
 
     def _is_used_up(self) -> None:

@@ -41,11 +41,8 @@ class Shape:
 class SimReentrant(ReentrantBase):
     """A guard without threads."""
 
-    __slots__ = ("_hold",)
-
     def __init__(self, backend: Any, hold: SharedHold) -> None:
-        self._hold = hold
-        super().__init__(backend, "L", hold.ownership, None)
+        super().__init__(backend, "L", hold)
         if not hold.join(self):
             raise Violation(f"{self!r} joins what is over")
 

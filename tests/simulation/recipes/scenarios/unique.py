@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from coord._core.model import EventKind, WatchEvent
-from coord.errors import CallTimeout, LockTimeout
+from coord.errors import AlreadyDone, CallTimeout, LockTimeout
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.wait_queue import AcquireOptions, lock_rules
 from coord.recipes.jobs.unique import UniqueRuns
@@ -65,7 +65,7 @@ class UniqueScenario(Contention):
             deadline = None if shape.limit is None else backend.now() + (shape.limit or 5.0)
             try:
                 guard = await runs.enter(b"", AcquireOptions(self.world.ttl, deadline, wait=shape.limit != 0))
-            except (LockTimeout, CallTimeout):
+            except (LockTimeout, CallTimeout, AlreadyDone):
                 self.timeouts += 1
                 continue
             began = backend.now()

@@ -7,23 +7,44 @@ reports success.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from coord._core.backend import Backend, WatchTarget
-from coord._core.keys import prefix_end
+from coord._core.keys import as_text, prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseInfo
-from coord.errors import CallTimeout, Compacted
+from coord.errors import AlreadyRunning, CallTimeout, Compacted, LockTimeout
 from coord.ops import Get, Order, Target
 from coord.recipes._base.client import call_deadline
 from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import AcquireOptions, acquire_options
+
+G = TypeVar("G")
 
 POLL_SECONDS: Final = 0.2
 """Interval between reads of the holder's lease. Renewals cause no watch events."""
 
 STALL_SECONDS: Final = 1.0
 """A server that was suspended for longer than this extends all leases, which looks like a renewal."""
+
+
+def already_running(name: bytes) -> AlreadyRunning:
+    """Return the error for a job that another caller is running."""
+    return AlreadyRunning(f"the job {as_text(name)!r} is already running", name=as_text(name))
+
+
+async def enter_or_skip(
+    backend: Backend, name: bytes, queue: bytes, ttl: float, enter: Callable[[AcquireOptions], Awaitable[G]]
+) -> G:
+    """Call `enter` without waiting, until it succeeds. Raise `AlreadyRunning` if the holder is alive."""
+    while True:
+        try:
+            return await enter(acquire_options(backend, ttl, 0))
+        except LockTimeout:
+            if await confirm_holder(backend, queue, ttl):
+                raise already_running(name) from None
 
 
 async def confirm_holder(backend: Backend, queue: bytes, ttl: float) -> bool:

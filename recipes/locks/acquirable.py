@@ -1,0 +1,211 @@
+"""The interface that all locks share with those of `threading` and `asyncio`: acquire, release, block and decorator."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import threading
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, Final, Literal, ParamSpec, TypeVar, overload
+
+from coord._core.backend import Backend
+from coord._core.callables import async_call, async_check_function, parameters
+from coord._core.coroutines import run_async, run_blocking
+from coord._core.durations import Timeout
+from coord._core.model import DEFAULT, Default
+from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner, UsageError
+from coord.recipes._base.client import call_deadline
+from coord.recipes._base.contended import AsyncGuarded
+from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._base.owner import describe_caller
+from coord.recipes._base.retry import PROBE_SECONDS
+from coord.recipes._base.wait_queue import WaitQueue, acquire_options, lock_rules
+from coord.recipes.locks.contenders import Contender, lock_contenders
+
+P = ParamSpec("P")
+R = TypeVar("R")
+A = TypeVar("A", bound=AsyncGuard)
+
+HOLDER_KEYS: Final = 100
+"""How many keys are read to find the holder. Unrelated keys under the lock's name may be older than the holder's."""
+
+
+def has_exited(acquirer: object) -> bool:
+    """Return whether a thread or task has finished. `asyncio.gather` and test fixtures acquire in their own tasks."""
+    if isinstance(acquirer, asyncio.Task):
+        return acquirer.done()
+    return isinstance(acquirer, threading.Thread) and not acquirer.is_alive()
+
+
+def start_release(release: Coroutine[Any, Any, bool], _pending: set[Any]) -> bool:
+    """Run a release to completion."""
+    return run_blocking(release)
+
+
+def async_start_release(release: Coroutine[Any, Any, bool], pending: set[Any]) -> Awaitable[bool]:
+    """Run a release in a task, because code written for `asyncio.Lock` does not await it."""
+    task = asyncio.create_task(release)
+    pending.add(task)
+    task.add_done_callback(pending.discard)
+    return asyncio.shield(task)
+
+
+def finish_releases(_pending: set[Any]) -> None:
+    """Do nothing: blocking releases are never pending."""
+
+
+async def async_finish_releases(pending: set[Any]) -> None:
+    """Wait for releases that were not awaited, so that the lock does not appear to be held."""
+    await asyncio.wait(pending)
+
+
+class AsyncAcquirable(AsyncGuarded[A]):
+    """The base class of all locks and of the semaphore."""
+
+    _guard: type[A]
+    _releasing: set[Any] | None = None
+
+    @overload
+    async def acquire(self, blocking: Literal[True] = True, timeout: Default | None = DEFAULT) -> A: ...
+
+    @overload
+    async def acquire(self, blocking: bool = True, timeout: Timeout = DEFAULT) -> A | Literal[False]: ...
+
+    async def acquire(self, blocking: bool = True, timeout: Timeout = DEFAULT) -> A | Literal[False]:
+        """Acquire the lock, like `threading.Lock.acquire`.
+
+        This object keeps the guard. If both are garbage-collected, the lock is released with a `RuntimeWarning`.
+
+        Args:
+            blocking: False to return immediately if the lock is held.
+            timeout: How long to wait. -1 and None wait forever. The default is the constructor's timeout.
+
+        Returns:
+            The guard, which is truthy, or False if `blocking` or `timeout` ended the wait.
+
+        Raises:
+            LockTimeout: If the constructor's timeout expired. Callers of a plain ``acquire()`` do not check its result.
+            CallTimeout: If the server was unreachable.
+            UsageError: If a non-blocking call has a timeout.
+        """
+        if not blocking and timeout not in (DEFAULT, None, -1):
+            raise UsageError("cannot specify a timeout for a non-blocking call")
+        caller = self._caller()
+        if blocking and timeout is DEFAULT:
+            guard = await self._acquire(self._timeout)
+        else:
+            try:
+                guard = await self._take(0 if not blocking else None if timeout == -1 else timeout)
+            except LockTimeout:
+                return False
+        guard._kept_in = weakref.ref(self._held)
+        self._held[guard] = caller  # last, so that after an earlier Ctrl-C garbage collection releases the guard
+        return guard
+
+    def release(self) -> Awaitable[bool]:
+        """Release what the calling thread or task acquired most recently through this object.
+
+        Other threads or tasks may call this only after the holder has exited; the guard can be released from anywhere.
+        In asyncio, awaiting the result is optional.
+
+        Returns:
+            False if the lock had been lost, otherwise True.
+
+        Raises:
+            NotOwner: If the caller does not hold the lock.
+        """
+        guard = self._held.take(self._caller(), has_exited)
+        if guard is None:
+            text = f"{self.name!r} is not held by this caller; to release it from elsewhere, use its guard"
+            raise NotOwner(text, name=self.name)
+        return async_start_release(guard._release(), vars(self).setdefault("_releasing", set()))
+
+    async def locked(self, *, timeout: Timeout = DEFAULT) -> bool:
+        """Ask the server whether any client holds the lock. For a semaphore, whether all permits are taken.
+
+        Raises:
+            RequestError: If the request fails.
+        """
+        if self._releasing:
+            await async_finish_releases(self._releasing)
+        return await self._locked(timeout)
+
+    async def contenders(self, *, timeout: Timeout = DEFAULT) -> list[Contender]:
+        """Return the holders and waiters in queue order.
+
+        Raises:
+            RequestError: If the request fails.
+        """
+        return await self._contenders(timeout)
+
+    async def holder(self, *, timeout: Timeout = DEFAULT) -> Contender | None:
+        """Return the oldest holder, or None if the lock is free.
+
+        Raises:
+            RequestError: If the request fails.
+        """
+        return next(iter(await self._contenders(timeout)), None)
+
+    def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+        """Decorate a function so that each call holds the lock. The name may refer to arguments: ``"user/{id}"``.
+
+        Raises:
+            UsageError: If the function is of the wrong kind, or lacks a parameter that the name refers to.
+        """
+        return self._decorate(function, None)
+
+    def _decorate(self, function: Callable[P, Awaitable[R]], guard: str | None) -> Callable[P, Coroutine[Any, Any, R]]:
+        async_check_function(function)
+        if guard is not None and guard not in parameters(function):
+            raise UsageError(f"{function!r} has no parameter {guard!r} for the guard")
+        lock_for = self._per_call(function, guard)
+
+        @functools.wraps(function)
+        async def locked(*args: P.args, **kwargs: P.kwargs) -> R:
+            async with lock_for(args, kwargs) as held:
+                if guard is not None:
+                    kwargs[guard] = held
+                return await async_call(function, *args, **kwargs)
+
+        return locked
+
+    def _queue(self, backend: Backend) -> WaitQueue:
+        return WaitQueue(backend, lock_rules(self._key))
+
+    async def _locked(self, timeout: Timeout) -> bool:
+        return bool(await self._contenders(timeout))
+
+    async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
+        backend = self._client._backend
+        return lock_contenders(await run_async(self._queue(backend).places(call_deadline(backend, timeout), limit)))
+
+    async def _take(self, timeout: Timeout) -> A:
+        if self._releasing:
+            await async_finish_releases(self._releasing)
+        backend = self._client._backend
+        own = functools.partial(self._guard, backend, self.name, on_lost=self._on_lost)
+        options = acquire_options(backend, self._ttl, timeout)
+        return await run_async(self._queue(backend).take(describe_caller(self._client), options, own))
+
+    async def _acquire(self, timeout: Timeout) -> A:
+        try:
+            return await self._take(timeout)
+        except LockTimeout as late:
+            raise await self._with_holder(late) from None
+        except CertificateError as error:
+            raise error.with_traceback(None) from None  # a long traceback would bury the advice in the message
+
+    async def _with_holder(self, late: LockTimeout) -> LockTimeout:
+        """Add the holder to the error. Neither a failed read nor an invalid stored time may mask the timeout."""
+        with suppress(CoordError, IndexError, ValueError, OverflowError, OSError):
+            owner = (await self._contenders(PROBE_SECONDS, HOLDER_KEYS))[0].owner
+            if owner.host:
+                since = datetime.fromtimestamp(owner.since).isoformat(" ", "seconds")
+                text = f"{late}; it is held by {owner}, which requested it at {since}"
+                return LockTimeout(
+                    text, name=late.name, holder=str(owner), host=owner.host, pid=owner.pid, since=owner.since
+                )
+        return late

@@ -1,0 +1,58 @@
+"""The holders and waiters of a lock, as reported by `contenders()` and the lock graph."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from coord._core.model import KeyValue
+from coord.recipes._base.keys import writers_of
+from coord.recipes._base.owner import OwnerInfo, parse_owner
+
+
+@dataclass(frozen=True, slots=True)
+class Contender:
+    """A holder of a lock, or a waiter.
+
+    Attributes:
+        position: The position in the queue, starting at 0.
+        owner: The process, and its thread or task.
+        key: The contender's key.
+        create_revision: The revision that orders the queue. For a holder it is the fencing token.
+        lease: The ID of the lease that the key is attached to.
+        mode: "lock", "read", "write" or "permit".
+        holds: True for a holder, False for a waiter.
+    """
+
+    position: int
+    owner: OwnerInfo
+    key: bytes
+    create_revision: int
+    lease: int
+    mode: str
+    holds: bool
+
+
+def lock_contenders(items: Iterable[KeyValue]) -> list[Contender]:
+    """Describe the keys of a lock, oldest first. The first is the holder."""
+    return [_contender(position, item, "lock", position == 0) for position, item in enumerate(items)]
+
+
+def rwlock_contenders(name: bytes, items: Iterable[KeyValue]) -> list[Contender]:
+    """Describe the keys of a read/write lock. Readers hold it unless a writer is ahead of them."""
+    contenders, behind_writer = [], False
+    for position, item in enumerate(items):
+        writes = item.key.startswith(writers_of(name) + b"/")
+        holds = position == 0 if writes else not behind_writer
+        contenders.append(_contender(position, item, "write" if writes else "read", holds))
+        behind_writer = behind_writer or writes
+    return contenders
+
+
+def semaphore_contenders(items: Iterable[KeyValue], permits: int) -> list[Contender]:
+    """Describe the keys of a semaphore. The first `permits` are the holders."""
+    return [_contender(position, item, "permit", position < permits) for position, item in enumerate(items)]
+
+
+def _contender(position: int, item: KeyValue, mode: str, holds: bool) -> Contender:
+    return Contender(position, parse_owner(item.value), item.key, item.create_revision, item.lease, mode, holds)

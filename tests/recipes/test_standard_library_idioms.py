@@ -1,0 +1,105 @@
+"""The idioms of `threading`, `asyncio` and `queue`, run on the standard library and on coord.
+
+Only the constructor differs between the two.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import coord
+
+
+def lock_constructors(client: Any) -> SimpleNamespace:
+    return SimpleNamespace(
+        Lock=partial(client.lock, "lock"),
+        RLock=partial(client.rlock, "rlock"),
+        BoundedSemaphore=partial(client.semaphore, "semaphore"),
+    )
+
+
+@pytest.fixture(params=["threading", "coord"])
+def locks(request: pytest.FixtureRequest) -> Iterator[Any]:
+    with coord.connect("memory://") as client:
+        yield threading if request.param == "threading" else lock_constructors(client)
+
+
+def test_lock(locks: Any) -> None:
+    lock = locks.Lock()
+    with lock:
+        assert lock.locked()
+        assert lock.acquire(blocking=False) is False
+        assert lock.acquire(False) is False
+        assert lock.acquire(True, 0.05) is False
+    assert lock.acquire(timeout=-1)
+    try:
+        assert lock.locked()
+    finally:
+        lock.release()
+    assert not lock.locked()
+    with pytest.raises(RuntimeError):
+        lock.release()
+    with pytest.raises(ValueError, match="non-blocking"):
+        lock.acquire(blocking=False, timeout=1)
+
+
+def test_rlock(locks: Any) -> None:
+    lock = locks.RLock()
+    with ThreadPoolExecutor(1) as other:
+        with lock:
+            assert lock.acquire(blocking=False)
+            lock.release()
+            assert other.submit(lock.acquire, blocking=False).result() is False
+            assert isinstance(other.submit(lock.release).exception(), RuntimeError)
+        assert other.submit(lock.acquire, blocking=False).result()
+        other.submit(lock.release).result()
+
+
+def test_bounded_semaphore(locks: Any) -> None:
+    pool = locks.BoundedSemaphore(value=2)
+    with pool:
+        assert pool.acquire(timeout=None)
+        assert pool.acquire(timeout=0.05) is False
+        pool.release()
+    with pytest.raises(ValueError):  # noqa: PT011  # the messages differ
+        pool.release()
+
+
+@pytest.mark.parametrize("constructor", ["Lock", "BoundedSemaphore"])
+@pytest.mark.parametrize("library", ["asyncio", "coord"])
+def test_asyncio_lock_and_semaphore(library: str, constructor: str) -> None:
+    events: list[str] = []
+
+    async def with_block(lock: Any) -> None:
+        async with lock:
+            events.append("enter")
+            await asyncio.sleep(0.01)
+            events.append("exit")
+
+    async def with_calls(lock: Any) -> None:
+        await lock.acquire()
+        try:
+            events.append("enter")
+            await asyncio.sleep(0.01)
+            events.append("exit")
+        finally:
+            lock.release()
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client, asyncio.timeout(30):
+            lock = getattr(asyncio if library == "asyncio" else lock_constructors(client), constructor)()
+            await asyncio.gather(*(work(lock) for work in (with_calls, with_block) * 2))
+            await with_block(lock)
+            with pytest.raises((RuntimeError, ValueError)):
+                lock.release()
+
+    asyncio.run(main())
+    assert events == ["enter", "exit"] * 5
