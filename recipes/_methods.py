@@ -303,7 +303,7 @@ class AsyncRecipes:
     def service(
         self: RecipeClient, service: str, *, address: Address, **options: Unpack[RegisterOptions]
     ) -> AsyncService:
-        """Register a program while its main function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
+        """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
 
         See `coord.aio.service`.
         """
@@ -319,7 +319,7 @@ class AsyncRecipes:
         drain: Duration = 0.5,
         **options: Unpack[RegisterOptions],
     ) -> AsyncServing:
-        """Keep a server registered while it listens, once for all its worker processes: ``coord.serving("orders")``.
+        """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
         See `coord.aio.serving`.
         """
@@ -385,7 +385,7 @@ class AsyncRecipes:
         mass: float = 0.5,
         timeout: Timeout = DEFAULT,
     ) -> AsyncMonitor:
-        """Report membership events of a party: ``async for event in client.monitor("workers").changes(): ...``.
+        """Report who joins and leaves a party: ``async for event in client.monitor("workers").changes(): ...``.
 
         See `coord.aio.monitor`.
         """
@@ -409,7 +409,7 @@ class AsyncRecipes:
         on_change: Callable[[ConfigChange[T]], object] | None = None,
         timeout: Timeout = DEFAULT,
     ) -> AsyncConfig[T]:
-        """A typed configuration, followed live: ``async with client.config("/app/", Settings) as config: config.current``.
+        """A live, typed configuration: ``async with client.config("/app/", Settings) as config: config.current``.
 
         See `coord.aio.config`.
         """

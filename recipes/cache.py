@@ -1,12 +1,8 @@
-"""A cache of a key or a range of keys: read once, followed by a watch, and read from memory without a request.
+"""A local cache of a key or key range, kept current by a watch. It always reflects one complete revision.
 
-`CacheMirror` reads the whole range at one revision and applies every later event to a `CacheMirror`. So the cache
-always shows one complete revision of the store.
-
-**Waiting for a revision.** A watch reports nothing about revisions that did not touch its range. So a cache that waits
-for a revision cannot tell whether it is up to date or an event is on its way. `confirm_current` answers this with one
-small read: if the newest key was written before the known revision and the number of keys is the same, nothing has
-changed.
+A watch reports nothing for revisions outside its range, so a cache waiting for a revision cannot tell whether it is
+current or an event is in flight. `confirm_current` decides this with one small read: if the key count is unchanged and
+no key is newer than the cached revision, nothing has changed.
 """
 
 from __future__ import annotations
@@ -72,7 +68,7 @@ class CacheMirror(SnapshotMirror[KeyValue, CacheChange]):
             CacheFull: If it exceeds the memory limit.
         """
         # The revision goes back if the cluster was restored from a backup, and the cache must follow. But if a newer
-        # revision was confirmed while the read was on its way, the answer is merely late and is ignored.
+        # revision was confirmed while the read was in flight, the response is outdated and is ignored.
         if self._read_started_at != self.revision > revision:
             return []
         return super().replace(items, revision)
@@ -127,10 +123,10 @@ def _size_of(item: KeyValue | None) -> int:
 async def confirm_current(
     backend: Backend, start: bytes, end: bytes, mirror: CacheMirror, deadline: float | None
 ) -> bool:
-    """Check with one small read whether the mirror is up to date; False if an event is still on its way.
+    """Check with one small read whether the mirror is current. False means that an event is in flight.
 
     Raises:
-        CallTimeout: If there was no answer in time.
+        CallTimeout: If there was no response in time.
         RequestRefused, HistoryLost, ClosedError.
     """
     newest = Get(start, end, limit=1, order=Order.DESCEND, target=Target.MOD, keys_only=True)
@@ -150,10 +146,10 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         key: Prefix of the keys; with ``prefix=False`` a single key.
         prefix: False to cache only the key itself.
         max_bytes: Approximate memory limit; None for no limit. A cache that exceeds it raises `CacheFull`.
-        timeout: Seconds for the first reading. Defaults to the timeout of the client.
+        timeout: Time limit for the initial read. Defaults to the timeout of the client.
 
     Raises:
-        UsageError: If a single key is empty, or `max_bytes` is not a whole number above 0.
+        UsageError: If a single key is empty, or `max_bytes` is not a positive int.
 
     Example:
         >>> import coord
@@ -185,7 +181,8 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         """All keys at one revision: a mapping from key to `KeyValue` that never changes.
 
         Raises:
-            ClosedError: If the cache is not open, or its client was closed.
+            UsageError: If the cache has not been opened.
+            ClosedError: If the cache or its client is closed.
             CacheFull: If the cache exceeded its memory limit.
             RequestRefused: If the keys may no longer be read.
         """
@@ -216,7 +213,7 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         return len(self._mirror._values)
 
     async def get(self, key: str | bytes, *, at_least: int = 0, timeout: Timeout = DEFAULT) -> KeyValue | None:
-        """One key, None if it does not exist. `at_least` waits until all changes up to that revision are included.
+        """Return a key, or None if it does not exist. With `at_least`, wait for that revision first.
 
         Raises:
             WaitTimeout: If the revision was not reached in time.
@@ -228,7 +225,7 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
         return self._mirror._values.get(to_bytes(key))
 
     async def wait_for(self, revision: int, *, timeout: Timeout = DEFAULT) -> RangeSnapshot[KeyValue]:
-        """Wait until all changes up to `revision` are included, for example one's own write; returns all keys.
+        """Wait until the cache has reached `revision`, such as that of a write, and return a snapshot.
 
         Raises:
             WaitTimeout: If the revision was not reached in time.

@@ -453,10 +453,10 @@ def partitioner(
         shards: Number of shards. They are numbered from 0. To change it, deploy the new number to one process after the
             other: members with the new number own nothing until most members use it.
         on_release: Called with shards before they are released, so that their work can be finished: on the event loop
-            in asyncio, otherwise on a thread of its own.
-        grace: Seconds that `on_release` may take. The shards are released then in any case.
+            in asyncio, otherwise in a separate thread.
+        grace: Time limit for `on_release`, after which the shards are released regardless.
         ttl: Seconds after which others get the shards of a member that died.
-        timeout: Seconds that joining may take. Shards that could not be claimed in this time are claimed later.
+        timeout: Time limit for joining. Shards that could not be claimed in this time are claimed later.
 
     Raises:
         UsageError: If the name is not a string or is empty, or the number or a duration is invalid.
@@ -493,33 +493,30 @@ def register(
 ) -> AsyncRegistration:
     """Register an instance of a service: ``async with client.register("orders", "10.0.0.7:8080"): ...``.
 
-    The instance stays registered until the end of the block. It also works without a block:
-    ``registration = await client.register("orders", "10.0.0.7:8080").open()``. Then the instance stays registered until
-    `close`, until the client is closed, or until the program ends.
+    The instance is registered for the duration of the block. Without a block, call `open`; it then stays registered
+    until `close` is called or the client is closed. Creating the object does not contact the server.
 
-    If the process dies, the instance expires after `ttl` seconds. If its lease is lost, for example in a long network
+    If the process dies, the instance expires after `ttl` seconds. If the lease is lost, for example in a long network
     partition, the instance is registered again automatically.
 
     Args:
         service: Name of the service.
         address: Where the instance can be reached. coord does not interpret it.
-        metadata: Further information for those who discover the instance.
-        weight: Relative share of the calls that it takes; 0 for none.
-        zone: Where it runs.
+        metadata: Arbitrary strings that are visible to clients.
+        weight: Relative share of requests; 0 to receive none.
+        zone: Its availability zone.
         ttl: Seconds after which the instance expires if its process has died.
         id: Unique among the instances of the service; random by default.
         check: Health check, called periodically. It fails by raising, by returning False, or by taking too long. The
-            instance takes no calls until the first check has passed.
+            instance receives no requests until the first check has passed.
         check_every: Seconds between two calls of `check`.
         check_timeout: Seconds after which a call of `check` has failed.
-        check_failures: Number of failures in a row that make the instance unhealthy.
+        check_failures: Number of consecutive failures that make the instance unhealthy.
         layout: "go" stores the instance for gRPC clients in Go, "traefik" for Traefik, "skydns" for CoreDNS.
-        timeout: Seconds that registering may take. If it takes longer, the instance is not registered.
+        timeout: Time limit for opening the registration.
 
     Raises:
-        UsageError: If an argument is invalid, or this client has registered the same id already.
-        CallTimeout: If it could not be registered in time.
-        RequestRefused: If the server refuses it.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -549,11 +546,11 @@ def register(
 
 
 def service(service: str, *, address: Address, **options: Unpack[RegisterOptions]) -> AsyncService:
-    """Register a program while its main function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
+    """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
 
-    The instance is registered when the function is called, and deregistered when it returns or raises. SIGTERM ends the
-    function too, with `SystemExit` and exit code 143, unless the program handles that signal itself, as web servers do.
-    Otherwise the instance would get calls until its lease expires. Also a context manager that gives the registration.
+    The instance is registered when the function is called and deregistered when it returns or raises. Unless the
+    application handles SIGTERM itself, as web servers do, the signal raises `SystemExit` with exit code 143 so that the
+    instance is deregistered promptly. Can also be used as a context manager, which returns the registration.
 
     Args:
         service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
@@ -581,24 +578,22 @@ def service(service: str, *, address: Address, **options: Unpack[RegisterOptions
 def serving(
     service: str, address: str | None = None, *, drain: Duration = 0.5, **options: Unpack[RegisterOptions]
 ) -> AsyncServing:
-    """Keep a server registered while it listens, once for all its worker processes: ``coord.serving("orders")``.
+    """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
-    The server is registered as soon as this process accepts connections, and deregistered when SIGTERM arrives. The
-    server's own handler gets the signal `drain` seconds later, so that clients notice before the port is closed.
+    The server is registered as soon as this process accepts connections, and deregistered on SIGTERM. The server's own
+    signal handler runs `drain` seconds later, so that clients stop using it before the port closes.
 
-    The address is the first of these: the argument, the environment variables ``COORD_ADVERTISE`` and ``POD_IP``, and
-    the address on which this process listens. If it has no port, that of the listening socket is added. Instead of
-    0.0.0.0, the address is used from which this machine reaches others. A metrics port of prometheus_client is
-    ignored; so are, in asyncio, the backends of all threaded servers.
+    The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
+    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. The metrics port
+    of prometheus_client is ignored, as are the ports of threaded servers under asyncio.
 
-    Call it after the server has set its signal handlers, in the main thread. It returns at once, and continues in the
-    background. Without a block, the server stays registered until `close`, or until the program ends. Linux only.
+    Open it in the main thread, after the server has installed its signal handlers. Linux only.
 
     Args:
         service: Name of the service.
-        address: Where others reach the server.
+        address: The address to advertise.
         drain: Seconds between deregistration and the end of the server.
-        options: Further arguments of `register`: metadata, weight, zone, ttl, check and others.
+        options: Other arguments of `register`: metadata, weight, zone, ttl, check and others.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -643,10 +638,10 @@ def discover(
             "zone_first".
         zone: The zone of the caller, for ``balance="zone_first"``.
         panic_threshold: If less than this share of the instances is left after the others vanished within seconds,
-            `pick` goes on choosing among the vanished ones for a minute; 0 disables that.
+            `pick` keeps choosing among the vanished ones for a minute; 0 disables that.
         tags: Only show instances whose metadata contains all of these.
-        layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" find what was registered so.
-        cache: Path of a file for the last known instances, used if no server answers when the view is opened.
+        layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" read those formats.
+        cache: Path of a file for the last known instances, used if the server is unreachable when the view is opened.
         timeout: Seconds to wait for the first read when the view is opened.
 
     Raises:
@@ -681,7 +676,7 @@ async def instances(service: str = "", *, layout: Layout = "coord", timeout: Tim
     Args:
         service: Name of the service.
         layout: As for `AsyncView`.
-        timeout: Seconds to wait for an answer.
+        timeout: Seconds to wait for a response.
 
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
@@ -699,7 +694,7 @@ def party(name: str, *, timeout: Timeout = DEFAULT) -> AsyncParty:
 
     Args:
         name: Name of the party.
-        timeout: Seconds that opening the party may take, by default the client's timeout.
+        timeout: Time limit for opening the party, by default the client's timeout.
 
     Raises:
         UsageError: If the name is not a string or is empty.
@@ -719,20 +714,19 @@ def party(name: str, *, timeout: Timeout = DEFAULT) -> AsyncParty:
 def monitor(
     party: str, *, on_event: OnEvent | None = None, mass: float = 0.5, timeout: Timeout = DEFAULT
 ) -> AsyncMonitor:
-    """Report membership events of a party: ``async for event in client.monitor("workers").changes(): ...``.
+    """Report who joins and leaves a party: ``async for event in client.monitor("workers").changes(): ...``.
 
-    An iteration begins with the current members, as JOINED. Then it yields all events in order, and does not end by
-    itself. Each iteration has a watch of its own: a slow one does not delay others, and misses only what the store has
-    compacted.
+    `changes` yields the current members as JOINED, then every event in order. Each iterator has its own watch, so a
+    slow consumer does not delay others, and misses only events that have been compacted.
 
-    As a context manager the monitor calls `on_event` with each event instead, and `members` lists the current members.
+    While the monitor is open, it passes each event to `on_event`, and `members` lists the current members.
 
     Args:
         party: Name of the party.
         on_event: Called with each event while the monitor is open: on the event loop in asyncio, otherwise on a thread
             of its own.
-        mass: If more than this share of the members vanishes at once, there is a MASS_EXPIRY event. 1 means never.
-        timeout: Seconds that opening the monitor may take, by default the client's timeout.
+        mass: If more than this share of the members vanishes within 15 s, there is a MASS_EXPIRY event. 1 means never.
+        timeout: Time limit for opening the monitor, by default the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -765,14 +759,14 @@ def config(
     on_change: Callable[[ConfigChange[T]], object] | None = None,
     timeout: Timeout = DEFAULT,
 ) -> AsyncConfig[T]:
-    """A typed configuration, followed live: ``async with client.config("/app/", Settings) as config: config.current``.
+    """A live, typed configuration: ``async with client.config("/app/", Settings) as config: config.current``.
 
-    Each field is a key below the prefix. All fields are read at one revision and checked by the model, and `current` is
-    replaced as a whole, so nobody sees a part of a change. `changes()` yields the current value as the first change,
-    then every further change.
+    Each field is a key below the prefix. All fields are read at one revision and validated by the model, and `current`
+    is replaced atomically, so readers never see a partial change. `changes()` yields the current value, then every
+    change. Methods that write, and `stored`, `history` and `diff`, also work without opening the configuration.
 
-    A field that is not stored gets its value from the environment, the file, `defaults`, or the model's own default, in
-    this order.
+    A field that is not stored gets its value from the environment, the file, `defaults`, or the model's default, in
+    that order.
 
     Args:
         prefix: Prefix of the keys. A missing slash at its end is added.
@@ -781,14 +775,14 @@ def config(
         file: Path of a TOML, JSON or YAML file with further values. It is read once.
         env_prefix: Prefix of environment variables with further values: with ``APP_``, ``APP_DB__HOST`` is the field
             ``db/host``. They are read once.
-        cache: Path of a file that keeps the last valid state. It is used if no server answers at the start.
+        cache: Path of a file that keeps the last valid state. It is used if the server is unreachable at the start.
         keep: Number of changes that the history keeps.
-        author: Who makes changes, for the history. Defaults to the process id and host name.
-        id: Identifies this process in roll-outs to a percentage of all processes. Defaults to the host name.
-        labels: Properties of this process by which roll-outs can select.
+        author: The author recorded in the history. Defaults to the process id and host name.
+        id: Identifies this process in rollouts to a percentage of all processes. Defaults to the host name.
+        labels: Properties of this process by which rollouts can select.
         on_change: Called with each change after the first read, one call at a time, in a task (asyncio) or a thread.
             If it raises, it is retried until it succeeds.
-        timeout: Seconds for the first reading. Defaults to the timeout of the client.
+        timeout: Time limit for the initial read. Defaults to the timeout of the client.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -832,10 +826,10 @@ def cache(
         key: Prefix of the keys; with ``prefix=False`` a single key.
         prefix: False to cache only the key itself.
         max_bytes: Approximate memory limit; None for no limit. A cache that exceeds it raises `CacheFull`.
-        timeout: Seconds for the first reading. Defaults to the timeout of the client.
+        timeout: Time limit for the initial read. Defaults to the timeout of the client.
 
     Raises:
-        UsageError: If a single key is empty, or `max_bytes` is not a whole number above 0.
+        UsageError: If a single key is empty, or `max_bytes` is not a positive int.
 
     Example:
         >>> import coord

@@ -19,9 +19,9 @@ FORMAT: Final = 1
 
 
 class StateFile:
-    """A file with the last state that was seen, used when no server answers at the start of a program.
+    """A file with the last known state of a view.
 
-    The file is replaced atomically. Only its owner can read it, because the state may contain secrets.
+    The file is replaced atomically. It is readable only by its owner, because the state may contain secrets.
 
     Args:
         path: Path of the file. Its directory must exist.
@@ -36,10 +36,7 @@ class StateFile:
         self._error_logged = False
 
     def save(self, state: Any, revision: int) -> bool:
-        """Write the state at a revision; False if that failed.
-
-        The program works without the file, so consecutive errors are logged only once.
-        """
+        """Write the state and return whether that succeeded. Consecutive errors are logged only once."""
         document = {"format": FORMAT, "of": self._of, "revision": revision, "state": state}
         try:
             self._write(json.dumps(document, indent=1).encode())
@@ -73,9 +70,9 @@ class StateFile:
         try:
             document: Any = json.loads(self.path.read_bytes())
             if document["format"] != FORMAT:
-                problem = f"its format is {document['format']!r}, not {FORMAT}"
+                problem = f"its format is {document['format']!r}, expected {FORMAT}"
             elif document["of"] != self._of:
-                problem = f"it belongs to {document['of']!r}, not to {self._of!r}"
+                problem = f"it was written for {document['of']!r}, expected {self._of!r}"
             else:
                 return parse(document["state"]), int(document["revision"])
         except FileNotFoundError:

@@ -29,7 +29,7 @@ M = TypeVar("M", bound="Source")
 logger = logging.getLogger("coord.live")
 
 STALE_SECONDS: Final = 20.0
-"""A view is stale without a sign of life for so long. An idle watch is checked more often than that."""
+"""A view is stale after this long without contact with the server. An idle watch is checked more often than that."""
 
 
 class Source(Protocol):
@@ -63,12 +63,12 @@ class Source(Protocol):
 
 
 class FollowTask(Generic[M]):
-    """The background program of an open view. It keeps the follower running and notifies listeners.
+    """The background task of an open view. It drives the mirror and notifies listeners.
 
     Attributes:
         follower: The follower.
         closed: The view was closed; iterations over its changes end.
-        failure: Why the program ended; None while it runs.
+        failure: The error that stopped the task; None while it runs.
     """
 
     def __init__(self, follower: M) -> None:
@@ -79,11 +79,11 @@ class FollowTask(Generic[M]):
         self.failure: Exception | None = None
 
     async def run(self, backend: Backend) -> None:
-        """Follow until the program is stopped. The first read was already made.
+        """Apply changes until the task is stopped. The initial read has already happened.
 
         Raises:
             RequestRefused: If the range may not be read any more.
-            ClosedError: If the client was closed, or the program was stopped by anything but `close`.
+            ClosedError: If the client was closed, or the task was stopped by anything but `close`.
         """
         try:
             with closing(self.follower) as follower:
@@ -95,7 +95,7 @@ class FollowTask(Generic[M]):
                     self.notify()
         except Exception as error:
             self.failure = error
-            # `close` ends the watch just before it stops the program. That is not a failure, and is not logged.
+            # `close` ends the watch just before it stops the task. That is not a failure, and is not logged.
             if not (self.closed and isinstance(error, ClosedError)):
                 raise
         finally:
@@ -110,7 +110,7 @@ class FollowTask(Generic[M]):
         self.notify()
 
     def check(self) -> None:
-        """Raise if the program does not run in this process.
+        """Raise unless the task is running in this process.
 
         Raises:
             ForkedError: If it runs in the parent process.
@@ -154,7 +154,7 @@ fork.call_in_child(_after_fork)
 
 
 class LiveViewBase(Generic[M]):
-    """Shared by the blocking and asyncio classes: opening a view, and reading its newest state."""
+    """The state of a view, shared by the blocking and asyncio classes."""
 
     _ends_when_dropped: ClassVar[bool] = False
     """Stop following when the view is garbage-collected. Only works if the follower does not refer to the view."""
@@ -184,7 +184,7 @@ class LiveViewBase(Generic[M]):
 
     @abstractmethod
     def _follow(self) -> M:
-        """Make the follower of a view that is being opened.
+        """Create the mirror for a view that is being opened.
 
         Raises:
             ClosedError: If the client was closed.
@@ -197,14 +197,15 @@ class LiveViewBase(Generic[M]):
         Normally below 15 seconds, because an idle watch is checked every 10 seconds.
 
         Raises:
-            ClosedError: If the view is not open, or its client was closed.
+            UsageError: If the view has not been opened.
+            ClosedError: If the view or its client is closed.
             CoordError: If the view cannot be followed any more.
         """
         return self._mirror.age
 
     @property
     def stale(self) -> bool:
-        """True if the state may be out of date: no server answers, or `age` is above 20 seconds.
+        """Whether the state may be out of date: the server is unreachable, or `age` exceeds 20 seconds.
 
         Raises:
             ClosedError, CoordError: As for `age`.
@@ -222,7 +223,7 @@ class LiveViewBase(Generic[M]):
         return following
 
     def _followed(self) -> FollowTask[M]:
-        """The background program of this process. A forked child reopens the view first.
+        """Return the background task of this process. A forked child reopens the view first.
 
         Raises:
             ClosedError: If the view is not open.
@@ -240,11 +241,11 @@ class LiveViewBase(Generic[M]):
         return following
 
     def _reopen(self) -> None:
-        """Reopen a view that the parent process opened. Impossible in asyncio, where reading a state awaits nothing."""
+        """Reopen a view after a fork. Not possible with asyncio, because properties cannot await."""
         raise ForkedError(f"{self._label}: opened in the parent process; open it again in this process")
 
     def _left(self, until: float | None) -> float | None:
-        """Seconds until that instant; None if there is no limit."""
+        """Seconds until the deadline, or None if there is none."""
         return None if until is None else max(0.0, until - self._client._backend.now())
 
     async def _open(self) -> None:
@@ -277,7 +278,7 @@ class LiveViewBase(Generic[M]):
             raise
 
     def _give_up(self, following: FollowTask[M]) -> None:
-        """Clean up after an attempt to open the view that failed."""
+        """Clean up after a failed attempt to open the view."""
         following.close()
         if self._following is following:
             self._following = None
@@ -286,13 +287,13 @@ class LiveViewBase(Generic[M]):
             running.abandon()
 
     async def _begin(self, follower: M, deadline: float | None) -> None:
-        """Make the first read. If no server answers, use the state file if there is one."""
+        """Perform the initial read, falling back to the state file if the server is unreachable."""
         try:
             await follower.next(deadline)
         except CallTimeout as late:
             if self._file is None or not self._restored(follower, self._file):
                 raise
-            logger.warning("%s: no server answers; using %s", self._label, self._file.path, exc_info=late)
+            logger.warning("%s: the server is unreachable; using %s", self._label, self._file.path, exc_info=late)
 
     def _restored(self, follower: M, file: StateFile) -> bool:
         """Load the state file into the follower; False if that is not possible."""
@@ -308,7 +309,7 @@ class LiveViewBase(Generic[M]):
 
 
 class Openable(LiveViewBase[M]):
-    """A view that is open for the length of a ``with`` block. A forked child reopens it when it first reads it."""
+    """The blocking way to open a view. A forked child reopens it on first access."""
 
     def open(self) -> Self:
         """Read the current state, and keep it up to date in the background until `close`.
@@ -328,7 +329,7 @@ class Openable(LiveViewBase[M]):
         self.close()
 
     def close(self) -> None:
-        """Stop following. Closing again is harmless."""
+        """Stop following. Calling this again has no effect."""
         running = self._stop()
         if running is not None:
             running.stop()
@@ -340,7 +341,7 @@ class Openable(LiveViewBase[M]):
 
 
 class AsyncOpenable(LiveViewBase[M]):
-    """A view that is open for the length of an ``async with`` block."""
+    """The asyncio way to open a view."""
 
     async def open(self) -> Self:
         """Read the current state, and keep it up to date in the background until `close`.
@@ -360,7 +361,7 @@ class AsyncOpenable(LiveViewBase[M]):
         await self.close()
 
     async def close(self) -> None:
-        """Stop following. Closing again is harmless."""
+        """Stop following. Calling this again has no effect."""
         running = self._stop()
         if running is not None:
             await running.stop()
@@ -372,9 +373,9 @@ class AsyncLiveView(AsyncOpenable[M], Generic[M, C]):
     async def changes(self) -> AsyncIterator[C]:
         """Yield the existing entries, then every change.
 
-        While the view is open, its state is never behind the changes that were yielded, and the iteration ends when the
-        view is closed. Without an open view the iteration goes on until the client is closed. A slow consumer gets the
-        difference since its last step, and does not see entries that came and went in between.
+        On an open view, the state is never older than the last change yielded, and iteration ends when the view is
+        closed. A slow consumer receives the net difference, so it misses entries that were added and removed in
+        between. If the view is not open, the iterator uses its own watch and runs until the client is closed.
 
         Raises:
             RequestRefused: If the range may not be read.

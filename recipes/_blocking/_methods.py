@@ -303,7 +303,7 @@ class Recipes:
         )
 
     def service(self: RecipeClient, service: str, *, address: Address, **options: Unpack[RegisterOptions]) -> Service:
-        """Register a program while its main function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
+        """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
 
         See `coord.service`.
         """
@@ -319,7 +319,7 @@ class Recipes:
         drain: Duration = 0.5,
         **options: Unpack[RegisterOptions],
     ) -> Serving:
-        """Keep a server registered while it listens, once for all its worker processes: ``coord.serving("orders")``.
+        """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
         See `coord.serving`.
         """
@@ -385,7 +385,7 @@ class Recipes:
         mass: float = 0.5,
         timeout: Timeout = DEFAULT,
     ) -> Monitor:
-        """Report membership events of a party: ``for event in client.monitor("workers").changes(): ...``.
+        """Report who joins and leaves a party: ``for event in client.monitor("workers").changes(): ...``.
 
         See `coord.monitor`.
         """
@@ -409,7 +409,7 @@ class Recipes:
         on_change: Callable[[ConfigChange[T]], object] | None = None,
         timeout: Timeout = DEFAULT,
     ) -> Config[T]:
-        """A typed configuration, followed live: ``with client.config("/app/", Settings) as config: config.current``.
+        """A live, typed configuration: ``with client.config("/app/", Settings) as config: config.current``.
 
         See `coord.config`.
         """

@@ -30,10 +30,10 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         key: Prefix of the keys; with ``prefix=False`` a single key.
         prefix: False to cache only the key itself.
         max_bytes: Approximate memory limit; None for no limit. A cache that exceeds it raises `CacheFull`.
-        timeout: Seconds for the first reading. Defaults to the timeout of the client.
+        timeout: Time limit for the initial read. Defaults to the timeout of the client.
 
     Raises:
-        UsageError: If a single key is empty, or `max_bytes` is not a whole number above 0.
+        UsageError: If a single key is empty, or `max_bytes` is not a positive int.
 
     Example:
         >>> import coord
@@ -65,7 +65,8 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         """All keys at one revision: a mapping from key to `KeyValue` that never changes.
 
         Raises:
-            ClosedError: If the cache is not open, or its client was closed.
+            UsageError: If the cache has not been opened.
+            ClosedError: If the cache or its client is closed.
             CacheFull: If the cache exceeded its memory limit.
             RequestRefused: If the keys may no longer be read.
         """
@@ -96,7 +97,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         return len(self._mirror._values)
 
     def get(self, key: str | bytes, *, at_least: int = 0, timeout: Timeout = DEFAULT) -> KeyValue | None:
-        """One key, None if it does not exist. `at_least` waits until all changes up to that revision are included.
+        """Return a key, or None if it does not exist. With `at_least`, wait for that revision first.
 
         Raises:
             WaitTimeout: If the revision was not reached in time.
@@ -108,7 +109,7 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
         return self._mirror._values.get(to_bytes(key))
 
     def wait_for(self, revision: int, *, timeout: Timeout = DEFAULT) -> RangeSnapshot[KeyValue]:
-        """Wait until all changes up to `revision` are included, for example one's own write; returns all keys.
+        """Wait until the cache has reached `revision`, such as that of a write, and return a snapshot.
 
         Raises:
             WaitTimeout: If the revision was not reached in time.

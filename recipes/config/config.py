@@ -1,11 +1,8 @@
-"""A typed configuration that is followed live, changed as a whole, and keeps a history.
+"""Typed configuration with live updates, atomic changes and a history.
 
-Each field has a key of its own below the prefix, and each change adds an entry with the complete new state to the
-history, below ``coord/config/<prefix>/``. A change is one transaction, see `coord.recipes.config.update`. Fields that
-are not stored get their values from files, environment and defaults, see `coord.recipes.config.sources`.
-
-While a configuration is open, a background program watches its fields and replaces the shown value as a whole. A stored
-state that does not fit the model is reported and not shown.
+Each field is a key below the prefix. A change is one transaction that also appends the new state to the history; see
+update.py. Fields that are not stored come from the environment, a file or defaults; see sources.py. A stored state that
+does not match the model is reported but never applied.
 """
 
 from __future__ import annotations
@@ -83,14 +80,14 @@ Labels = Mapping[str, str] | None
 
 
 class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
-    """A typed configuration, followed live: ``async with client.config("/app/", Settings) as config: config.current``.
+    """A live, typed configuration: ``async with client.config("/app/", Settings) as config: config.current``.
 
-    Each field is a key below the prefix. All fields are read at one revision and checked by the model, and `current` is
-    replaced as a whole, so nobody sees a part of a change. `changes()` yields the current value as the first change,
-    then every further change.
+    Each field is a key below the prefix. All fields are read at one revision and validated by the model, and `current`
+    is replaced atomically, so readers never see a partial change. `changes()` yields the current value, then every
+    change. Methods that write, and `stored`, `history` and `diff`, also work without opening the configuration.
 
-    A field that is not stored gets its value from the environment, the file, `defaults`, or the model's own default, in
-    this order.
+    A field that is not stored gets its value from the environment, the file, `defaults`, or the model's default, in
+    that order.
 
     Args:
         prefix: Prefix of the keys. A missing slash at its end is added.
@@ -99,14 +96,14 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         file: Path of a TOML, JSON or YAML file with further values. It is read once.
         env_prefix: Prefix of environment variables with further values: with ``APP_``, ``APP_DB__HOST`` is the field
             ``db/host``. They are read once.
-        cache: Path of a file that keeps the last valid state. It is used if no server answers at the start.
+        cache: Path of a file that keeps the last valid state. It is used if the server is unreachable at the start.
         keep: Number of changes that the history keeps.
-        author: Who makes changes, for the history. Defaults to the process id and host name.
-        id: Identifies this process in roll-outs to a percentage of all processes. Defaults to the host name.
-        labels: Properties of this process by which roll-outs can select.
+        author: The author recorded in the history. Defaults to the process id and host name.
+        id: Identifies this process in rollouts to a percentage of all processes. Defaults to the host name.
+        labels: Properties of this process by which rollouts can select.
         on_change: Called with each change after the first read, one call at a time, in a task (asyncio) or a thread.
             If it raises, it is retried until it succeeds.
-        timeout: Seconds for the first reading. Defaults to the timeout of the client.
+        timeout: Time limit for the initial read. Defaults to the timeout of the client.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -138,7 +135,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     ) -> None:
         check_int(keep, "keep", minimum=1)
         if author is not None and not (isinstance(author, str) and author):
-            raise UsageError(f"author is text that is not empty, not {author!r}")
+            raise UsageError(f"author must be a non-empty str, got {author!r}")
         async_check_callback(on_change)
         self._keys = key_ranges_of(prefix)
         self._model = model
@@ -171,7 +168,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         invalid, it is the last valid value; see `error` and `stale`.
 
         Raises:
-            ClosedError: If the configuration is not open.
+            UsageError, ClosedError: If the configuration is not open.
         """
         return self._state().value
 
@@ -194,30 +191,30 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
     @property
     def stale(self) -> bool:
-        """True if `current` may be out of date.
+        """Whether `current` may be out of date.
 
-        The servers do not answer, `age` is above 20 seconds, or `current` was loaded from the last-good-state file.
+        That is the case if the server is unreachable, `age` exceeds 20 seconds, or the value came from the cache file.
         """
         following = self._following
         return self._state().stale or following is None or following.failure is not None or super().stale
 
     @property
     def staged(self) -> Rollout | None:
-        """The roll-out in progress, whether it includes this process or not; None if there is none."""
+        """The rollout in progress, whether it includes this process or not; None if there is none."""
         return self._state().rollout
 
     @property
     def included(self) -> bool:
-        """True if a roll-out is in progress and includes this process, so that `current` has the staged values."""
+        """True if a rollout is in progress and includes this process, so that `current` has the staged values."""
         staged = self.staged
-        return staged is not None and staged.includes(self._process)
+        return staged is not None and staged._includes(self._process)
 
     def origin(self, field: str) -> str:
         """The source of a field's value: "etcd", "environment", "file", "defaults", or "model" for its own default.
 
         Raises:
             UsageError: If there is no such field.
-            ClosedError: If the configuration is not open.
+            UsageError, ClosedError: If the configuration is not open.
         """
         origins = self._state().origins
         node = find_field(self._schema, field)
@@ -274,9 +271,9 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
     @async_as_coroutine
     async def _begin(self, follower: ConfigMirror[T], deadline: float | None) -> None:
-        """Read the first state. If that is impossible, or it is invalid, an earlier one is used in its place.
+        """Read the initial state, falling back to an earlier one if it is unavailable or invalid.
 
-        In a forked child that is the one of the parent process, otherwise the one in the last-good-state file.
+        A forked child falls back to its parent's state, any other process to the cache file.
         """
         try:
             await run_async(super()._begin(follower, deadline))
@@ -324,7 +321,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
                 else:
                     await news.wait(pending.delay(backend.now()))
         except CoordError:
-            return  # the background program that follows reports it
+            return  # the background task that follows reports it
         finally:
             forget()
 
@@ -360,14 +357,14 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
         Fields are given by name, or as a mapping whose names may be paths ("db/host"). A field called `timeout` must be
         given in a mapping. `coord.DEFAULT` removes a field from the store, so that the layer below it becomes visible.
-        If anyone else changed the configuration since the state that this object shows, nothing is written.
+        If another client changed the configuration since the state that this object shows, nothing is written.
 
         If the new value depends on the old one, pass a function. It receives the current value and returns the changes:
         a mapping, or a changed copy of its argument. It is called again if others wrote in the meantime.
 
         Raises:
             ConfigInvalid: If the result does not fit the model. Nothing was written.
-            ConfigConflict: If someone else changed the configuration. Nothing was written.
+            ConfigConflict: If another client changed the configuration. Nothing was written.
             UsageError: If there is no such field, or its value would not be read back unchanged.
             CallTimeout: If the timeout passed. Nothing was written.
             OutcomeUnknown: If the change may have been written.
@@ -414,7 +411,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         return await self._apply(transform, client_deadline(self._client, timeout))
 
     async def rollback(self, revision: int, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
-        """Restore the state of a revision in the history, whatever is stored now. This is a change like any other.
+        """Restore a revision from the history. The rollback is recorded as a new change.
 
         Raises:
             RevisionNotFound: If the history does not have the revision.
@@ -435,15 +432,15 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         raw: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> ConfigChange[T]:
-        """Stage new values for some of the processes: a percentage of them, those with these labels, or both.
+        """Stage new values for a subset of the processes, selected by percentage, labels, or both.
 
-        All other processes keep the old values until `promote` makes the staged values those of all, or `abort` removes
-        them. Without `changes`, the roll-out in progress gets a new percentage or new labels. Processes that are
-        included stay included when the percentage grows. With `raw`, `changes` holds texts as for `update_stored`.
+        Other processes keep the old values until `promote` applies the staged values everywhere or `abort` discards
+        them. Without `changes`, this updates the percentage or labels of the current rollout; raising the percentage
+        never excludes a process. With `raw`, `changes` holds texts as for `update_stored`.
 
         Raises:
             ConfigInvalid: If the result does not fit the model. Nothing was written.
-            ConfigConflict: If another roll-out is in progress, or there is none to change. Nothing was written.
+            ConfigConflict: If another rollout is in progress, or there is none to change. Nothing was written.
             UsageError: If there is no such field, its value cannot be stored, or no processes are selected.
             CallTimeout: If the timeout passed. Nothing was written.
             OutcomeUnknown: If the change may have been written.
@@ -453,28 +450,28 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         return await self._apply(self._rollout_transform(changes, percent, labels, raw), deadline)
 
     async def promote(self, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
-        """Make the staged values those of all processes, in one step. This ends the roll-out.
+        """Apply the staged values to all processes atomically, and end the rollout.
 
         Raises:
-            ConfigConflict: If no roll-out is in progress.
+            ConfigConflict: If no rollout is in progress.
             ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
         deadline = client_deadline(self._client, timeout)
         return await self._apply(lambda found: self._validated(promote_rollout(found.texts)), deadline)
 
     async def abort(self, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
-        """Remove the staged values. All processes see the values from before the roll-out again.
+        """Remove the staged values. All processes see the values from before the rollout again.
 
         Raises:
-            ConfigConflict: If no roll-out is in progress.
+            ConfigConflict: If no rollout is in progress.
             ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
-        # Not validated: what was stored before the roll-out is restored even if it is invalid.
+        # Not validated: what was stored before the rollout is restored even if it is invalid.
         deadline = client_deadline(self._client, timeout)
         return await self._apply(lambda found: abort_rollout(found.texts), deadline)
 
     async def history(self, *, timeout: Timeout = DEFAULT) -> tuple[HistoryEntry, ...]:
-        """The past states, oldest first: one for every change by coord, and one for what others changed in between.
+        """Return past states with their authors, oldest first, including edits made without coord.
 
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
@@ -503,19 +500,19 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         return text_differences(old, now.texts)
 
     async def _apply(self, transform: Transform, deadline: float | None) -> ConfigChange[T]:
-        """Make a change, and wait until it is shown."""
+        """Write a change and wait until `current` reflects it."""
         metadata = new_metadata(self._author)
         try:
             applied = await run_async(
                 Update(self._client._backend, self._keys, metadata, self._keep, deadline).apply(transform)
             )
         except CallTimeout as late:
-            raise CallTimeout(f"{self._label} was not changed in time") from late.__cause__
+            raise CallTimeout(f"{self._label} was not changed before the timeout") from late.__cause__
         await self._wait_until_shown(applied.revision, deadline)
         return self._change_of(applied)
 
     async def _wait_until_shown(self, revision: int, deadline: float | None) -> None:
-        """Wait until the watch has reported this revision. If the deadline passes, it does so later all the same."""
+        """Wait until the watch reaches this revision, or return silently at the deadline."""
         if self._following is None:
             return
         following = self._followed()
@@ -542,11 +539,11 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         fields, written = changed_fields(before, after), text_differences(applied.before, applied.after)
         try:
             return ConfigChange(old, self._layers.build(after).value, fields, applied.revision, None, written)
-        except ConfigInvalid as error:  # an aborted roll-out uncovered invalid values that others had written
+        except ConfigInvalid as error:  # an aborted rollout uncovered invalid values that others had written
             return ConfigChange(old, old, fields, applied.revision, error, written)
 
     def _update_transform(self, changes: Changes, fields: Mapping[str, Any], timeout: Timeout) -> Transform:
-        """What `update` does, from its arguments."""
+        """Build the transform for the arguments of `update`."""
         if changes is not None and fields:
             raise UsageError("update() takes fields by name, or a mapping or function, not both")
         if changes is None and not isinstance(timeout, Default) and (not fields or "timeout" in self._schema.fields):
@@ -571,7 +568,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
                 others = changed_fields(self._keys.field_texts(base.items.values()), found.texts)
                 if others:
                     raise ConfigConflict(
-                        f"{self._label} was changed by someone else: {', '.join(others)}",
+                        f"{self._label} was changed by another client: {', '.join(others)}",
                         fields=others,
                         revision=found.last_modified,
                     )
@@ -582,13 +579,13 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     def _rollout_transform(
         self, changes: Mapping[str, Any] | None, percent: float | None, labels: Labels, raw: bool
     ) -> Transform:
-        """Start a roll-out, or without changes select other processes for the one in progress."""
+        """Build the transform that starts a rollout or retargets the current one."""
         percent = None if percent is None else check_percent(percent)
         labels = None if labels is None else check_labels(labels)
         if changes is None:
             return lambda found: self._validated(change_rollout(found.texts, percent, labels))
         if not isinstance(changes, Mapping):
-            raise UsageError(f"rollout() takes a mapping of fields, not {changes!r}")
+            raise UsageError(f"rollout() takes a mapping of fields, got {changes!r}")
         values, name = {} if raw else requested_values(changes, None, self._schema), new_metadata(None).id
 
         def transform(found: Snapshot) -> Mapping[str, str]:
@@ -605,7 +602,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         rollout = parse_rollout(texts.get(ROLLOUT_PATH))
         if rollout is not None:
             try:
-                self._layers.check(rollout.apply_to(texts), staged or {})
+                self._layers.check(rollout._apply_to(texts), staged or {})
             except ConfigInvalid as error:
                 raise ConfigInvalid(f"with the staged values: {error}") from error
         return texts

@@ -60,7 +60,7 @@ class HistoryEntry:
 
 @dataclass(frozen=True, slots=True)
 class ChangeMetadata:
-    """Who makes a change, and when. `id` is unique for each change."""
+    """The unique id, author and time of a change."""
 
     id: str
     author: str
@@ -68,7 +68,7 @@ class ChangeMetadata:
 
 
 def new_metadata(author: str | None) -> ChangeMetadata:
-    """The metadata of a change that is made now. The default author is this process."""
+    """Create the metadata of a new change. The author defaults to this process."""
     return ChangeMetadata(secrets.token_hex(8), author or f"pid {os.getpid()} on {os.uname().nodename}", time.time())
 
 
@@ -93,7 +93,7 @@ def encode_entry(
 
 
 def parse_entry(item: KeyValue) -> HistoryEntry | None:
-    """The history entry stored in a key; None if the value is not one, since anyone may write there."""
+    """Parse a stored history entry, or return None if it is invalid."""
     try:
         facts = json.loads(item.value)
         texts, changed = facts["state"], facts["changed"]

@@ -14,7 +14,7 @@ from coord.recipes._base.keys import ROOT, is_reserved
 
 HISTORY_PREFIX: Final = ROOT + b"config/"
 ROLLOUT_PATH: Final = "/rollout"
-"""The path of a staged roll-out among the stored texts. The path of a field never has an empty part."""
+"""The path of a staged rollout among the stored texts. The path of a field never has an empty part."""
 
 _DIGITS: Final = 16
 
@@ -46,7 +46,7 @@ class KeyRanges:
         return self.prefix + path.encode("utf-8", "surrogateescape")
 
     def field_path(self, key: bytes) -> str | None:
-        """The path of the field with this key, or `ROLLOUT_PATH`; None for any other key, which anyone may write."""
+        """The path of the field with this key, or `ROLLOUT_PATH`; None for any other key, which is ignored."""
         try:
             path = key.removeprefix(self.prefix).decode()
         except UnicodeDecodeError:
@@ -54,7 +54,7 @@ class KeyRanges:
         return path if path == ROLLOUT_PATH or all(path.split("/")) else None
 
     def field_texts(self, items: Iterable[KeyValue]) -> dict[str, str]:
-        """The stored texts by path, including that of a roll-out.
+        """The stored texts by path, including that of a rollout.
 
         A key with a lease is not a field. It belongs to a lock, an election or a service, and a rollback would restore
         it without its lease. Bytes that are not UTF-8 are kept; the model rejects them.

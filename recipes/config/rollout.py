@@ -22,11 +22,11 @@ from coord.recipes.config.keys import ROLLOUT_PATH, changed_fields
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """How roll-outs identify a process.
+    """How rollouts identify a process.
 
     Attributes:
         id: Decides whether the process belongs to a percentage of all processes.
-        labels: Properties of the process by which roll-outs select.
+        labels: Properties of the process by which rollouts select.
     """
 
     id: str
@@ -34,23 +34,23 @@ class Process:
 
 
 def this_process(name: str | None, labels: Mapping[str, str] | None) -> Process:
-    """The identity of this process. The default id is the host's name, so that all processes of a host go together.
+    """The identity of this process. The id defaults to the hostname, so a host's processes switch together.
 
     Raises:
         UsageError: If an argument is invalid.
     """
     if name is not None and not (isinstance(name, str) and name):
-        raise UsageError(f"id must be text that is not empty, not {name!r}")
+        raise UsageError(f"id must be a non-empty str, got {name!r}")
     return Process(name or os.uname().nodename, check_labels(labels))
 
 
 @dataclass(frozen=True, slots=True)
 class Rollout:
-    """A staged roll-out.
+    """A staged rollout.
 
     Attributes:
-        id: Chosen at random when the roll-out starts. It decides which processes are included first: they stay included
-            when `percent` grows, and each roll-out starts with others.
+        id: Chosen at random when the rollout starts. It decides which processes are included first: they stay included
+            when `percent` grows, and each rollout starts with others.
         percent: Percentage of the processes that are included.
         labels: Labels that a process must have, all of them, to be included.
         fields: The staged text of each field by path; None for a field that is removed.
@@ -67,25 +67,25 @@ class Rollout:
     def __hash__(self) -> int:
         return hash(self.id)
 
-    def includes(self, process: Process) -> bool:
+    def _includes(self, process: Process) -> bool:
         """True if this process sees the staged values."""
         digest = blake2b(json.dumps([self.id, process.id]).encode(), digest_size=8).digest()
         position = int.from_bytes(digest, "big") / 2.0**64 * 100
         return self.labels.items() <= process.labels.items() and position < self.percent
 
-    def apply_to(self, texts: Mapping[str, str]) -> dict[str, str]:
-        """The stored texts with the staged values in their place, and without the roll-out."""
+    def _apply_to(self, texts: Mapping[str, str]) -> dict[str, str]:
+        """The stored texts with the staged values in their place, and without the rollout."""
         both = {**without_rollout(texts), **self.fields}
         return {path: text for path, text in both.items() if text is not None}
 
-    def encode(self) -> str:
+    def _encode(self) -> str:
         """The stored text."""
         facts = {"id": self.id, "percent": self.percent, "labels": dict(self.labels), "fields": dict(self.fields)}
         return json.dumps(facts, separators=(",", ":"))
 
 
 def parse_rollout(text: str | None) -> Rollout | None:
-    """The roll-out in a stored text; None if there is none or the text is invalid, since anyone may write there."""
+    """Parse a stored rollout, or return None if it is missing or invalid."""
     if text is None:
         return None
     try:
@@ -110,27 +110,27 @@ def check_percent(percent: object) -> float:
 
 
 def check_labels(labels: Mapping[str, str] | None) -> dict[str, str]:
-    """Labels of a process, or labels that a roll-out requires.
+    """Labels of a process, or labels that a rollout requires.
 
     Raises:
-        UsageError: If they are not a mapping of text to text.
+        UsageError: If they are not a mapping of strings to strings.
     """
     if not isinstance(labels, Mapping | None) or not all(
         isinstance(each, str) for pair in (labels or {}).items() for each in pair
     ):
-        raise UsageError(f"labels are a mapping of text to text, not {labels!r}")
+        raise UsageError(f"labels must be a mapping of str to str, got {labels!r}")
     return dict(labels or {})
 
 
 def without_rollout(texts: Mapping[str, str]) -> dict[str, str]:
-    """The stored texts of the fields alone, which processes outside of a roll-out see."""
+    """The stored texts of the fields alone, which processes outside of a rollout see."""
     return {path: text for path, text in texts.items() if path != ROLLOUT_PATH}
 
 
 def visible_texts(process: Process, texts: Mapping[str, str]) -> dict[str, str]:
-    """The texts that a process sees: with the staged values if the roll-out includes it."""
+    """The texts that a process sees: with the staged values if the rollout includes it."""
     rollout = parse_rollout(texts.get(ROLLOUT_PATH))
-    return without_rollout(texts) if rollout is None or not rollout.includes(process) else rollout.apply_to(texts)
+    return without_rollout(texts) if rollout is None or not rollout._includes(process) else rollout._apply_to(texts)
 
 
 def start_rollout(
@@ -140,49 +140,49 @@ def start_rollout(
     percent: float | None,
     labels: Mapping[str, str] | None,
 ) -> dict[str, str]:
-    """The stored texts with a roll-out `name` that stages all fields in which `goal` differs.
+    """Return the texts with a new rollout that stages every field in which `goal` differs.
 
     Raises:
-        ConfigConflict: If a roll-out is in progress already.
+        ConfigConflict: If a rollout is in progress already.
         UsageError: If neither a percentage nor labels are given, or no field differs.
     """
     if ROLLOUT_PATH in texts:
-        raise ConfigConflict("a roll-out is in progress: promote or abort it first", fields=(ROLLOUT_PATH,), revision=0)
+        raise ConfigConflict("a rollout is in progress: promote or abort it first", fields=(ROLLOUT_PATH,), revision=0)
     if percent is None and not labels:
-        raise UsageError("a roll-out needs percent=, labels=, or both")
+        raise UsageError("a rollout needs percent=, labels=, or both")
     fields = {path: goal.get(path) for path in changed_fields(without_rollout(texts), without_rollout(goal))}
     if not fields:
         raise UsageError("there is nothing to stage: the stored fields have these values already")
     rollout = Rollout(name, 100 if percent is None else percent, labels or {}, fields)
-    return {**texts, ROLLOUT_PATH: rollout.encode()}
+    return {**texts, ROLLOUT_PATH: rollout._encode()}
 
 
 def change_rollout(texts: Mapping[str, str], percent: float | None, labels: Mapping[str, str] | None) -> dict[str, str]:
-    """The stored texts with another selection of processes for the roll-out. What is None stays as it is.
+    """Return the texts with the rollout retargeted. Arguments that are None are left unchanged.
 
     Raises:
-        ConfigConflict: If no roll-out is in progress.
+        ConfigConflict: If no rollout is in progress.
     """
     now = current_rollout(texts)
     percent = now.percent if percent is None else percent
     rollout = replace(now, percent=percent, labels=now.labels if labels is None else labels)
-    return {**texts, ROLLOUT_PATH: rollout.encode()}
+    return {**texts, ROLLOUT_PATH: rollout._encode()}
 
 
 def promote_rollout(texts: Mapping[str, str]) -> dict[str, str]:
-    """The stored texts after the staged values became those of all processes.
+    """Return the texts with the staged values applied and the rollout removed.
 
     Raises:
-        ConfigConflict: If no roll-out is in progress.
+        ConfigConflict: If no rollout is in progress.
     """
-    return current_rollout(texts).apply_to(texts)
+    return current_rollout(texts)._apply_to(texts)
 
 
 def abort_rollout(texts: Mapping[str, str]) -> dict[str, str]:
-    """The stored texts without the roll-out, even if its text is invalid.
+    """The stored texts without the rollout, even if its text is invalid.
 
     Raises:
-        ConfigConflict: If no roll-out is in progress.
+        ConfigConflict: If no rollout is in progress.
     """
     if ROLLOUT_PATH not in texts:
         raise _no_rollout()
@@ -190,7 +190,7 @@ def abort_rollout(texts: Mapping[str, str]) -> dict[str, str]:
 
 
 def current_rollout(texts: Mapping[str, str]) -> Rollout:
-    """The roll-out that is in progress.
+    """The rollout that is in progress.
 
     Raises:
         ConfigConflict: If there is none.
@@ -202,4 +202,4 @@ def current_rollout(texts: Mapping[str, str]) -> Rollout:
 
 
 def _no_rollout() -> ConfigConflict:
-    return ConfigConflict("no roll-out is in progress", fields=(), revision=0)
+    return ConfigConflict("no rollout is in progress", fields=(), revision=0)

@@ -2,7 +2,7 @@
 
 A model is a pydantic model, a dataclass, a TypedDict, or `dict`, which accepts whatever is stored. `schema_of`
 describes its fields as a tree. A field is addressed by its path: ``{"db": {"host": …}}`` is the field ``db/host``, and
-each field is stored under a key of its own. `pydantic.TypeAdapter` validates the fields as one JSON document.
+each field is stored under its own key. `pydantic.TypeAdapter` validates the fields as one JSON document.
 
 etcd stores text, fields have types. A value is converted as follows:
 
@@ -112,7 +112,7 @@ def schema_of(model: Any) -> Record:
     found = UNTYPED if (get_origin(root) or root) in (dict, Mapping) else _node(model, ())
     if isinstance(found, Leaf):
         if root is model:
-            raise UsageError(f"a model is a pydantic model, a dataclass, a TypedDict or dict, not {model!r}")
+            raise UsageError(f"model must be a pydantic model, a dataclass, a TypedDict or dict, got {model!r}")
         found = Record({"root": found}, closed=True, wraps_root=True)
     _adapter(model)  # an unsupported field type is reported now, and not as invalid values later
     return found
@@ -303,7 +303,7 @@ def join_path(path: str, name: object) -> str:
         UsageError: If the name cannot be part of a path.
     """
     if not isinstance(name, str) or not all(name.split("/")):
-        raise UsageError(f"the name of a field is text without empty parts between slashes, not {name!r}")
+        raise UsageError(f"a field name must be a str without empty path segments, got {name!r}")
     return f"{path}/{name}" if path else name
 
 
@@ -340,7 +340,7 @@ def flatten(value: Any, schema: Record, on_unknown: OnUnknownField) -> dict[str,
     if schema.wraps_root and _is_root_model(type(value)):
         value = {"root": value.root}
     if as_record(value) is None:
-        raise UsageError(f"fields are given by name, as a mapping or an object of the model, not {value!r}")
+        raise UsageError(f"expected a mapping or an instance of the model, got {value!r}")
     out: dict[str, Any] = {}
     _flatten(value, schema, "", out, on_unknown, schema)
     return out
@@ -356,7 +356,7 @@ def _flatten(
     if within is None:
         single = isinstance(node, Leaf) or node is UNTYPED or isinstance(value, Default)
         if not single and not (value is None and node.nullable):
-            raise ConfigInvalid(f"{path} has fields of its own and cannot be a single value: {value!r}")
+            raise ConfigInvalid(f"{path} is a nested model and cannot be set to a scalar: {value!r}")
         out[path] = value
         return
     if not within and path:

@@ -67,7 +67,7 @@ class Layers:
         self._on_unknown = on_unknown
 
     def build(self, texts: Mapping[str, str]) -> BuiltConfig:
-        """The model object for the stored texts on top of the layers, without a roll-out.
+        """The model object for the stored texts on top of the layers, without a rollout.
 
         Raises:
             ConfigInvalid: If the values do not fit the model.
@@ -159,7 +159,7 @@ def _parse_file(path: Path, text: str) -> Any:
             import yaml
 
             return yaml.safe_load(text) or {}
-    raise UsageError(f"{path}: the name of a settings file ends in .toml, .json, .yaml or .yml")
+    raise UsageError(f"{path}: the file name must end in .toml, .json, .yaml or .yml")
 
 
 def read_environment(prefix: str, schema: Record) -> Layer:
@@ -170,7 +170,7 @@ def read_environment(prefix: str, schema: Record) -> Layer:
         ConfigInvalid: If a variable cannot be the value of its field.
     """
     if not isinstance(prefix, str) or not prefix:
-        raise UsageError(f"env_prefix is text that is not empty, not {prefix!r}")
+        raise UsageError(f"env_prefix must be a non-empty str, got {prefix!r}")
     texts: dict[str, str] = {}
     for name, text in os.environ.items():
         if name.startswith(prefix):

@@ -29,7 +29,7 @@ class ConfigChange(Generic[T]):
         new: The current value.
         fields: Paths of the stored fields that differ; empty if only `error` changed.
         revision: Revision of the store at which the change was seen.
-        error: Why the newest stored state is invalid and not shown; None if it is valid.
+        error: Why the newest stored state is invalid and was not applied; None if it is valid.
         differences: The stored texts that were written. Only set in the result of a write.
     """
 
@@ -43,7 +43,7 @@ class ConfigChange(Generic[T]):
 
 @dataclass(frozen=True, eq=False, slots=True)
 class ConfigState(Generic[T]):
-    """All that is known about a configuration. It is replaced as a whole, so that any thread may read it.
+    """An immutable state of a configuration, which any thread may read.
 
     Attributes:
         value: The newest valid value; undefined while `valid` is False.
@@ -53,9 +53,9 @@ class ConfigState(Generic[T]):
         revision: Revision of the store at which `value` was seen.
         items: The newest stored keys, valid or not.
         stored_revision: Revision of the store at which `items` were seen.
-        error: Why `items` are invalid and not shown; None if they are valid.
+        error: Why `items` are invalid and was not applied; None if they are valid.
         stale: True if `value` was loaded from the last-good-state file and no server has confirmed it yet.
-        rollout: The roll-out in progress, whether it includes this process or not.
+        rollout: The rollout in progress, whether it includes this process or not.
     """
 
     value: T
@@ -103,7 +103,7 @@ class ConfigMirror(Mirror[ConfigChange[T]]):
         if rollout is None and ROLLOUT_PATH in stored:
             rollout_key = self._keys.field_key(ROLLOUT_PATH)
             if before.stored_revision < items[rollout_key].mod_revision:
-                logger.error("the value of %r is not a valid roll-out and is ignored", rollout_key)
+                logger.error("the value of %r is not a valid rollout and is ignored", rollout_key)
         try:
             built = self._layers.build(texts)
         except ConfigInvalid as error:
@@ -111,7 +111,7 @@ class ConfigMirror(Mirror[ConfigChange[T]]):
             refusal.__cause__ = error.__cause__
             self.snapshot = replace(before, items=items, stored_revision=revision, error=refusal, rollout=rollout)
             if before.error is None or str(before.error) != str(error):
-                logger.error("the configuration below %r is invalid and not shown: %s", self._keys.prefix, error)
+                logger.error("the configuration below %r is invalid and was not applied: %s", self._keys.prefix, error)
         else:
             self.snapshot = ConfigState(
                 built.value, True, texts, built.origins, revision, items, revision, rollout=rollout
@@ -160,10 +160,9 @@ LAST_RETRY_SECONDS: Final = 60.0
 
 
 class PendingChange(Generic[T]):
-    """The change that `on_change` still has to handle: a new one, or one for which it failed.
+    """The change that `on_change` has not yet handled successfully.
 
-    Changes that follow a failure are merged into it. `old` stays the last value that was handled, so a callback that
-    looks at `fields` misses none.
+    Later changes are merged into it, and `old` remains the last handled value, so the callback misses no field.
     """
 
     def __init__(self, label: str) -> None:
@@ -174,7 +173,7 @@ class PendingChange(Generic[T]):
         self.change: ConfigChange[T] | None = None
 
     def add(self, changes: Iterable[ConfigChange[T]]) -> None:
-        """Add newer changes. They are due at once, even after a failure."""
+        """Add newer changes. They are due immediately, even after a failure."""
         for change in changes:
             failed, self.change, self._retry_at = self.change, change, float("-inf")
             if failed is not None:

@@ -5,7 +5,7 @@ fields and a new history entry in one transaction. The transaction succeeds only
 have changed since the read; otherwise the update starts again from the new state. So no update is lost, written in
 part, or missing in the history.
 
-A history entry contains the unique id of its change. If the answer to a transaction is lost, the update looks for its
+A history entry contains the unique id of its change. If the response to a transaction is lost, the update looks for its
 own entry in the history before it tries again. A request that is repeated or arrives late therefore has no second
 effect.
 """
@@ -291,11 +291,11 @@ class Update:
             raise ConfigInvalid(
                 f"{seen.last_entry.key!r} is stored among the history entries but is not one: delete it", revision=0
             )
-        # What others changed without coord gets an entry of its own before this one.
+        # What others changed without coord gets its own entry before this one.
         return last + (1 if seen.recorded_texts == seen.texts else 2)
 
     def _find_own_entry(self, later: Sequence[KeyValue]) -> AppliedChange | None:
-        """The change made by an earlier request whose answer was lost; None if no such request succeeded.
+        """The change made by an earlier request whose response was lost; None if no such request succeeded.
 
         `later` is the history since the first of these requests.
 

@@ -1,19 +1,16 @@
-"""Divides numbered shards among the members of a group, and again whenever a member joins, leaves or dies.
+"""Distributes numbered shards among the members of a group, and rebalances when membership changes.
 
-There is no leader. Each member has a key, ``coord/partitions/<group>/members/<member>``, and follows all keys of the
-group. From the members and the current owners it computes which shards it should own (`assign_shards`). All members
-that know the same come to the same result.
+There is no leader. Each member has a key, ``coord/partitions/<group>/members/<member>``, watches the whole group, and
+computes its own assignment with the deterministic function `assign_shards`.
 
-A shard is owned by the only key below ``coord/partitions/<group>/shards/<count>/<shard>/``, which is attached to the
-owner's lease. This key is created only if there is none, so members that know different things for a moment never own
-the same shard. A member with too many shards deletes their keys, and only then can others create theirs.
+A shard is owned by the single key below ``coord/partitions/<group>/shards/<count>/<shard>/``, attached to the owner's
+lease. That key is created only if none exists, so a shard never has two owners, even while members briefly disagree.
 
-Before a shard is released, `on_release` is called and may finish its work. The client deletes the key when the grace
-period ends, even if that function is still running. A member whose lease was lost joins again.
+Before a shard is released, `on_release` may finish its work. The key is deleted when the grace period expires, even if
+the callback is still running. A member that loses its lease rejoins automatically.
 
-When a deployment changes the number of shards, members divide the work differently. The number that most members use
-is valid. Members with another number release all their shards and wait. A shard is claimed only while nobody owns a
-shard of another number, so no piece of work ever has two owners.
+During a deployment that changes the shard count, the count used by the majority wins; other members release their
+shards and wait. No shard is claimed while shards of a different count are still owned.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from types import MappingProxyType
-from typing import Any, ClassVar, Final, NamedTuple, cast
+from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar, cast
 
 from coord._core.backend import Backend, Declared, Ticket
 from coord._core.callables import async_call, async_check_callback
@@ -52,10 +49,11 @@ logger = logging.getLogger("coord.partitions")
 MAX_SHARDS: Final = 100_000
 RETRY_SECONDS: Final = 0.5  # after a claim that was not answered
 CLAIM_SECONDS: Final = 1.0  # for claims in a row, before looking for members that joined in the meantime
-COLLECT_SECONDS: Final = 0.002  # for every hundred shards, to collect events. Rebalancing takes a quarter of that.
+COLLECT_SECONDS: Final = 0.002  # forevery hundred shards, to collect events. Rebalancing takes a quarter of that.
 _CLOSE_SECONDS: Final = 5.0  # beyond the grace period
 _MAX_DELETIONS: Final = 100  # in one transaction; etcd refuses more than 128 operations
 
+S = TypeVar("S")
 Owned = Mapping[int, "ShardBase"]
 ReleaseCallback = Callable[[Sequence[Any]], Awaitable[object]]
 GuardMaker = Callable[[Backend, int, Ownership], "ShardBase"]
@@ -63,10 +61,10 @@ BackgroundRunner = Callable[[Callable[[Backend], Coroutine[Any, Any, None]]], ob
 
 
 def assign_shards(members: Collection[str], owners: Mapping[int, str], shards: int) -> dict[int, str]:
-    """Compute which member should own each shard. No member gets two shards more than another.
+    """Assign shards evenly, moving as few as possible.
 
-    As few shards as possible change their owner. If the shards cannot be divided evenly, the members that own most now
-    get one more. Shards without an owner go to members with too few, in the order of their names.
+    If the shards do not divide evenly, the members that currently own the most get one extra. Unowned shards are handed
+    out in order of member name.
 
     Args:
         members: Names of the members.
@@ -172,7 +170,7 @@ class GroupMirror(Mirror[bytes]):
         return max(votes, key=lambda count: (votes[count], count in used, count), default=own)
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[bytes]:
-        """Take over all keys at `revision`. Returns them."""
+        """Replace the whole state with the keys at `revision`, and return those keys."""
         self.members, self.owners, self.others = {}, {}, {}
         self.revision = revision
         return [self._put(item) for item in items]
@@ -280,8 +278,8 @@ async def release_shards(backend: Backend, shards: Sequence[ShardBase]) -> None:
         await backend.withdraw(*tickets[first : first + _MAX_DELETIONS])
 
 
-class ShardChange(NamedTuple):
-    """A shard was gained, or must not be used any more.
+class ShardChange(NamedTuple, Generic[S]):
+    """A shard was gained or lost.
 
     Attributes:
         gained: True if the shard was gained.
@@ -289,7 +287,7 @@ class ShardChange(NamedTuple):
     """
 
     gained: bool
-    shard: ShardBase
+    shard: S
 
 
 # --- The algorithm of one member
@@ -314,14 +312,14 @@ class ShareOptions(NamedTuple):
 
 
 class Share:
-    """One member and its share of the shards. Used by one program at a time, but any thread may read `snapshot`.
+    """One member and its shards. Only one task may drive it, but any thread may read `snapshot`.
 
     Args:
         backend: The backend for all requests.
         options: Options of the member.
-        make_guard: Makes the guard of a shard.
+        make_guard: Creates the guard of a shard.
         on_release: Called with shards before they are released, or None.
-        run_in_background: Runs a program that calls `on_release`.
+        run_in_background: Runs a coroutine that calls `on_release`.
     """
 
     def __init__(
@@ -349,7 +347,7 @@ class Share:
     @property
     def snapshot(self) -> Owned:
         """The shards that this member owns and is not releasing."""
-        # The copy is needed because the program may claim another shard at the same time.
+        # The copy is needed because the task may claim another shard at the same time.
         held = {number: shard for number, shard in self._held.copy().items() if shard.state is not LeaseState.LOST}
         return MappingProxyType(held)
 
@@ -358,7 +356,7 @@ class Share:
         """Seconds since the server last confirmed the state of the group."""
         return self.group.age
 
-    def diff(self, before: Owned | None, after: Owned) -> list[ShardChange]:
+    def diff(self, before: Owned | None, after: Owned) -> list[ShardChange[ShardBase]]:
         """The changes between two snapshots: lost shards first, then gained ones."""
         before = before or {}
         lost = [ShardChange(False, shard) for number, shard in before.items() if after.get(number) is not shard]
@@ -369,15 +367,15 @@ class Share:
         self._backend = backend
         self.group.move(backend)
 
-    async def next(self, deadline: float | None) -> list[ShardChange]:
-        """Join the group at the first call. After that, wait for the next change of the owned shards.
+    async def next(self, deadline: float | None) -> list[ShardChange[ShardBase]]:
+        """Join the group on the first call; afterwards, wait until the owned shards change.
 
-        Joining claims all shards that this member should own. Those for which there is no time are claimed later. Any
-        error except a timeout makes the member leave.
+        Joining claims as many of this member's shards as the deadline allows, and the rest later. On any error other
+        than a timeout, the member leaves the group.
 
         Raises:
             CallTimeout: If the deadline passed.
-            RequestRefused, ClosedError: If a request fails for good.
+            RequestRefused, ClosedError: If a request fails permanently.
         """
         joined = self._declared is not None
         try:
@@ -419,13 +417,13 @@ class Share:
         await self._collect_events(deadline)
 
     async def _collect_events(self, deadline: float | None) -> None:
-        """Process the events that arrive together before rebalancing.
+        """Drain pending events before rebalancing.
 
-        The cost of rebalancing grows with the number of shards. When it was done after each of a member's own thousand
-        claims, that member was so busy that the next one waited 15 seconds for its share.
+        Rebalancing takes time proportional to the number of shards. Running it after each of a thousand claims delayed
+        a joining member by 15 seconds.
         """
         # With fewer than a hundred shards there is no pause. The simulator uses few shards, and some defects only show
-        # in members that act at once.
+        # in members that act immediately.
         collected = self._backend.now() + self._options.shards // 100 * COLLECT_SECONDS
         await self._backend.sleep(until=collected if deadline is None else min(collected, deadline))
         with suppress(CallTimeout):  # no more events
@@ -533,7 +531,7 @@ class Share:
             await release_shards(backend, shards)
 
     async def leave(self) -> None:
-        """Leave the group and release all shards. Can be called again."""
+        """Leave the group and release all shards. Calling this again has no effect."""
         declared, self._declared = self._declared, None
         self.group.close()
         shards, self._held = [shard for shard in self._held.values() if shard.state is not LeaseState.LOST], {}
@@ -549,14 +547,14 @@ class Share:
                 await self._call_and_release(shards, self._backend)
 
     def close(self) -> None:
-        """Stop following the group. The program that waits for changes then leaves."""
+        """Stop watching the group, which makes the background task leave it."""
         self.group.close()
 
 
 # --- The partitioner
 
 
-class AsyncPartitioner(AsyncLiveView[Share, ShardChange]):
+class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
     """Divides shards among the members of a group: ``async with client.partitioner("orders", shards=4) as part: ...``.
 
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
@@ -568,10 +566,10 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange]):
         shards: Number of shards. They are numbered from 0. To change it, deploy the new number to one process after the
             other: members with the new number own nothing until most members use it.
         on_release: Called with shards before they are released, so that their work can be finished: on the event loop
-            in asyncio, otherwise on a thread of its own.
-        grace: Seconds that `on_release` may take. The shards are released then in any case.
+            in asyncio, otherwise in a separate thread.
+        grace: Time limit for `on_release`, after which the shards are released regardless.
         ttl: Seconds after which others get the shards of a member that died.
-        timeout: Seconds that joining may take. Shards that could not be claimed in this time are claimed later.
+        timeout: Time limit for joining. Shards that could not be claimed in this time are claimed later.
 
     Raises:
         UsageError: If the name is not a string or is empty, or the number or a duration is invalid.
@@ -584,7 +582,7 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange]):
         [0, 1, 2, 3]
     """
 
-    _ends_when_dropped = True  # Nobody works on the shards of an object that was dropped: others can have them.
+    _ends_when_dropped = True  # release the shards of a partitioner that is garbage-collected
 
     def __init__(
         self,
@@ -618,7 +616,8 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange]):
         """The shards that this member owns now and is not releasing, by number. Each is a guard.
 
         Raises:
-            ClosedError: If the partitioner is not open, or its client was closed.
+            UsageError: If the partitioner has not been opened.
+            ClosedError: If the partitioner or its client is closed.
             RequestRefused: If the client may not read or write the group any more.
         """
         return cast("Mapping[int, AsyncShard]", self._mirror.snapshot)
@@ -628,7 +627,7 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange]):
         return f"the shards of {self._options.name!r}"
 
     def _follow(self) -> Share:
-        # This must not refer to `self`: the background program would keep it alive.
+        # This must not refer to `self`: the background task would keep it alive.
         client, name, label = self._client, self.name, self._label
         reference, on_release = weakref.ref(self), cast("Any", self._on_release)
         async_check_callback(on_release)
@@ -648,14 +647,14 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange]):
             self._options,
             lambda backend, number, ownership: AsyncShard(backend, name, number, ownership, on_lost),
             None if on_release is None else release,
-            lambda program: client._background(program, name=f"release {label}"),
+            lambda coroutine: client._background(coroutine, name=f"release {label}"),
         )
 
     def _reopen(self) -> None:
         raise ForkedError(f"{self._label} belong to the parent process; create a partitioner in this one")
 
     async def close(self) -> None:
-        """Leave the group and release all shards, after calling `on_release`. Can be called again."""
+        """Leave the group and release all shards, after calling `on_release`. Calling this again has no effect."""
         running = self._stop()
         if running is not None:
             await running.stop(timeout=self._options.grace + _CLOSE_SECONDS)

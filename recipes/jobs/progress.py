@@ -1,15 +1,13 @@
-"""Progress of jobs that one or several workers do.
+"""Progress reporting for jobs with one or more workers.
 
-Each worker reports one *part* of a job. While it works, the part is a key on the worker's lease:
-``coord/progress/<job>/live/<part>/<run>``. When the part ends, one transaction deletes that key and writes
-``coord/progress/<job>/ended/<part>/<run>``, which has no lease. So if a key goes and nothing says how the part ended,
-the lease has ended: the worker died, or could not reach the server for too long.
+Each worker reports one *part* of a job. A running part is the key ``coord/progress/<job>/live/<part>/<run>``, attached
+to the worker's lease. When the part ends, one transaction replaces it with ``coord/progress/<job>/ended/<part>/<run>``,
+which has no lease. A live key that disappears without an ended key means that the lease expired.
 
-Several workers may do the same part one after the other. Each has a *run* of its own, and the run that began last
-counts. Reports that arrive late from an earlier run are ignored.
+A part can be retried by another worker. Each attempt is a *run*; only the latest run counts.
 
-How a part ended is kept for an hour. The keys ``coord/progressed/<time>-<run>`` help to find what is older, which is
-deleted by whoever begins a part.
+Ended parts are kept for an hour. They are indexed by time under ``coord/progressed/``, and each worker deletes a batch
+of expired ones when it starts a part.
 """
 
 from __future__ import annotations
@@ -55,7 +53,7 @@ KEEP_ENDED_SECONDS: Final = 3600.0
 """How long ended parts are kept."""
 
 DELETE_BATCH: Final = 50
-"""Ended parts that are deleted at once."""
+"""Ended parts that are deleted per transaction."""
 
 MAX_TEXT_LENGTH: Final = 1000
 
@@ -96,7 +94,7 @@ _STATE_PRECEDENCE: Final = (
 
 
 class PartRun(NamedTuple):
-    """One worker's attempt at a part: a revision that was seen before it began, and a unique id."""
+    """One attempt at a part: a revision read before it started, and a unique id."""
 
     since: int
     id: str
@@ -114,7 +112,7 @@ class ProgressPart:
         message: What the worker reported last.
         state: State of the part.
         error: Why it failed; empty if it did not.
-        run: The worker's attempt at this part. Of several attempts, the greatest began last.
+        run: The worker's attempt at this part. Of several attempts, the greatest is the latest.
     """
 
     job: str
@@ -195,12 +193,12 @@ def new_part(job: str, name: str | None, total: float | None) -> ProgressPart:
 
 
 def start_part(part: ProgressPart, revision: int) -> ProgressPart:
-    """The part with a run that began after this revision."""
+    """Return the part with its run starting at `revision`."""
     return replace(part, run=PartRun(revision, part.run.id))
 
 
 def update_part(part: ProgressPart, done: float, message: str | None, total: float | None) -> ProgressPart:
-    """The part after a report. Without a message or a total, the last one stays.
+    """Return the part with a report applied. A message or total of None keeps the previous one.
 
     Raises:
         UsageError: If a number or the message is invalid.
@@ -210,22 +208,22 @@ def update_part(part: ProgressPart, done: float, message: str | None, total: flo
         check_number(total, "total", minimum=0, maximum=_MAX_NUMBER)
     text = part.message if message is None else message
     if not isinstance(text, str):
-        raise UsageError(f"message must be text, not {message!r}")
+        raise UsageError(f"message must be a str, got {message!r}")
     return replace(part, done=done, message=_storable(text), total=part.total if total is None else total)
 
 
 def end_part(part: ProgressPart, state: PartState, error: str = "") -> ProgressPart:
-    """The part after its end."""
+    """Return the part in its final state."""
     return replace(part, state=state, error=_storable(error))
 
 
 def _storable(text: str) -> str:
-    """The text in UTF-8 and not too long. A strange message must not make the work of the caller fail."""
+    """Truncate the text and replace invalid characters, so that a bad message cannot fail the job."""
     return text.encode(errors="replace").decode()[:MAX_TEXT_LENGTH]
 
 
 def parse_part(keys: ProgressKeys, item: KeyValue) -> ProgressPart | None:
-    """The part that is stored in a key; None if another program wrote something else there."""
+    """Parse a stored key, or return None if it is not a valid part."""
     found = keys.parse(item.key)
     if found is None:
         return None
@@ -289,12 +287,12 @@ class ProgressStatus:
 
     @property
     def message(self) -> str:
-        """The last message of a part: of one that runs, if possible."""
+        """The latest message of one of the parts, preferring a running part."""
         parts = sorted((part for part in self.parts if part.message), key=lambda part: part.state != PartState.RUNNING)
         return parts[0].message if parts else ""
 
     def over(self, parts: int) -> bool:
-        """True if at least this number of parts have ended, in whatever way, and none runs."""
+        """Whether the job has at least `parts` parts and none is still running."""
         return len(self.parts) >= parts and self.state is not PartState.RUNNING
 
 
@@ -359,7 +357,7 @@ class StatusMirror(Mirror[ProgressStatus]):
 
 
 async def prepare_part(client: RecipeClient, part: ProgressPart, now: float, timeout: Timeout) -> ProgressPart:
-    """Give a part the current revision as its start. Also deletes some parts that ended long ago.
+    """Start a part at the current revision, and delete a batch of expired parts.
 
     Raises:
         CallTimeout, RequestRefused, HistoryLost, ClosedError.
@@ -376,7 +374,7 @@ async def prepare_part(client: RecipeClient, part: ProgressPart, now: float, tim
 
 
 def _milliseconds(instant: float) -> int:
-    """An instant of the wall clock as it is stored."""
+    """Convert a Unix timestamp to its stored form."""
     return max(0, int(instant * 1000))
 
 
@@ -400,9 +398,9 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
         return self._value
 
     def report(self, done: float, message: str | None = None, *, total: float | None = None) -> None:
-        """Report how much is done. This returns at once, so it may be called in a tight loop.
+        """Report progress. This returns immediately, so it is safe to call in a tight loop.
 
-        The newest report is written in the background, at most twice a second.
+        The latest report is written in the background, at most twice a second.
 
         Args:
             done: How much is done, of `total`.
@@ -418,17 +416,17 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
             self._store(update_part(self._value, done, message, total))
 
     async def finish(self, *, timeout: Timeout = DEFAULT) -> None:
-        """End the part as FINISHED. Does nothing if it has ended before.
+        """Mark the part as FINISHED. Has no effect if it has already ended.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the end was not written in time. While the client is open, it keeps trying
-                to tell those who follow the job.
+                in the background.
             RequestRefused, HistoryLost, ClosedError.
         """
         await self._finish(PartState.FINISHED, "", timeout)
 
     async def fail(self, error: str, *, timeout: Timeout = DEFAULT) -> None:
-        """End the part as FAILED, with the reason. Does nothing if it has ended before.
+        """Mark the part as FAILED. Has no effect if it has already ended.
 
         Raises:
             CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError: See `finish`.
@@ -458,7 +456,7 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
             last_value = None
         finally:
             assert self._declared is not None  # a part always has one
-            # If the end could not be written, the client's keeper writes it to the key of the running part before it
+            # If the end could not be written, the client writes it to the key of the running part before it
             # deletes that. Followers see it there.
             await run_async(self._declared.withdraw(last_value))
 
@@ -517,10 +515,10 @@ class AsyncProgress:
         return self._keys.job
 
     async def begin(self) -> AsyncReporter:
-        """Begin a part without a block. End it with `AsyncReporter.finish` or `AsyncReporter.fail`.
+        """Start a part without a block. End it with `AsyncReporter.finish` or `AsyncReporter.fail`.
 
         Raises:
-            CallTimeout: If the part was not stored in time. It has not begun then.
+            CallTimeout: If the part was not stored in time. The part has not started.
             RequestRefused, HistoryLost, ClosedError.
         """
         part = new_part(self._keys.job, self._part, self._total)

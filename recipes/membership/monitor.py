@@ -1,8 +1,7 @@
-"""Monitors: events of members that join a party, change, leave or vanish, in the order in which they happened.
+"""Monitors: an ordered stream of the membership events of a party.
 
-A member that leaves marks its key before it deletes it (see `coord.recipes.membership.party`). So a monitor can tell a
-member that left from one whose lease ended. If neither was seen, because the store compacted this time, it reports the
-member as missed.
+A member marks its key before deleting it, so a monitor can distinguish leaving from an expired lease. If the relevant
+history has been compacted, the member is reported as missed.
 """
 
 from __future__ import annotations
@@ -31,9 +30,9 @@ from coord.recipes.membership.party import PartyMember, PartyMirrorBase, party_p
 logger = logging.getLogger("coord.membership")
 
 WINDOW_SECONDS: Final = 15.0
-"""Members that vanish within this time belong together.
+"""Members that vanish within this window count as one incident.
 
-Leases of 10 s that are not renewed any more end within 5 s of each other.
+10-second leases that stop being renewed expire within 5 s of each other.
 """
 
 MIN_VANISHED: Final = 3
@@ -44,15 +43,19 @@ MIN_VANISHED: Final = 3
 
 
 class MonitorEventKind(enum.Enum):
-    """What happened.
+    """The kind of a `MonitorEvent`.
 
-    - JOINED: The member is there.
-    - UPDATED: It has other metadata.
-    - LEFT: It announced that it leaves.
-    - VANISHED: Its lease ended, because its process died, was cut off for too long or closed its client without
-    leaving.
-    - MISSED: It is gone, and the reason was not seen: the store has compacted this time, or somebody overwrote the key.
-    - MASS_EXPIRY: Most members vanished at once. The cause is probably the network or the store.
+    JOINED: The member joined, or was present when monitoring started.
+
+    UPDATED: Its metadata changed.
+
+    LEFT: It left the party explicitly.
+
+    VANISHED: Its lease ended because its process died, was disconnected for too long, or closed its client.
+
+    MISSED: It is gone for an unknown reason: the history was compacted, or another client overwrote its key.
+
+    MASS_EXPIRY: Most members vanished within seconds, which suggests a problem with the network or the store.
     """
 
     JOINED = "joined"
@@ -81,7 +84,7 @@ class MonitorEvent:
 
 
 class MassExpiryDetector:
-    """Detects that most members vanish at once.
+    """Detects when most members vanish within a short time.
 
     Args:
         share: More than this share of the members must vanish.
@@ -140,7 +143,7 @@ class MonitorMirror(PartyMirrorBase[MonitorEvent]):
         self._latest: Mapping[bytes, PartyMember | None] = {}
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[MonitorEvent]:
-        """Take over all keys at `revision`. Returns what happened since the last known state."""
+        """Replace the whole state with the keys at `revision`, and return the events."""
         self._deleted = set()
         return super().replace(items, revision)
 
@@ -195,20 +198,19 @@ class MonitorMirror(PartyMirrorBase[MonitorEvent]):
 
 
 class AsyncMonitor(AsyncOpenable[MonitorMirror]):
-    """Report membership events of a party: ``async for event in client.monitor("workers").changes(): ...``.
+    """Report who joins and leaves a party: ``async for event in client.monitor("workers").changes(): ...``.
 
-    An iteration begins with the current members, as JOINED. Then it yields all events in order, and does not end by
-    itself. Each iteration has a watch of its own: a slow one does not delay others, and misses only what the store has
-    compacted.
+    `changes` yields the current members as JOINED, then every event in order. Each iterator has its own watch, so a
+    slow consumer does not delay others, and misses only events that have been compacted.
 
-    As a context manager the monitor calls `on_event` with each event instead, and `members` lists the current members.
+    While the monitor is open, it passes each event to `on_event`, and `members` lists the current members.
 
     Args:
         party: Name of the party.
         on_event: Called with each event while the monitor is open: on the event loop in asyncio, otherwise on a thread
             of its own.
-        mass: If more than this share of the members vanishes at once, there is a MASS_EXPIRY event. 1 means never.
-        timeout: Seconds that opening the monitor may take, by default the client's timeout.
+        mass: If more than this share of the members vanishes within 15 s, there is a MASS_EXPIRY event. 1 means never.
+        timeout: Time limit for opening the monitor, by default the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -244,7 +246,8 @@ class AsyncMonitor(AsyncOpenable[MonitorMirror]):
         """The current members, oldest first, while the monitor is open.
 
         Raises:
-            ClosedError: If the monitor is not open, or its client was closed.
+            UsageError: If the monitor has not been opened.
+            ClosedError: If the monitor or its client is closed.
             RequestRefused: If the client may not read the party any more.
         """
         return self._mirror.members

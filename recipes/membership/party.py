@@ -1,11 +1,8 @@
-"""Parties: processes join a group, describe themselves, and see who else is a member.
+"""Parties: groups of processes that can see each other.
 
-A member is a key, ``coord/parties/<party>/<id>``, attached to its client's lease. The store does not say why a key was
-deleted. So a member that leaves first marks its value with ``leaving``, and the key is deleted only after that was
-acknowledged. A key that is deleted without this mark was deleted with its lease. `coord.recipes.membership.monitor`
-reports the difference.
-
-If a member's lease is lost, the client creates the key again under a new lease.
+A member is a key, ``coord/parties/<party>/<id>``, attached to its client's lease. Because the store does not report why
+a key was deleted, a member marks its value as ``leaving`` first. This lets `coord.recipes.membership.monitor`
+distinguish a member that left from one whose lease expired.
 """
 
 from __future__ import annotations
@@ -89,13 +86,13 @@ def new_member(
     metadata: Mapping[str, str] | None = None,
     id: str | None = None,  # noqa: A002  # the name of the attribute
 ) -> PartyMember:
-    """Make a member with checked fields, and with a random id unless one is given.
+    """Create a validated member. The id is random by default.
 
     Raises:
         UsageError: If a field cannot be stored.
     """
     if id is not None and not (isinstance(id, str) and _ID.fullmatch(id)):
-        raise UsageError(f"an id must consist of up to 128 letters, digits, '.', '_', '~' and '-', not {id!r}")
+        raise UsageError(f"an id must consist of up to 128 letters, digits, '.', '_', '~' and '-', got {id!r}")
     made = PartyMember(party, id or secrets.token_hex(8), checked_metadata(metadata))
     try:
         made.key, made._encode()  # Check that both can be encoded.
@@ -114,7 +111,7 @@ def party_prefix(party: str) -> bytes:
 
 
 def parse_member(item: KeyValue) -> PartyMember | None:
-    """Parse a stored member. Returns None if the key was written by something else."""
+    """Parse a stored key, or return None if it is not a valid member."""
     try:
         party, slash, name = item.key.removeprefix(ROOT).decode("ascii").partition("/")
         facts: Any = json.loads(item.value)
@@ -169,10 +166,9 @@ class PartyMirror(PartyMirrorBase[PartyChange]):
 
 
 class AsyncMembership(AsyncEphemeral[PartyMember]):
-    """The own membership of a party: ``async with party.join({"role": "x"}) as me: ...``.
+    """This process's membership in a party, as returned by `AsyncParty.join`.
 
-    Leaving the block leaves the party. Without a block the membership lasts until `close` is called or the client is
-    closed, even if this object is dropped.
+    It lasts for the duration of an ``async with`` block, or from `open` until it or the client is closed.
     """
 
     def __repr__(self) -> str:
@@ -197,7 +193,7 @@ class AsyncMembership(AsyncEphemeral[PartyMember]):
         Raises:
             UsageError: If the metadata is not a mapping of strings to strings.
             CallTimeout: If it was not stored in time. The client keeps trying.
-            RequestRefused, ClosedError: If the request fails for good.
+            RequestRefused, ClosedError: If the request fails permanently.
         """
         return await run_async(self._replace(lambda current: new_member(current.party, metadata, current.id), timeout))
 
@@ -213,7 +209,7 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
 
     Args:
         name: Name of the party.
-        timeout: Seconds that opening the party may take, by default the client's timeout.
+        timeout: Time limit for opening the party, by default the client's timeout.
 
     Raises:
         UsageError: If the name is not a string or is empty.
@@ -243,7 +239,8 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
         If the server cannot be reached, these are the members that were seen last.
 
         Raises:
-            ClosedError: If the party is not open, or its client was closed.
+            UsageError: If the party has not been opened.
+            ClosedError: If the party or its client is closed.
             RequestRefused: If the client may not read the party any more.
         """
         return self._mirror.members
@@ -263,35 +260,34 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
         id: str | None = None,  # noqa: A002  # the name of the attribute
         timeout: Timeout = DEFAULT,
     ) -> AsyncMembership:
-        """Join the party: ``async with party.join({"role": "x"}) as me: ...``.
+        """Create a membership: ``async with party.join({"role": "x"}) as me: ...``.
 
-        Leaving the block leaves the party. Without a block, use ``me = await party.join().open()`` and ``me.close()``.
+        The process joins when the block is entered or `open` is called, and leaves at the end of the block or on
+        `close`.
 
         Args:
-            metadata: Description of the member, for all to read.
+            metadata: Arbitrary strings that are visible to other members.
             ttl: Seconds after which a member whose process died is removed.
             id: Id of the member. Random by default.
-            timeout: Seconds that joining may take, by default the client's timeout.
+            timeout: Time limit for joining, by default the client's timeout.
 
         Raises:
             UsageError: If an argument is invalid.
-            CallTimeout: If the member was not stored in time. It is not in the party then.
-            RequestRefused, ClosedError: If the request fails for good.
         """
         return AsyncMembership(self._client, new_member(self._name, metadata, id), ttl, timeout)
 
     async def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[PartyMember, ...]:
-        """Wait until the party has a number of members, and return them, oldest first. The party need not be open.
+        """Wait until the party has `count` members and return them, oldest first. The party need not be open.
 
         Args:
-            count: Number of members. With 0 it returns the current members at once.
+            count: Number of members. 0 returns the current members immediately.
             timeout: Seconds to wait. There is no limit by default, and 0 does not wait.
 
         Raises:
             WaitTimeout: If there were fewer members when the timeout expired.
             CallTimeout: If the server is unreachable.
             UsageError: If the count is invalid.
-            RequestRefused, ClosedError: If a request fails for good.
+            RequestRefused, ClosedError: If a request fails permanently.
         """
         check_int(count, "count", minimum=0)
         backend = self._client._backend

@@ -24,10 +24,10 @@ BalanceName = Literal["round_robin", "random", "weighted", "least_loaded", "stic
 
 
 class Balance(Protocol):
-    """A way to choose an instance.
+    """A load balancing strategy.
 
-    The instances are never empty, are sorted by key, and all have a weight above 0. The same object is passed until
-    they change, so that an implementation can cache what it derives from them.
+    `instances` is non-empty, sorted by key, and contains only positive weights. The same object is passed until the
+    instances change, so strategies can cache derived data.
     """
 
     def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
@@ -40,7 +40,7 @@ class Balance(Protocol):
 
 
 class RoundRobin:
-    """Each instance in turn. The first one is random, because many clients may start at the same moment."""
+    """Picks instances in turn, from a random offset so that clients starting together spread out."""
 
     def __init__(self, rng: random.Random) -> None:
         self._count = rng.randrange(1 << 32)
@@ -78,20 +78,20 @@ class Weighted:
 
 
 class LeastLoaded:
-    """The instance with the fewest calls in progress, relative to its weight; a random one of several equal ones."""
+    """Picks the instance with the fewest active requests relative to its weight. Ties are broken at random."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
 
     def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
-        """The instance that is the least loaded once it has this call too."""
+        """The instance with the lowest load, counting this request."""
         loads = [(load.get(each.key, 0) + 1) / each.weight for each in instances]
         least = min(loads)
         return self._rng.choice([each for each, loaded in zip(instances, loads, strict=True) if loaded == least])
 
 
 class Sticky:
-    """The same instance for the same key, in every process. When instances come or go, only their own keys move.
+    """Maps a key to the same instance in every process, and remaps as few keys as possible on changes.
 
     This is weighted rendezvous hashing (Thaler and Ravishankar 1998; Schindelhauer and Schomaker 2005).
     """
@@ -117,7 +117,7 @@ def _score(key: bytes, instance: Instance) -> float:
 
 
 class ZoneFirst:
-    """A random instance of the caller's zone by weight; any instance if there is none in that zone."""
+    """Picks by weight within the caller's zone, falling back to all instances if that zone has none."""
 
     def __init__(self, rng: random.Random, zone: str) -> None:
         self._zone = zone
@@ -142,18 +142,18 @@ _BALANCE_NAMES: Final = (*_SIMPLE_BALANCES, "sticky", "zone_first")
 
 
 def make_balance(name: str, zone: str | None, rng: random.Random) -> Balance:
-    """The balance of this name.
+    """Create the strategy with this name.
 
     Raises:
         UsageError: If there is none, or a zone is missing or superfluous.
     """
     if name not in _BALANCE_NAMES:
-        raise UsageError(f"balance is one of {', '.join(_BALANCE_NAMES)}, not {name!r}")
+        raise UsageError(f"balance must be one of {', '.join(_BALANCE_NAMES)}, got {name!r}")
     if (zone is not None) != (name == "zone_first"):
         raise UsageError('balance="zone_first" needs zone=, the zone of the caller; no other balance takes it')
     if zone is not None:
         if not isinstance(zone, str) or not zone:
-            raise UsageError(f"zone must be text and not empty, not {zone!r}")
+            raise UsageError(f"zone must be a non-empty str, got {zone!r}")
         return ZoneFirst(rng, zone)
     return Sticky() if name == "sticky" else _SIMPLE_BALANCES[name](rng)
 
@@ -170,7 +170,7 @@ class _Ejection:
 
 
 class Ejections:
-    """Instances that are not picked for a while because calls to them failed (outlier ejection).
+    """Outlier ejection: instances that are temporarily skipped because requests to them failed.
 
     Args:
         first: Seconds of the first ejection. Each further one takes twice as long.
@@ -183,7 +183,7 @@ class Ejections:
         self._ejections: dict[bytes, _Ejection] = {}
 
     def failed(self, key: bytes, now: float) -> None:
-        """Record a failed call. Failures during an ejection are ignored: those calls were in progress before."""
+        """Record a failed request. Failures during an ejection are ignored, since those requests predate it."""
         self._ejections = {each: known for each, known in self._ejections.items() if now < known.forgotten_at}
         known = self._ejections.get(key)
         if known is not None and now < known.until:
@@ -194,9 +194,9 @@ class Ejections:
         self._ejections[key] = _Ejection(count, now + length, now + 3 * length)
 
     def ejected(self, keys: Collection[bytes], now: float) -> set[bytes]:
-        """The ejected instances among `keys`: at most half of them, preferring those whose ejection ends last.
+        """The ejected instances among `keys`, preferring those whose ejection ends last.
 
-        So the only instance of a service is never ejected, and if all instances fail, half of them still get calls.
+        At most half of the instances are ejected, so a service is never left without any.
         """
         known = ((key, self._ejections[key]) for key in self._ejections.keys() & keys)
         active = sorted(((ejection.until, key) for key, ejection in known if now < ejection.until), reverse=True)
@@ -208,7 +208,7 @@ class Ejections:
 
 
 class Picker:
-    """Picks instances for a view. It knows the ejected instances and counts the calls in progress. Thread-safe."""
+    """Picks instances for a view, tracking ejections and active requests. Thread-safe."""
 
     def __init__(self, service: str, balance: Balance) -> None:
         self._service = service
@@ -232,16 +232,16 @@ class Picker:
         *,
         counted: bool,
     ) -> Instance:
-        """Choose an instance. If `counted`, it has one more call in progress until `done`.
+        """Choose an instance. If `counted`, the request counts as active until `done` is called.
 
         Raises:
-            NoInstances: If no instance takes calls.
+            NoInstances: If no instance is available.
             UsageError: If the balance needs a key and there is none.
         """
         with self._lock:
             candidates = self._current_candidates(snapshot, retained, now)
             if not candidates:
-                raise NoInstances(f"no instance of {self._service!r} takes calls at present", service=self._service)
+                raise NoInstances(f"no instance of {self._service!r} is available", service=self._service)
             chosen = self._balance.choose(candidates, key, self._load)
             if counted:
                 self._load[chosen.key] += 1

@@ -124,10 +124,10 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
             "zone_first".
         zone: The zone of the caller, for ``balance="zone_first"``.
         panic_threshold: If less than this share of the instances is left after the others vanished within seconds,
-            `pick` goes on choosing among the vanished ones for a minute; 0 disables that.
+            `pick` keeps choosing among the vanished ones for a minute; 0 disables that.
         tags: Only show instances whose metadata contains all of these.
-        layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" find what was registered so.
-        cache: Path of a file for the last known instances, used if no server answers when the view is opened.
+        layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" read those formats.
+        cache: Path of a file for the last known instances, used if the server is unreachable when the view is opened.
         timeout: Seconds to wait for the first read when the view is opened.
 
     Raises:
@@ -181,14 +181,15 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
         While no server can be reached, these are the last known instances; see `stale`.
 
         Raises:
-            ClosedError: If the view is not open, or its client was closed.
+            UsageError: If the view has not been opened.
+            ClosedError: If the view or its client is closed.
             RequestRefused: If the service may not be read any more.
         """
         return self._mirror.members
 
     @property
     def in_panic_mode(self) -> bool:
-        """True while `pick` also chooses among instances that vanished together with most of the others.
+        """Whether `pick` is still using instances that vanished at about the same time.
 
         Raises:
             ClosedError, RequestRefused: As for `instances`.
@@ -196,10 +197,10 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
         return bool(self._mirror.retained)
 
     def failed(self, instance: Instance) -> None:
-        """Report a failed call to this instance. This view does not pick it for a while.
+        """Report a failed request, so that this view temporarily stops picking the instance.
 
-        That takes 5 seconds at first, and twice as long each time it fails again soon afterwards, up to 5 minutes. At
-        most half of the instances are ejected at a time, so the only one never is.
+        The first ejection lasts 5 seconds. It doubles with each repeated failure, up to 5 minutes. At most half of the
+        instances are ejected at any time.
         """
         self._picker.failed(instance, self._client._backend.now())
 
@@ -208,10 +209,10 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
 
         Args:
             key: What ``balance="sticky"`` chooses by, for example the id of a user.
-            timeout: Seconds to wait if no instance takes calls; None for no limit.
+            timeout: Seconds to wait if no instance is available; None for no limit.
 
         Raises:
-            NoInstances: If no instance takes calls, and none did in time.
+            NoInstances: If no instance is available before the timeout.
             UsageError: If the balance is "sticky" and there is no key.
             RequestRefused, ClosedError: As for `instances`.
         """
@@ -219,7 +220,7 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
 
     @asynccontextmanager
     async def picked(self, key: str | bytes | None = None, *, timeout: Timeout = 0) -> AsyncIterator[Instance]:
-        """Like `pick`, but the call counts as in progress until the end of the block, for ``balance="least_loaded"``.
+        """Like `pick`, but counts the request as active during the block, for ``balance="least_loaded"``.
 
         Raises:
             NoInstances, UsageError, RequestRefused, ClosedError: As for `pick`.
@@ -250,7 +251,7 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
                 forget()
 
     async def close(self) -> None:
-        """Stop following the service. Closing again is harmless."""
+        """Stop following the service. Calling this again has no effect."""
         await super().close()
         saver, self._saver = self._saver, None
         if saver is not None:
@@ -264,7 +265,7 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
 
     @async_as_coroutine
     async def _save_changes(self, backend: Backend) -> None:
-        """Background program: write the state file now, and again some time after each change."""
+        """Write the state file now and after changes, at most once every `SAVE_SECONDS`."""
         following = self._following
         if following is None:
             return
@@ -309,7 +310,7 @@ def _as_bytes(key: object) -> bytes | None:
         return key.encode("utf-8", "surrogatepass")
     if key is None or isinstance(key, bytes):
         return key
-    raise UsageError(f"the key of pick() is text or bytes, not {key!r}")
+    raise UsageError(f"the key of pick() must be a str or bytes, got {type(key).__name__}")
 
 
 async def async_instances(
@@ -320,7 +321,7 @@ async def async_instances(
     Args:
         service: Name of the service.
         layout: As for `AsyncView`.
-        timeout: Seconds to wait for an answer.
+        timeout: Seconds to wait for a response.
 
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.

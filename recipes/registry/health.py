@@ -25,7 +25,7 @@ logger = logging.getLogger("coord.registry")
 CHECK_EVERY_SECONDS: Final = 10.0
 CHECK_TIMEOUT_SECONDS: Final = 5.0
 CHECK_FAILURES: Final = 3
-"""Failures in a row that make an instance unhealthy, as in Kubernetes."""
+"""Consecutive failures that make an instance unhealthy, as in Kubernetes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Check:
         call: The function. It fails by raising, by returning False, or by taking too long.
         every: Seconds from the start of one call to the start of the next.
         timeout: Seconds after which a call has failed.
-        failures: Number of failures in a row that make the instance unhealthy.
+        failures: Number of consecutive failures that make the instance unhealthy.
     """
 
     call: Callable[[], Any]
@@ -53,12 +53,12 @@ def make_check(call: Callable[[], Any] | None, every: Duration, timeout: Duratio
     """
     period, limit = seconds(every, "check_every"), seconds(timeout, "check_timeout")
     if not 0 < limit <= period:
-        raise UsageError(f"check_timeout must be above 0 and at most check_every ({period:g} s), not {timeout!r}")
+        raise UsageError(f"check_timeout must be above 0 and at most check_every ({period:g} s), got {timeout!r}")
     check_int(failures, "check_failures", minimum=1)
     if call is None:
         return None
     if not callable(call):
-        raise UsageError(f"check must be a function without arguments, not {call!r}")
+        raise UsageError(f"check must be a function without arguments, got {call!r}")
     async_check_callback(call)
     return Check(call, period, limit, failures)
 
@@ -79,10 +79,10 @@ class CheckRun:
 
 
 class HealthCheckerBase:
-    """Calls the check periodically and records the results. Shared by the blocking and asyncio classes.
+    """Runs a health check periodically and records the results.
 
-    The instance begins unhealthy. One check that passes makes it healthy; several failures in a row make it unhealthy.
-    A check that hangs is not called again until it returns. Meanwhile it fails once in each period.
+    The instance starts unhealthy. It becomes healthy after one successful check, and unhealthy after several
+    consecutive failures. A check that hangs is not called again until it returns, and counts as one failure per period.
 
     Args:
         check: The check.
@@ -105,10 +105,10 @@ class HealthCheckerBase:
         self._stopped = False
 
     async def run(self, backend: Backend) -> None:
-        """The background program. It ends when it is stopped, or when `target` returns None.
+        """Run checks until the task is stopped or the registration is garbage-collected.
 
         Raises:
-            ClosedError: If the client was closed, or the program was stopped.
+            ClosedError: If the client was closed, or the task was stopped.
         """
         run: CheckRun | None = None
         try:
@@ -143,7 +143,7 @@ class HealthCheckerBase:
             self._returned(run, answer)
 
     def _returned(self, run: CheckRun, answer: object) -> None:
-        """Take the value that the function returned in its thread."""
+        """Handle the return value of a check that ran in a thread."""
         self._ended(run, failure_of(answer))
 
     def _abandon(self, run: CheckRun) -> None:
@@ -230,9 +230,9 @@ class AsyncHealthChecker(HealthCheckerBase):
 
 
 def failure_of(answer: object) -> CheckFailed | None:
-    """The error of a check that returned `answer`; None if it passed.
+    """Convert the return value of a check to an error, or to None if it passed.
 
-    Only False is a failure. None passes, because many functions only raise when something is wrong.
+    Only False counts as a failure, because many checks return None and raise on error.
     """
     if inspect.iscoroutine(answer):
         answer.close()

@@ -40,11 +40,12 @@ class Instance:
         service: Name of the service.
         id: Unique among the instances of the service.
         address: Where the instance can be reached. coord does not interpret it.
-        metadata: Further information that the instance registered.
-        weight: Relative share of the calls that it takes; 0 for none.
-        zone: Where it runs; empty if unknown.
+        metadata: Arbitrary strings that the instance registered.
+        weight: Relative share of requests; 0 to receive none.
+        zone: Its availability zone; empty if unknown.
         revision: Create revision of its key; 0 before it is stored.
-        state: UP, or the reason why it takes no calls: UNHEALTHY, LEAVING, or a state of another version of coord.
+        state: UP, or the reason why it receives no requests: UNHEALTHY, LEAVING, or a state of another version of
+            coord.
         layout: How it is stored.
     """
 
@@ -75,7 +76,7 @@ class Instance:
         return self.state == UP and self.weight > 0
 
     def failed(self) -> None:
-        """Report a failed call to the view that picked this instance, which then does not pick it for a while.
+        """Report a failed request. The view that picked this instance ejects it temporarily.
 
         Raises:
             UsageError: If the instance does not come from a view's `pick`.
@@ -91,7 +92,7 @@ class Instance:
         return service_prefix(self.service, self.layout) + f"{self.id}{suffix}".encode()
 
     def _encode(self) -> bytes:
-        """The value as it is stored."""
+        """The stored value."""
         if self.layout != "coord":
             return FOREIGN_LAYOUTS[self.layout].encode(self.address, self.metadata)
         stored: dict[str, object] = {
@@ -116,16 +117,16 @@ def new_instance(
     state: str = UP,
     layout: Layout = "coord",
 ) -> Instance:
-    """An instance with validated fields. The default id is random, except that Go's layout uses the address.
+    """Create a validated instance. The default id is random, except in the Go layout, which uses the address.
 
     Raises:
         UsageError: If a field is invalid.
     """
-    _check_text("the name of a service", service)
-    _check_text("an address", address)
+    _check_text("service", service)
+    _check_text("address", address)
     if not isinstance(zone, str):
-        raise UsageError(f"a zone is text, not {zone!r}")
-    _check_text("a state", state)
+        raise UsageError(f"zone must be a str, got {type(zone).__name__}")
+    _check_text("state", state)
     check_int(weight, "weight", minimum=0)
     copied = checked_metadata(metadata)
     foreign = FOREIGN_LAYOUTS.get(layout)
@@ -135,7 +136,7 @@ def new_instance(
         id = secrets.token_hex(8) if foreign is None else foreign.new_id(address)  # noqa: A001  # the argument
     elif not (isinstance(id, str) and re.fullmatch(_ID if foreign is None else foreign.id, id)):
         allowed = "1 to 128 letters, digits, '.', '_', '~' and '-'" if foreign is None else f"the form {foreign.id}"
-        raise UsageError(f"an id has {allowed}, not {id!r}")
+        raise UsageError(f"id must have {allowed}, got {id!r}")
     instance = Instance(service, id, address, copied, weight, zone, 0, state, layout)
     try:
         instance.key, instance._encode()  # only to check that both can be encoded
@@ -151,33 +152,33 @@ def checked_metadata(metadata: Mapping[str, str] | None) -> dict[str, str]:
         UsageError: If it does not map text to text.
     """
     if not isinstance(metadata, Mapping | None):
-        raise UsageError(f"metadata must map text to text, not be {metadata!r}")
+        raise UsageError(f"metadata must be a mapping of str to str, got {metadata!r}")
     for name, value in (metadata or {}).items():
         if not isinstance(name, str) or not isinstance(value, str):
-            raise UsageError(f"metadata must map text to text, not {name!r} to {value!r}")
+            raise UsageError(f"metadata must be a mapping of str to str, got {name!r}: {value!r}")
     return dict(metadata or {})
 
 
 def _check_text(what: str, value: object) -> None:
     if not isinstance(value, str):
-        raise UsageError(f"{what} is text, not {value!r}")
+        raise UsageError(f"{what} must be a str, got {type(value).__name__}")
     if not value:
-        raise UsageError(f"{what} is empty")
+        raise UsageError(f"{what} must not be empty")
 
 
 def service_prefix(service: str, layout: Layout = "coord") -> bytes:
-    """The common prefix of the keys of a service's instances; that of all services if the name is empty.
+    """The key prefix of a service, or of all services if the name is empty.
 
-    The name is quoted, so "orders" and "orders/eu" are separate services. Other layouts store it unquoted.
+    In coord's own layout the name is percent-encoded, so "orders" and "orders/eu" do not overlap.
 
     Raises:
         UsageError: If the name is not text, or the layout does not exist.
     """
     if not isinstance(service, str):
-        raise UsageError(f"the name of a service is text, not {service!r}")
+        raise UsageError(f"service must be a str, got {type(service).__name__}")
     check_stable(service)
     if layout not in get_args(Layout):
-        raise UsageError(f"layout is one of {', '.join(get_args(Layout))}, not {layout!r}")
+        raise UsageError(f"layout must be one of {', '.join(get_args(Layout))}, got {layout!r}")
     try:
         if layout != "coord":
             return FOREIGN_LAYOUTS[layout].prefix(service).encode()
@@ -190,11 +191,11 @@ _parsed: Final[WeakValueDictionary[tuple[Any, ...], Instance]] = WeakValueDictio
 
 
 def parse_instance(item: KeyValue, service: str = "", layout: Layout = "coord") -> Instance | None:
-    """The instance of a stored key, or None if the key holds none: any client can write there.
+    """Parse a stored key, or return None if it is not a valid instance.
 
-    Missing fields have their defaults and unknown fields are ignored, because other versions of coord may have written
-    the value. Equal items give the same object while it is referenced, so a hundred views of ten thousand instances
-    store each instance once. Other layouts need the name of the service, which cannot be read from the key.
+    For compatibility with other versions of coord, missing fields get their defaults and unknown fields are ignored.
+    Results are interned, so that many views of a large service share their instances. Foreign layouts need `service`,
+    because it cannot be derived from the key.
     """
     identity = (item.key, item.value, item.create_revision, "" if layout == "coord" else service, layout)
     found = _parsed.get(identity)
@@ -242,7 +243,7 @@ def to_json(instance: Instance) -> dict[str, Any]:
 
 
 def from_json(stored: Any, service: str, layout: Layout) -> Instance:
-    """The instance that `to_json` encoded.
+    """The inverse of `to_json`.
 
     Raises:
         ValueError, KeyError, TypeError, AttributeError: If it is something else.

@@ -53,7 +53,7 @@ def _label(layout: str, service: str) -> str:
         UsageError: If it is anything else.
     """
     if not re.fullmatch(r"[a-z0-9-]+", service):
-        raise UsageError(f'layout="{layout}" needs a service whose name has a-z, 0-9 and - only, not {service!r}')
+        raise UsageError(f'layout="{layout}" needs a service whose name has a-z, 0-9 and - only, got {service!r}')
     return service
 
 
@@ -66,7 +66,7 @@ _METADATA: Final = "Metadata"
 def _go_prefix(service: str) -> str:
     prefix = service + "/"
     if prefix == "/" or prefix.startswith("coord/"):
-        raise UsageError(f'layout="go" needs the name of a service that is not below coord/, not {service!r}')
+        raise UsageError(f'layout="go" needs the name of a service that is not below coord/, got {service!r}')
     return prefix
 
 
@@ -111,7 +111,7 @@ def _encode_skydns(address: str, metadata: Mapping[str, str]) -> bytes:
     _refuse_metadata("skydns", metadata)
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal():
-        raise UsageError(f'layout="skydns" needs an address with a port, such as 10.0.0.7:8080, not {address!r}')
+        raise UsageError(f'layout="skydns" needs an address with a port, such as 10.0.0.7:8080, got {address!r}')
     return _to_json({"host": host.strip("[]"), "port": int(port), "ttl": _DNS_SECONDS}).encode()
 
 

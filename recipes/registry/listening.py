@@ -1,4 +1,4 @@
-"""What this process serves: the address on which it accepts connections, and which worker speaks for that address."""
+"""The address on which this process accepts connections, and which worker registers it."""
 
 from __future__ import annotations
 
@@ -79,10 +79,10 @@ def _listening() -> dict[int, Address]:
     """The sockets on which this process accepts connections, by file descriptor."""
     found: dict[int, Address] = {}
     for descriptor in os.listdir("/proc/self/fd"):
-        try:  # SOCK_NONBLOCK: otherwise Python changes the mode of other people's sockets after `setdefaulttimeout`
+        try:  # SOCK_NONBLOCK: otherwise Python changes the mode of borrowed sockets after `setdefaulttimeout`
             each = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=int(descriptor))
         except OSError:
-            continue  # it is no socket, or was closed
+            continue  # not a socket, or was closed
         try:
             if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
                 name = each.getsockname()
@@ -165,7 +165,7 @@ class Claim:
         fork.close_in_child(self._socket)  # a child may live longer than this process
 
     def take(self) -> bool:
-        """Take it, unless another process has it."""
+        """Try to acquire the claim, without waiting."""
         try:
             self._socket.bind(self._name)
         except OSError:
@@ -173,5 +173,5 @@ class Claim:
         return True
 
     def close(self) -> None:
-        """Let another process take it."""
+        """Release the claim."""
         self._socket.close()

@@ -25,18 +25,18 @@ NONE_RETAINED: Final[Mapping[bytes, Instance]] = MappingProxyType({})
 
 PANIC_THRESHOLD: Final = 0.5
 PANIC_WINDOW_SECONDS: Final = 15.0
-"""Leases of 10 s that are not renewed any more expire within 5 s of each other."""
+"""10-second leases that stop being renewed expire within 5 s of each other."""
 
 PANIC_SECONDS: Final = 60.0
 PANIC_MINIMUM: Final = 3
-"""With two instances, one that crashes would be half of them."""
+"""Keeps a single crash in a small service from triggering panic mode."""
 
 
 class PanicMode:
-    """Retains instances that vanished together with most of the others.
+    """Retains instances that vanished at about the same time as most of the others.
 
-    An instance vanishes when its key is deleted without a LEAVING state before. An instance that was closed is never
-    retained, so scaling a service down does not start panic mode.
+    An instance has vanished if its key was deleted without first being marked LEAVING. Deregistered instances are never
+    retained, so scaling down does not trigger panic mode.
 
     Args:
         threshold: Panic mode starts when less than this share of the instances is left; 0 disables it.
@@ -74,11 +74,11 @@ class PanicMode:
         return self._retained
 
     def on_change(self, vanished: Collection[Instance], stored: Collection[bytes], present: int, now: float) -> None:
-        """Take note of a change.
+        """Record a change of the service.
 
         Args:
             vanished: Instances that vanished.
-            stored: Keys with a new value: of instances that are present, or that said that they leave.
+            stored: Keys with a new value: of instances that are present, or that are marked LEAVING.
             present: Number of instances that are present.
             now: The time.
         """

@@ -41,33 +41,30 @@ R = TypeVar("R")
 class AsyncRegistration(AsyncEphemeral[Instance]):
     """Register an instance of a service: ``async with client.register("orders", "10.0.0.7:8080"): ...``.
 
-    The instance stays registered until the end of the block. It also works without a block:
-    ``registration = await client.register("orders", "10.0.0.7:8080").open()``. Then the instance stays registered until
-    `close`, until the client is closed, or until the program ends.
+    The instance is registered for the duration of the block. Without a block, call `open`; it then stays registered
+    until `close` is called or the client is closed. Creating the object does not contact the server.
 
-    If the process dies, the instance expires after `ttl` seconds. If its lease is lost, for example in a long network
+    If the process dies, the instance expires after `ttl` seconds. If the lease is lost, for example in a long network
     partition, the instance is registered again automatically.
 
     Args:
         service: Name of the service.
         address: Where the instance can be reached. coord does not interpret it.
-        metadata: Further information for those who discover the instance.
-        weight: Relative share of the calls that it takes; 0 for none.
-        zone: Where it runs.
+        metadata: Arbitrary strings that are visible to clients.
+        weight: Relative share of requests; 0 to receive none.
+        zone: Its availability zone.
         ttl: Seconds after which the instance expires if its process has died.
         id: Unique among the instances of the service; random by default.
         check: Health check, called periodically. It fails by raising, by returning False, or by taking too long. The
-            instance takes no calls until the first check has passed.
+            instance receives no requests until the first check has passed.
         check_every: Seconds between two calls of `check`.
         check_timeout: Seconds after which a call of `check` has failed.
-        check_failures: Number of failures in a row that make the instance unhealthy.
+        check_failures: Number of consecutive failures that make the instance unhealthy.
         layout: "go" stores the instance for gRPC clients in Go, "traefik" for Traefik, "skydns" for CoreDNS.
-        timeout: Seconds that registering may take. If it takes longer, the instance is not registered.
+        timeout: Time limit for opening the registration.
 
     Raises:
-        UsageError: If an argument is invalid, or this client has registered the same id already.
-        CallTimeout: If it could not be registered in time.
-        RequestRefused: If the server refuses it.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -100,7 +97,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
         instance = new_instance(service, address, metadata=metadata, weight=weight, zone=zone, id=id, layout=layout)
         checked = make_check(check, check_every, check_timeout, check_failures)
         self._checker: HealthCheckerBase | None = None
-        self._check_program: Background | None = None
+        self._check_task: Background | None = None
         if checked is not None:
             instance = replace(instance, state=UNHEALTHY)
             self._checker = self._checker_type(checked, f"{service!r} at {address}")
@@ -134,7 +131,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
         zone: str | None = None,
         timeout: Timeout = DEFAULT,
     ) -> Instance:
-        """Replace the given fields, and wait until the instance is stored with them.
+        """Change the given fields and wait until they are stored.
 
         Raises:
             UsageError: If a field is invalid.
@@ -164,15 +161,15 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
         try:
             await super().close()
         finally:
-            if self._check_program is not None:
-                await self._check_program.stop(timeout=0)
+            if self._check_task is not None:
+                await self._check_task.stop(timeout=0)
 
     def _start(self, *, scoped: bool) -> None:
         super()._start(scoped=scoped)
-        if self._checker is not None and self._check_program is None and not self._closed:
+        if self._checker is not None and self._check_task is None and not self._closed:
             # The checker must not keep a scoped registration alive.
             self._checker.target = weakref.WeakMethod(self._set_healthy) if scoped else lambda: self._set_healthy
-            self._check_program = self._client._background(self._checker.run, name=f"check {self._value.id}")
+            self._check_task = self._client._background(self._checker.run, name=f"check {self._value.id}")
 
     @property
     def _label(self) -> str:
@@ -220,11 +217,11 @@ class RegisterOptions(TypedDict, total=False):
 
 
 class AsyncService:
-    """Register a program while its main function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
+    """Register an instance while a function runs: ``@client.service("orders", address="10.0.0.7:8080")``.
 
-    The instance is registered when the function is called, and deregistered when it returns or raises. SIGTERM ends the
-    function too, with `SystemExit` and exit code 143, unless the program handles that signal itself, as web servers do.
-    Otherwise the instance would get calls until its lease expires. Also a context manager that gives the registration.
+    The instance is registered when the function is called and deregistered when it returns or raises. Unless the
+    application handles SIGTERM itself, as web servers do, the signal raises `SystemExit` with exit code 143 so that the
+    instance is deregistered promptly. Can also be used as a context manager, which returns the registration.
 
     Args:
         service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
@@ -250,9 +247,9 @@ class AsyncService:
     ) -> None:
         service_prefix(service)
         if not service:
-            raise UsageError("the name of a service is empty")
+            raise UsageError("service must not be empty")
         if not (isinstance(address, str) and address) and not callable(address):
-            raise UsageError(f"address must be text, or a function that returns text, not {address!r}")
+            raise UsageError(f"address must be a str or a function that returns one, got {address!r}")
         self._client = client
         self._service = service
         self._address = address
@@ -285,7 +282,7 @@ class AsyncService:
 
     async def __aenter__(self) -> AsyncRegistration:
         if self._entered is not None:
-            raise UsageError(f"{self._service!r} is entered already")
+            raise UsageError(f"{self._service!r} is already open")
         entered = self._registered(self._service)
         registration = await entered.__aenter__()
         self._entered = entered

@@ -1,13 +1,12 @@
-"""Registration of a server: at the address on which this process listens, and once for all its worker processes.
+"""Registers a server at the address it listens on, once for all of its worker processes.
 
-**Workers.** All worker processes of an address are one instance, with one id. One of them registers it: the one that
-has the `coord.recipes.registry.listening.Claim` of the address. The kernel frees the claim when that process dies, and
-another worker replaces the registration before its lease ends. gunicorn may have no worker at all for a moment, while
-its master keeps the port open. So its workers leave the registration behind, with a lease that lasts until the next
-worker is ready.
+All workers that share an address form one instance. The worker that holds the `coord.recipes.registry.listening.Claim`
+registers it. If that worker dies, the kernel releases the claim and another worker takes over before the lease expires.
+gunicorn can briefly have no workers while its master keeps the port open, so an exiting worker leaves the registration
+in place on a separate lease.
 
-**Stopping.** Web servers close their port when SIGTERM arrives, while clients still choose this instance. So the signal
-is withheld from the server until the instance is deregistered and clients had time to notice.
+Web servers close their port on SIGTERM, while clients may still be picking the instance. The signal is therefore
+delayed until the instance is deregistered and clients have had time to notice.
 """
 
 from __future__ import annotations
@@ -42,31 +41,29 @@ logger = logging.getLogger("coord.registry")
 T = TypeVar("T")
 
 POLL_SECONDS: Final = 0.1
-"""How often to look whether this process listens, and whether the worker that is registered has ended."""
+"""Interval for polling the listening socket and the claim."""
 
 HANDOVER_SECONDS: Final = 0.5
 """Timeout of each request with which a worker leaves the registration to its successor."""
 
 
 class AsyncServing:
-    """Keep a server registered while it listens, once for all its worker processes: ``coord.serving("orders")``.
+    """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
-    The server is registered as soon as this process accepts connections, and deregistered when SIGTERM arrives. The
-    server's own handler gets the signal `drain` seconds later, so that clients notice before the port is closed.
+    The server is registered as soon as this process accepts connections, and deregistered on SIGTERM. The server's own
+    signal handler runs `drain` seconds later, so that clients stop using it before the port closes.
 
-    The address is the first of these: the argument, the environment variables ``COORD_ADVERTISE`` and ``POD_IP``, and
-    the address on which this process listens. If it has no port, that of the listening socket is added. Instead of
-    0.0.0.0, the address is used from which this machine reaches others. A metrics port of prometheus_client is
-    ignored; so are, in asyncio, the backends of all threaded servers.
+    The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
+    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. The metrics port
+    of prometheus_client is ignored, as are the ports of threaded servers under asyncio.
 
-    Call it after the server has set its signal handlers, in the main thread. It returns at once, and continues in the
-    background. Without a block, the server stays registered until `close`, or until the program ends. Linux only.
+    Open it in the main thread, after the server has installed its signal handlers. Linux only.
 
     Args:
         service: Name of the service.
-        address: Where others reach the server.
+        address: The address to advertise.
         drain: Seconds between deregistration and the end of the server.
-        options: Further arguments of `register`: metadata, weight, zone, ttl, check and others.
+        options: Other arguments of `register`: metadata, weight, zone, ttl, check and others.
 
     Raises:
         UsageError: If an argument is invalid.

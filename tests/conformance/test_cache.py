@@ -10,7 +10,7 @@ from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread
 
 
-def test_everybody_sees_what_was_written(client: coord.Client, other: coord.Client) -> None:
+def test_all_caches_see_a_write(client: coord.Client, other: coord.Client) -> None:
     with client.cache("app/", timeout=PATIENCE) as cache:
         changes = cache.changes()
         last = 0
@@ -31,7 +31,7 @@ def test_everybody_sees_what_was_written(client: coord.Client, other: coord.Clie
         assert len(cache) == 1
 
 
-def test_goes_on_after_a_compaction_and_a_restart(fresh_server: Callable[..., ServerProcess]) -> None:
+def test_survives_compaction_and_restart(fresh_server: Callable[..., ServerProcess]) -> None:
     server = fresh_server()
     with coord.connect(server.endpoint, timeout=PATIENCE) as client, client.cache("app/", timeout=PATIENCE) as cache:
         client.put("app/a", "1")

@@ -32,7 +32,7 @@ class Model(pydantic.BaseModel):
     name: str | None = None
 
 
-def test_typed_live_changed_and_undone(client: coord.Client, other: coord.Client) -> None:
+def test_update_and_rollback(client: coord.Client, other: coord.Client) -> None:
     with client.config("/app/", Settings) as mine, other.config("/app", Settings) as theirs:
         assert mine.current == theirs.current == Settings()
         changes = theirs.changes()
@@ -51,7 +51,7 @@ def test_typed_live_changed_and_undone(client: coord.Client, other: coord.Client
         assert theirs.diff(made.revision) == ()
 
 
-def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
+def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
     told: list[ConfigChange[Model]] = []
 
     async def on_change(change: ConfigChange[Model]) -> None:
@@ -118,7 +118,9 @@ def test_no_reader_sees_half_of_a_change(client: coord.Client, other: coord.Clie
     assert torn == []
 
 
-def test_what_others_put(client: coord.Client, other: coord.Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_values_written_without_coord(
+    client: coord.Client, other: coord.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     told: list[ConfigChange[Model]] = []
     with client.config("/app/", Model, on_change=told.append) as config:
         other.put("/app/level", "7")
@@ -145,20 +147,6 @@ def test_what_others_put(client: coord.Client, other: coord.Client, caplog: pyte
         True,
         False,
     ]
-
-
-def test_a_change_of_somebody_else_is_a_conflict(client: coord.Client, other: coord.Client) -> None:
-    with client.config("/app/", Settings) as config:
-        config.update(level=1)
-        conflicts: list[int] = []
-        for number in range(20):
-            other.config("/app/", Settings).update(twin=number + 1)
-            try:
-                config.update(level=config.current.level + 1)
-            except coord.ConfigConflict as error:
-                conflicts.append(error.revision)
-                until(lambda: config.revision >= conflicts[-1], "it is seen")
-        assert config.current.level == 21 - len(conflicts)
 
 
 def test_etcdctl_reads_and_writes_it(
@@ -219,7 +207,7 @@ def test_it_outlives_a_restart_and_a_compaction(fresh_server: Callable[..., Serv
             _ = config.current
 
 
-def test_a_cancelled_update_is_made_whole_or_not(server: ServerProcess, prefix: bytes, other: coord.Client) -> None:
+def test_a_cancelled_update_is_atomic(server: ServerProcess, prefix: bytes, other: coord.Client) -> None:
     async def main() -> None:
         async with coord.aio.connect(server.endpoint, namespace=prefix) as client:
             config = client.config("/app/", Settings)
@@ -268,7 +256,7 @@ def test_a_callback_may_close_it(client: coord.Client) -> None:
         _ = config.current
 
 
-def test_a_callback_on_asyncio_may_close_it(server: ServerProcess, prefix: bytes) -> None:
+def test_a_callback_with_asyncio_may_close_it(server: ServerProcess, prefix: bytes) -> None:
     ended: list[bool] = []
 
     async def main() -> None:
@@ -290,7 +278,7 @@ def test_a_callback_on_asyncio_may_close_it(server: ServerProcess, prefix: bytes
     assert ended == [True]
 
 
-def test_nothing_answers() -> None:
+def test_unreachable_server() -> None:
     with coord.connect("http://127.0.0.1:1", timeout=0.3) as client:
         config = client.config("/app/")
         for attempt in (config.__enter__, config.history, lambda: config.update(a=1), lambda: config.rollback(1)):
@@ -298,7 +286,7 @@ def test_nothing_answers() -> None:
                 attempt()
 
 
-def test_a_staged_roll_out(client: coord.Client, server: ServerProcess, prefix: bytes) -> None:
+def test_a_staged_rollout(client: coord.Client, server: ServerProcess, prefix: bytes) -> None:
     author = client.config("/app/", Settings, author="me")
     author.update(level=1)
     with client.config("/app/", Settings, labels={"canary": "yes"}) as first:

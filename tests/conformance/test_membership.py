@@ -42,7 +42,7 @@ def test_joined_updated_left_vanished(client: coord.Client, other: coord.Client)
     assert client.range("", prefix=True).items == (), "nothing is left behind"
 
 
-def test_who_died_vanishes_and_callbacks_hear_of_it(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
+def test_a_dead_member_is_reported_to_callbacks(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
     heard: list[MonitorEventKind] = []
     threads: set[str] = set()
 
@@ -58,7 +58,7 @@ def test_who_died_vanishes_and_callbacks_hear_of_it(server: ServerProcess, prefi
     assert threading.main_thread().name not in threads
 
 
-def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
+def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
     async def main() -> None:
         async with (
             asyncio.timeout(PATIENCE),
@@ -80,7 +80,7 @@ def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
     asyncio.run(main())
 
 
-def test_who_went_while_the_past_was_forgotten_is_missed(fresh_server: Callable[..., ServerProcess]) -> None:
+def test_a_departure_in_compacted_history_is_missed(fresh_server: Callable[..., ServerProcess]) -> None:
     server = fresh_server()
     with coord.connect(server.endpoint) as client, coord.connect(server.endpoint) as other:
         made = client.party("workers").join(id="a").open()

@@ -53,7 +53,7 @@ def test_a_worker_that_is_gone_has_vanished(server: ServerProcess, prefix: bytes
     assert FINISHED not in states
 
 
-def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
+def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
     async def main() -> None:
         async with (
             asyncio.timeout(PATIENCE),

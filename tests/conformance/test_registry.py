@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import signal
 import subprocess
@@ -54,7 +53,7 @@ def addresses(found: tuple[Instance, ...]) -> list[str]:
 # --- registering and finding
 
 
-def test_registered_found_updated_gone(client: coord.Client, other: coord.Client) -> None:
+def test_register_update_deregister(client: coord.Client, other: coord.Client) -> None:
     listener = Listener(other, "orders")
     assert other.instances("orders") == ()
     with client.register("orders", "a:1", metadata={"v": "1"}, weight=2, zone="z", ttl=TTL) as made:
@@ -80,7 +79,7 @@ def test_a_view_follows_changes(client: coord.Client, other: coord.Client) -> No
         until(lambda: addresses(view.instances) == ["a:1"], "the one that closed is gone")
 
 
-def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
+def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
     async def main() -> None:
         async with (
             asyncio.timeout(PATIENCE),
@@ -125,28 +124,6 @@ def test_the_default_clients(server: ServerProcess, prefix: bytes) -> None:
                     assert addresses(view.instances) == ["a:1"]
 
     asyncio.run(main())
-
-
-def test_services_with_a_common_prefix_are_separate(client: coord.Client) -> None:
-    services = ("a", "a/b", "ab", "a%2Fb", "a b")
-    for service in services:
-        client.register(service, f"at {service}").open()
-    for service in services:
-        assert addresses(client.instances(service)) == [f"at {service}"]
-    assert [each.service for each in client.instances()] == list(services)
-
-
-def test_an_invalid_key_is_logged_once_and_ignored(
-    client: coord.Client, other: coord.Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.WARNING, logger="coord.registry")
-    client.put("coord/services/orders/stranger", "hello")
-    with client.register("orders", "a:1"), other.discover("orders") as view:
-        assert addresses(view.instances) == ["a:1"]
-        client.put("coord/services/orders/stranger", "hello again")
-        with client.register("orders", "b:1"):
-            until(lambda: len(view.instances) == 2, "the next one is seen")
-    assert len([record for record in caplog.records if "stranger" in record.getMessage()]) == 1
 
 
 def test_many_instances_in_one_service(client: coord.Client, other: coord.Client) -> None:
@@ -224,26 +201,6 @@ def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess, pref
     assert told == [(JOINED, "a:1")], "it never left"
 
 
-def test_a_cancelled_registration_leaves_nothing(server: ServerProcess, prefix: bytes, other: coord.Client) -> None:
-    async def main() -> None:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client:
-            for turns in range(0, 40, 3):
-
-                async def register() -> None:
-                    async with client.register("orders", "a:1"):
-                        await asyncio.Event().wait()
-
-                task = asyncio.create_task(register())
-                for _ in range(turns):
-                    await asyncio.sleep(0)
-                task.cancel()
-                with pytest.raises(asyncio.CancelledError):
-                    await task
-            await asyncio.to_thread(until, lambda: other.instances("orders") == (), "nothing is left")
-
-    asyncio.run(main())
-
-
 HOLDER = """
 import sys, coord
 client = coord.connect(sys.argv[1], namespace=sys.argv[2])
@@ -276,7 +233,7 @@ def test_the_instance_of_a_killed_process_expires(holder: subprocess.Popen[str],
     listener.hears((JOINED, "a:1"), (LEFT, "a:1"))
 
 
-def test_a_process_that_ends_deregisters_at_once(holder: subprocess.Popen[str], other: coord.Client) -> None:
+def test_a_process_that_ends_deregisters_immediately(holder: subprocess.Popen[str], other: coord.Client) -> None:
     """Without closing anything: leases are revoked when the interpreter exits."""
     (item,) = other.range("coord/services/", prefix=True).items
     assert holder.stdin is not None
@@ -318,7 +275,7 @@ def test_a_client_can_be_closed_while_a_view_is_open(
     assert [record for record in caplog.records if record.name == "coord.background"] == []
 
 
-def test_no_server_answers(server: ServerProcess) -> None:
+def test_unreachable_server(server: ServerProcess) -> None:
     with coord.connect("http://127.0.0.1:1", timeout=0.3) as client:
         for attempt in (
             lambda: client.register("orders", "a:1").open(),
@@ -345,33 +302,3 @@ def test_pick_follows_changes(client: coord.Client, other: coord.Client) -> None
                 second.update(weight=0)
                 until(lambda: view.instances[1].weight == 0, "it takes no calls any more")
                 assert {view.pick().address for _ in range(9)} == {"a:1"}
-
-
-def test_picking_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
-    async def main() -> None:
-        async with (
-            asyncio.timeout(PATIENCE),
-            coord.aio.connect(server.endpoint, namespace=prefix) as client,
-            client.discover("orders", balance="zone_first", zone="z") as view,
-        ):
-            waits = asyncio.create_task(view.pick(timeout=None))
-            async with client.register("orders", "a:1"):
-                assert (await waits).address == "a:1"
-                async with client.register("orders", "b:1", zone="z"):
-                    async for change in view.changes():
-                        if change.instance.address == "b:1":
-                            break
-                    for _ in range(5):
-                        async with view.picked() as instance:
-                            assert instance.address == "b:1"
-
-    asyncio.run(main())
-
-
-def test_views_by_tags(client: coord.Client, other: coord.Client) -> None:
-    with (
-        client.register("orders", "a:1", metadata={"version": "2"}),
-        client.register("orders", "b:1", metadata={"version": "3", "more": ""}),
-        other.discover("orders", tags={"version": "3"}) as view,
-    ):
-        assert addresses(view.instances) == ["b:1"]

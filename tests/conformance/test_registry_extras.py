@@ -52,7 +52,7 @@ def test_an_unhealthy_instance_is_shown_but_not_picked(client: coord.Client, oth
     assert other.instances("orders") == ()
 
 
-def test_checks_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
+def test_checks_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
     async def main() -> None:
         hangs = asyncio.Event()
         cancelled = asyncio.Event()
@@ -87,7 +87,7 @@ def test_checks_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
 # --- Go's layout (tests/e2e/client/test_go.py has the Go programs)
 
 
-def test_gos_layout_both_ways(client: coord.Client, other: coord.Client) -> None:
+def test_go_layout_round_trip(client: coord.Client, other: coord.Client) -> None:
     client.put("orders/x:1", '{"Op":0,"Addr":"x:1","Metadata":{"weight":3}}')
     with other.discover("orders", layout="go") as view, client.register("orders", "a:1", layout="go", ttl=TTL):
         until(lambda: addresses(view.instances) == ["x:1", "a:1"], "both are there")

@@ -185,7 +185,7 @@ def test_the_memory_limit() -> None:
         KeyCache(client, "app/", max_bytes=1000).__enter__()
 
 
-def test_wrong_arguments() -> None:
+def test_invalid_arguments() -> None:
     client = Client(Place(), 1)
     with pytest.raises(UsageError):
         KeyCache(client, "", prefix=False)

@@ -18,9 +18,9 @@ class LiveView(Openable[M], Generic[M, C]):
     def changes(self) -> Iterator[C]:
         """Yield the existing entries, then every change.
 
-        While the view is open, its state is never behind the changes that were yielded, and the iteration ends when the
-        view is closed. Without an open view the iteration goes on until the client is closed. A slow consumer gets the
-        difference since its last step, and does not see entries that came and went in between.
+        On an open view, the state is never older than the last change yielded, and iteration ends when the view is
+        closed. A slow consumer receives the net difference, so it misses entries that were added and removed in
+        between. If the view is not open, the iterator uses its own watch and runs until the client is closed.
 
         Raises:
             RequestRefused: If the range may not be read.

@@ -36,7 +36,7 @@ class Shard(ShardBase, Guard):
     """
 
 
-class Partitioner(LiveView[Share, ShardChange]):
+class Partitioner(LiveView[Share, ShardChange[Shard]]):
     """Divides shards among the members of a group: ``with client.partitioner("orders", shards=4) as part: ...``.
 
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
@@ -48,10 +48,10 @@ class Partitioner(LiveView[Share, ShardChange]):
         shards: Number of shards. They are numbered from 0. To change it, deploy the new number to one process after the
             other: members with the new number own nothing until most members use it.
         on_release: Called with shards before they are released, so that their work can be finished: on the event loop
-            in asyncio, otherwise on a thread of its own.
-        grace: Seconds that `on_release` may take. The shards are released then in any case.
+            in asyncio, otherwise in a separate thread.
+        grace: Time limit for `on_release`, after which the shards are released regardless.
         ttl: Seconds after which others get the shards of a member that died.
-        timeout: Seconds that joining may take. Shards that could not be claimed in this time are claimed later.
+        timeout: Time limit for joining. Shards that could not be claimed in this time are claimed later.
 
     Raises:
         UsageError: If the name is not a string or is empty, or the number or a duration is invalid.
@@ -64,7 +64,7 @@ class Partitioner(LiveView[Share, ShardChange]):
         [0, 1, 2, 3]
     """
 
-    _ends_when_dropped = True  # Nobody works on the shards of an object that was dropped: others can have them.
+    _ends_when_dropped = True  # release the shards of a partitioner that is garbage-collected
 
     def __init__(
         self,
@@ -98,7 +98,8 @@ class Partitioner(LiveView[Share, ShardChange]):
         """The shards that this member owns now and is not releasing, by number. Each is a guard.
 
         Raises:
-            ClosedError: If the partitioner is not open, or its client was closed.
+            UsageError: If the partitioner has not been opened.
+            ClosedError: If the partitioner or its client is closed.
             RequestRefused: If the client may not read or write the group any more.
         """
         return cast("Mapping[int, Shard]", self._mirror.snapshot)
@@ -108,7 +109,7 @@ class Partitioner(LiveView[Share, ShardChange]):
         return f"the shards of {self._options.name!r}"
 
     def _follow(self) -> Share:
-        # This must not refer to `self`: the background program would keep it alive.
+        # This must not refer to `self`: the background task would keep it alive.
         client, name, label = self._client, self.name, self._label
         reference, on_release = weakref.ref(self), cast("Any", self._on_release)
         check_callback(on_release)
@@ -128,14 +129,14 @@ class Partitioner(LiveView[Share, ShardChange]):
             self._options,
             lambda backend, number, ownership: Shard(backend, name, number, ownership, on_lost),
             None if on_release is None else release,
-            lambda program: client._background(program, name=f"release {label}"),
+            lambda coroutine: client._background(coroutine, name=f"release {label}"),
         )
 
     def _reopen(self) -> None:
         raise ForkedError(f"{self._label} belong to the parent process; create a partitioner in this one")
 
     def close(self) -> None:
-        """Leave the group and release all shards, after calling `on_release`. Can be called again."""
+        """Leave the group and release all shards, after calling `on_release`. Calling this again has no effect."""
         running = self._stop()
         if running is not None:
             running.stop(timeout=self._options.grace + _CLOSE_SECONDS)

@@ -54,9 +54,9 @@ class Reporter(EphemeralBase[ProgressPart]):
         return self._value
 
     def report(self, done: float, message: str | None = None, *, total: float | None = None) -> None:
-        """Report how much is done. This returns at once, so it may be called in a tight loop.
+        """Report progress. This returns immediately, so it is safe to call in a tight loop.
 
-        The newest report is written in the background, at most twice a second.
+        The latest report is written in the background, at most twice a second.
 
         Args:
             done: How much is done, of `total`.
@@ -72,17 +72,17 @@ class Reporter(EphemeralBase[ProgressPart]):
             self._store(update_part(self._value, done, message, total))
 
     def finish(self, *, timeout: Timeout = DEFAULT) -> None:
-        """End the part as FINISHED. Does nothing if it has ended before.
+        """Mark the part as FINISHED. Has no effect if it has already ended.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the end was not written in time. While the client is open, it keeps trying
-                to tell those who follow the job.
+                in the background.
             RequestRefused, HistoryLost, ClosedError.
         """
         self._finish(PartState.FINISHED, "", timeout)
 
     def fail(self, error: str, *, timeout: Timeout = DEFAULT) -> None:
-        """End the part as FAILED, with the reason. Does nothing if it has ended before.
+        """Mark the part as FAILED. Has no effect if it has already ended.
 
         Raises:
             CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError: See `finish`.
@@ -112,7 +112,7 @@ class Reporter(EphemeralBase[ProgressPart]):
             last_value = None
         finally:
             assert self._declared is not None  # a part always has one
-            # If the end could not be written, the client's keeper writes it to the key of the running part before it
+            # If the end could not be written, the client writes it to the key of the running part before it
             # deletes that. Followers see it there.
             run_blocking(self._declared.withdraw(last_value))
 
@@ -171,10 +171,10 @@ class Progress:
         return self._keys.job
 
     def begin(self) -> Reporter:
-        """Begin a part without a block. End it with `Reporter.finish` or `Reporter.fail`.
+        """Start a part without a block. End it with `Reporter.finish` or `Reporter.fail`.
 
         Raises:
-            CallTimeout: If the part was not stored in time. It has not begun then.
+            CallTimeout: If the part was not stored in time. The part has not started.
             RequestRefused, HistoryLost, ClosedError.
         """
         part = new_part(self._keys.job, self._part, self._total)

@@ -17,20 +17,19 @@ from coord.recipes.membership.party import PartyMember, party_prefix
 
 
 class Monitor(Openable[MonitorMirror]):
-    """Report membership events of a party: ``for event in client.monitor("workers").changes(): ...``.
+    """Report who joins and leaves a party: ``for event in client.monitor("workers").changes(): ...``.
 
-    An iteration begins with the current members, as JOINED. Then it yields all events in order, and does not end by
-    itself. Each iteration has a watch of its own: a slow one does not delay others, and misses only what the store has
-    compacted.
+    `changes` yields the current members as JOINED, then every event in order. Each iterator has its own watch, so a
+    slow consumer does not delay others, and misses only events that have been compacted.
 
-    As a context manager the monitor calls `on_event` with each event instead, and `members` lists the current members.
+    While the monitor is open, it passes each event to `on_event`, and `members` lists the current members.
 
     Args:
         party: Name of the party.
         on_event: Called with each event while the monitor is open: on the event loop in asyncio, otherwise on a thread
             of its own.
-        mass: If more than this share of the members vanishes at once, there is a MASS_EXPIRY event. 1 means never.
-        timeout: Seconds that opening the monitor may take, by default the client's timeout.
+        mass: If more than this share of the members vanishes within 15 s, there is a MASS_EXPIRY event. 1 means never.
+        timeout: Time limit for opening the monitor, by default the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -66,7 +65,8 @@ class Monitor(Openable[MonitorMirror]):
         """The current members, oldest first, while the monitor is open.
 
         Raises:
-            ClosedError: If the monitor is not open, or its client was closed.
+            UsageError: If the monitor has not been opened.
+            ClosedError: If the monitor or its client is closed.
             RequestRefused: If the client may not read the party any more.
         """
         return self._mirror.members

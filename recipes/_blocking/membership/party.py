@@ -20,10 +20,9 @@ from coord.recipes.membership.party import PartyChange, PartyMember, PartyMirror
 
 
 class Membership(Ephemeral[PartyMember]):
-    """The own membership of a party: ``with party.join({"role": "x"}) as me: ...``.
+    """This process's membership in a party, as returned by `Party.join`.
 
-    Leaving the block leaves the party. Without a block the membership lasts until `close` is called or the client is
-    closed, even if this object is dropped.
+    It lasts for the duration of an ``with`` block, or from `open` until it or the client is closed.
     """
 
     def __repr__(self) -> str:
@@ -48,7 +47,7 @@ class Membership(Ephemeral[PartyMember]):
         Raises:
             UsageError: If the metadata is not a mapping of strings to strings.
             CallTimeout: If it was not stored in time. The client keeps trying.
-            RequestRefused, ClosedError: If the request fails for good.
+            RequestRefused, ClosedError: If the request fails permanently.
         """
         return run_blocking(self._replace(lambda current: new_member(current.party, metadata, current.id), timeout))
 
@@ -61,7 +60,7 @@ class Party(LiveView[PartyMirror, PartyChange]):
 
     Args:
         name: Name of the party.
-        timeout: Seconds that opening the party may take, by default the client's timeout.
+        timeout: Time limit for opening the party, by default the client's timeout.
 
     Raises:
         UsageError: If the name is not a string or is empty.
@@ -91,7 +90,8 @@ class Party(LiveView[PartyMirror, PartyChange]):
         If the server cannot be reached, these are the members that were seen last.
 
         Raises:
-            ClosedError: If the party is not open, or its client was closed.
+            UsageError: If the party has not been opened.
+            ClosedError: If the party or its client is closed.
             RequestRefused: If the client may not read the party any more.
         """
         return self._mirror.members
@@ -111,35 +111,34 @@ class Party(LiveView[PartyMirror, PartyChange]):
         id: str | None = None,  # noqa: A002  # the name of the attribute
         timeout: Timeout = DEFAULT,
     ) -> Membership:
-        """Join the party: ``with party.join({"role": "x"}) as me: ...``.
+        """Create a membership: ``with party.join({"role": "x"}) as me: ...``.
 
-        Leaving the block leaves the party. Without a block, use ``me = party.join().open()`` and ``me.close()``.
+        The process joins when the block is entered or `open` is called, and leaves at the end of the block or on
+        `close`.
 
         Args:
-            metadata: Description of the member, for all to read.
+            metadata: Arbitrary strings that are visible to other members.
             ttl: Seconds after which a member whose process died is removed.
             id: Id of the member. Random by default.
-            timeout: Seconds that joining may take, by default the client's timeout.
+            timeout: Time limit for joining, by default the client's timeout.
 
         Raises:
             UsageError: If an argument is invalid.
-            CallTimeout: If the member was not stored in time. It is not in the party then.
-            RequestRefused, ClosedError: If the request fails for good.
         """
         return Membership(self._client, new_member(self._name, metadata, id), ttl, timeout)
 
     def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[PartyMember, ...]:
-        """Wait until the party has a number of members, and return them, oldest first. The party need not be open.
+        """Wait until the party has `count` members and return them, oldest first. The party need not be open.
 
         Args:
-            count: Number of members. With 0 it returns the current members at once.
+            count: Number of members. 0 returns the current members immediately.
             timeout: Seconds to wait. There is no limit by default, and 0 does not wait.
 
         Raises:
             WaitTimeout: If there were fewer members when the timeout expired.
             CallTimeout: If the server is unreachable.
             UsageError: If the count is invalid.
-            RequestRefused, ClosedError: If a request fails for good.
+            RequestRefused, ClosedError: If a request fails permanently.
         """
         check_int(count, "count", minimum=0)
         backend = self._client._backend

@@ -40,10 +40,10 @@ class View(LiveView[InstanceMirror, InstanceChange]):
             "zone_first".
         zone: The zone of the caller, for ``balance="zone_first"``.
         panic_threshold: If less than this share of the instances is left after the others vanished within seconds,
-            `pick` goes on choosing among the vanished ones for a minute; 0 disables that.
+            `pick` keeps choosing among the vanished ones for a minute; 0 disables that.
         tags: Only show instances whose metadata contains all of these.
-        layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" find what was registered so.
-        cache: Path of a file for the last known instances, used if no server answers when the view is opened.
+        layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" read those formats.
+        cache: Path of a file for the last known instances, used if the server is unreachable when the view is opened.
         timeout: Seconds to wait for the first read when the view is opened.
 
     Raises:
@@ -97,14 +97,15 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         While no server can be reached, these are the last known instances; see `stale`.
 
         Raises:
-            ClosedError: If the view is not open, or its client was closed.
+            UsageError: If the view has not been opened.
+            ClosedError: If the view or its client is closed.
             RequestRefused: If the service may not be read any more.
         """
         return self._mirror.members
 
     @property
     def in_panic_mode(self) -> bool:
-        """True while `pick` also chooses among instances that vanished together with most of the others.
+        """Whether `pick` is still using instances that vanished at about the same time.
 
         Raises:
             ClosedError, RequestRefused: As for `instances`.
@@ -112,10 +113,10 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         return bool(self._mirror.retained)
 
     def failed(self, instance: Instance) -> None:
-        """Report a failed call to this instance. This view does not pick it for a while.
+        """Report a failed request, so that this view temporarily stops picking the instance.
 
-        That takes 5 seconds at first, and twice as long each time it fails again soon afterwards, up to 5 minutes. At
-        most half of the instances are ejected at a time, so the only one never is.
+        The first ejection lasts 5 seconds. It doubles with each repeated failure, up to 5 minutes. At most half of the
+        instances are ejected at any time.
         """
         self._picker.failed(instance, self._client._backend.now())
 
@@ -124,10 +125,10 @@ class View(LiveView[InstanceMirror, InstanceChange]):
 
         Args:
             key: What ``balance="sticky"`` chooses by, for example the id of a user.
-            timeout: Seconds to wait if no instance takes calls; None for no limit.
+            timeout: Seconds to wait if no instance is available; None for no limit.
 
         Raises:
-            NoInstances: If no instance takes calls, and none did in time.
+            NoInstances: If no instance is available before the timeout.
             UsageError: If the balance is "sticky" and there is no key.
             RequestRefused, ClosedError: As for `instances`.
         """
@@ -135,7 +136,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
 
     @contextmanager
     def picked(self, key: str | bytes | None = None, *, timeout: Timeout = 0) -> Iterator[Instance]:
-        """Like `pick`, but the call counts as in progress until the end of the block, for ``balance="least_loaded"``.
+        """Like `pick`, but counts the request as active during the block, for ``balance="least_loaded"``.
 
         Raises:
             NoInstances, UsageError, RequestRefused, ClosedError: As for `pick`.
@@ -166,7 +167,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
                 forget()
 
     def close(self) -> None:
-        """Stop following the service. Closing again is harmless."""
+        """Stop following the service. Calling this again has no effect."""
         super().close()
         saver, self._saver = self._saver, None
         if saver is not None:
@@ -180,7 +181,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
 
     @as_coroutine
     def _save_changes(self, backend: Backend) -> None:
-        """Background program: write the state file now, and again some time after each change."""
+        """Write the state file now and after changes, at most once every `SAVE_SECONDS`."""
         following = self._following
         if following is None:
             return
@@ -228,7 +229,7 @@ def instances(
     Args:
         service: Name of the service.
         layout: As for `View`.
-        timeout: Seconds to wait for an answer.
+        timeout: Seconds to wait for a response.
 
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.

@@ -25,24 +25,22 @@ from coord.recipes.registry.serving import HANDOVER_SECONDS, POLL_SECONDS, _even
 
 
 class Serving:
-    """Keep a server registered while it listens, once for all its worker processes: ``coord.serving("orders")``.
+    """Register a server while it listens, once for all of its workers: ``with coord.serving("orders"): ...``.
 
-    The server is registered as soon as this process accepts connections, and deregistered when SIGTERM arrives. The
-    server's own handler gets the signal `drain` seconds later, so that clients notice before the port is closed.
+    The server is registered as soon as this process accepts connections, and deregistered on SIGTERM. The server's own
+    signal handler runs `drain` seconds later, so that clients stop using it before the port closes.
 
-    The address is the first of these: the argument, the environment variables ``COORD_ADVERTISE`` and ``POD_IP``, and
-    the address on which this process listens. If it has no port, that of the listening socket is added. Instead of
-    0.0.0.0, the address is used from which this machine reaches others. A metrics port of prometheus_client is
-    ignored; so are, in asyncio, the backends of all threaded servers.
+    The address is taken from the argument, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A
+    missing port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address. The metrics port
+    of prometheus_client is ignored, as are the ports of threaded servers under asyncio.
 
-    Call it after the server has set its signal handlers, in the main thread. It returns at once, and continues in the
-    background. Without a block, the server stays registered until `close`, or until the program ends. Linux only.
+    Open it in the main thread, after the server has installed its signal handlers. Linux only.
 
     Args:
         service: Name of the service.
-        address: Where others reach the server.
+        address: The address to advertise.
         drain: Seconds between deregistration and the end of the server.
-        options: Further arguments of `register`: metadata, weight, zone, ttl, check and others.
+        options: Other arguments of `register`: metadata, weight, zone, ttl, check and others.
 
     Raises:
         UsageError: If an argument is invalid.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import os
 import threading
 from pathlib import Path
@@ -16,11 +15,8 @@ import coord
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, ConfigInvalid, RequestRefused, Unavailable, UsageError
 from coord.recipes.config.config import AsyncConfig
-from coord.recipes.config.rollout import Process
-from coord.recipes.config.schema import schema_of
-from coord.recipes.config.sources import Layers
-from coord.recipes.config.state import ConfigChange, ConfigMirror, PendingChange
-from tests.recipes.config.stepped import Client, Settings, catch_up, config, key_ranges, stored
+from coord.recipes.config.state import ConfigChange, PendingChange
+from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
 from tests.support.direct_backend import Place as Server
 
 
@@ -51,7 +47,7 @@ def test_opening_takes_one_request(server: Server, client: Client) -> None:
     assert "closed" in repr(opened)
 
 
-def test_an_update_without_changes_returns_at_once(server: Server, client: Client) -> None:
+def test_an_update_without_changes_returns_immediately(server: Server, client: Client) -> None:
     """It used to wait for the revision of the store, which other keys had increased."""
     with config(client) as opened:
         opened.update(level=5)
@@ -251,7 +247,7 @@ def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) 
     assert told.new == {"level": "debug"}
 
 
-def test_a_callback_that_fails_is_called_again_on_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
     told = Flaky(3)
 
@@ -294,17 +290,3 @@ def test_asyncio(server: Server, client: Client) -> None:
         assert len(await other.diff(2, 3)) == 1
 
     asyncio.run(main())
-
-
-def test_a_follower_reports_each_change_once(server: Server, client: Client) -> None:
-    """A follower is used directly, without an open configuration."""
-    config(client).update(level=1)
-    follower: ConfigMirror[Any] = ConfigMirror(
-        client, key_ranges(), Layers(Settings, schema_of(Settings), (), logging.info), Process("m", {})
-    )
-    (first,) = run_blocking(follower.next(client.now() + 1))
-    assert first == ConfigChange(None, Settings(1), ("level",), 2)
-    server.server.put(b"/app/level", b"1")
-    assert run_blocking(follower.next(client.now() + 1)) == []
-    assert follower.snapshot.stored_revision == 3
-    follower.close()

@@ -1,4 +1,4 @@
-"""Roll-outs: which processes are included, what they see, and how a roll-out ends. No network."""
+"""Rollouts: which processes are included, what they see, and how a rollout ends. No network."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ MEMBERS = [Process(f"host-{number}", {"zone": "ab"[number % 2]}) for number in r
 
 
 def inside(rollout: Rollout) -> set[str]:
-    return {each.id for each in MEMBERS if rollout.includes(each)}
+    return {each.id for each in MEMBERS if rollout._includes(each)}
 
 
 @pytest.mark.parametrize(("percent", "least", "most"), [(0, 0, 0), (5, 60, 140), (50, 900, 1100), (100, 2000, 2000)])
@@ -56,7 +56,7 @@ def test_included_processes_stay_included_when_the_percentage_grows() -> None:
         before = now
 
 
-def test_each_roll_out_starts_with_other_processes() -> None:
+def test_each_rollout_starts_with_other_processes() -> None:
     assert inside(share(20, "one")) != inside(share(20, "two"))
 
 
@@ -68,7 +68,7 @@ def test_labels_and_percentage_together() -> None:
 
 def test_the_selection_never_changes() -> None:
     """All processes, of all versions, must select the same ones."""
-    assert [each for each in ("a", "b", "c", "ü", "\udc80") if share(50).includes(Process(each, {}))] == ["b"]
+    assert [each for each in ("a", "b", "c", "ü", "\udc80") if share(50)._includes(Process(each, {}))] == ["b"]
 
 
 def test_the_default_id_is_the_host_name() -> None:
@@ -85,8 +85,11 @@ def test_the_default_id_is_the_host_name() -> None:
 
 def test_encoding_and_parsing() -> None:
     rollout = Rollout("r", 12.5, {"zone": "a"}, {"level": "1", "name": None})
-    assert parse_rollout(rollout.encode()) == rollout
-    assert rollout.apply_to({"name": "x", "other": "y", ROLLOUT_PATH: rollout.encode()}) == {"level": "1", "other": "y"}
+    assert parse_rollout(rollout._encode()) == rollout
+    assert rollout._apply_to({"name": "x", "other": "y", ROLLOUT_PATH: rollout._encode()}) == {
+        "level": "1",
+        "other": "y",
+    }
 
 
 GOOD = {"id": "r", "percent": 100, "labels": {}, "fields": {"level": "1"}}
@@ -119,7 +122,7 @@ def test_invalid_texts_are_ignored(text: str) -> None:
     assert parse_rollout(text) is None
 
 
-def test_an_invalid_roll_out_is_logged_and_ignored(server: Server, client: Client, caplog: Any) -> None:
+def test_an_invalid_rollout_is_logged_and_ignored(server: Server, client: Client, caplog: Any) -> None:
     server.server.put(b"/app//rollout", b"?")
     with config(client) as opened:
         assert (opened.current, opened.staged, opened.included) == (Settings(), None, False)
@@ -132,15 +135,15 @@ def test_an_invalid_roll_out_is_logged_and_ignored(server: Server, client: Clien
         opened.rollout({"level": 2}, percent=100)
         assert opened.current == Settings(2)
     assert (
-        len([record for record in caplog.records if "not a valid roll-out and is ignored" in record.getMessage()]) == 1
+        len([record for record in caplog.records if "not a valid rollout and is ignored" in record.getMessage()]) == 1
     )
 
 
-# --- the course of a roll-out
+# --- the course of a rollout
 
 
 def two(server: Server) -> tuple[Config[Any], Config[Any]]:
-    """A process that roll-outs of this test include, and one that they do not."""
+    """A process that rollouts of this test include, and one that they do not."""
     return config(Client(server, 2), labels={"zone": "a"}), config(Client(server, 3), labels={"zone": "b"})
 
 
@@ -221,11 +224,11 @@ def test_invalid_values_are_not_staged(server: Server, client: Client) -> None:
         author.rollout({"level": 100}, percent=1)
     assert stored(server) == {}
     for _ in range(2):
-        with pytest.raises(ConfigConflict, match="no roll-out"):
+        with pytest.raises(ConfigConflict, match="no rollout"):
             author.promote()
-    with pytest.raises(ConfigConflict, match="no roll-out"):
+    with pytest.raises(ConfigConflict, match="no rollout"):
         author.rollout(percent=50)
-    with pytest.raises(ConfigConflict, match="no roll-out"):
+    with pytest.raises(ConfigConflict, match="no rollout"):
         author.abort()
     author.rollout({"level": 1}, percent=1)
     with pytest.raises(ConfigConflict, match="is in progress"):
@@ -255,7 +258,7 @@ def test_an_abort_is_not_validated(server: Server, client: Client) -> None:
     assert stored(server) == {"/app/level": b"100"}
 
 
-def test_a_rollback_also_restores_the_roll_out(server: Server, client: Client) -> None:
+def test_a_rollback_also_restores_the_rollout(server: Server, client: Client) -> None:
     author = config(client)
     before = author.update(level=1).revision
     staged = author.rollout({"level": 2}, percent=100).revision
@@ -266,7 +269,7 @@ def test_a_rollback_also_restores_the_roll_out(server: Server, client: Client) -
         assert author.current == Settings(2), "exactly the old state"
 
 
-def test_a_roll_out_by_others_is_a_conflict(server: Server, client: Client) -> None:
+def test_a_rollout_by_others_is_a_conflict(server: Server, client: Client) -> None:
     first, other = two(server)
     with first:
         other.rollout({"level": 2}, percent=1)

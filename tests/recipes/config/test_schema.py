@@ -79,7 +79,7 @@ def test_values_are_converted_to_their_types(name: str) -> None:
         ("listed", '["a"]', "listed/0: .* valid integer"),
         ("colour", "green", "colour: .* 'red' or 'blue'"),
         ("dbs", '[{"port":"x"}]', "dbs/0/port: .* valid integer"),
-        ("db", "5", "db has fields of its own"),
+        ("db", "5", "db is a nested model"),
     ],
 )
 def test_values_of_a_wrong_type_are_invalid(name: str, text: str, says: str) -> None:
@@ -223,7 +223,7 @@ def test_dict_accepts_everything() -> None:
 
 @pytest.mark.parametrize("model", [int, 5, None, list, object])
 def test_other_models_are_refused(model: Any) -> None:
-    with pytest.raises(UsageError, match="a model is"):
+    with pytest.raises(UsageError, match="model must be"):
         schema_of(model)
 
 

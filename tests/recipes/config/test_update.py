@@ -222,13 +222,13 @@ def lose_answer(client: Client, and_then: Callable[[], object] = str) -> None:
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
 
 
-def test_a_lost_answer_is_found_in_the_history(server: Server, client: Client) -> None:
+def test_a_lost_response_is_found_in_the_history(server: Server, client: Client) -> None:
     lose_answer(client)
     assert run_blocking(made(client).apply(count_up)).revision == 2
     assert stored(server) == {"/app/level": b"1"}
 
 
-def test_an_entry_for_changes_by_others_is_not_taken_for_the_own_one(server: Server, client: Client) -> None:
+def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, client: Client) -> None:
     """It has the number that the own entry had in an earlier attempt."""
     plain = client._commit
     writes: list[Txn] = []
@@ -251,7 +251,7 @@ def test_an_entry_for_changes_by_others_is_not_taken_for_the_own_one(server: Ser
     assert len(writes) == 4
 
 
-def test_a_lost_answer_is_found_although_others_wrote_since(server: Server, client: Client) -> None:
+def test_a_lost_response_is_found_although_others_wrote_since(server: Server, client: Client) -> None:
     lose_answer(client, lambda: config(client).update(lambda now: {"level": now.level + 1}))
     written = run_blocking(made(client).apply(count_up))
     assert (written.revision, written.after) == (2, {"level": "1"})
@@ -288,7 +288,7 @@ def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
 
 
 @pytest.mark.parametrize("trouble", [RequestRefused("no space", code=8), None])
-def test_an_error_after_a_lost_answer_is_an_unknown_outcome(server: Server, client: Client, trouble: Any) -> None:
+def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, client: Client, trouble: Any) -> None:
     async def commit(request: Txn, *, deadline: float | None) -> Any:
         if not request.writes:
             return server.server.txn(request)
@@ -303,11 +303,11 @@ def test_an_error_after_a_lost_answer_is_an_unknown_outcome(server: Server, clie
 
 def test_requests_that_cannot_have_arrived_end_with_a_timeout(server: Server, client: Client) -> None:
     client.troubles = [Unavailable("no server")] * 300
-    with pytest.raises(CallTimeout, match="was not changed in time"):
+    with pytest.raises(CallTimeout, match="was not changed before the timeout"):
         config(client).update(level=1)
 
 
-def test_a_conflict_after_a_lost_answer_is_an_unknown_outcome(server: Server, client: Client) -> None:
+def test_a_conflict_after_a_lost_response_is_an_unknown_outcome(server: Server, client: Client) -> None:
     """The first request may still succeed, so the error must not say that nothing was written."""
     late: list[Txn] = []
 

@@ -78,10 +78,10 @@ def opened(place: Place, number: int, shards: int = 4, **options: Any) -> tuple[
     return Partitioner(member.client, "orders", shards, **options).__enter__(), member
 
 
-def catch_up(part: Partitioner | AsyncPartitioner) -> list[ShardChange]:
+def catch_up(part: Partitioner | AsyncPartitioner) -> list[ShardChange[Any]]:
     """Process all events, as the background program would."""
     following: Any = part._following
-    changes: list[ShardChange] = []
+    changes: list[ShardChange[Any]] = []
     while True:
         try:
             changes += run_blocking(following.follower.next(part._client._backend.now() + 0.1))
@@ -375,7 +375,7 @@ def test_owned_can_be_read_while_shards_are_claimed(monkeypatch: pytest.MonkeyPa
     assert sorted(second.owned) == [0, 1, 2, 3]
 
 
-def test_wrong_arguments() -> None:
+def test_invalid_arguments() -> None:
     client = Client(Place(), 1)
     for shards in (0, True, "4", 100_001):
         with pytest.raises(UsageError):

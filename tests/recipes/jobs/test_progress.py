@@ -120,7 +120,7 @@ def test_long_and_invalid_messages_are_changed() -> None:
     assert update_part(said, 2, "\ud800", 20).message == "?"
 
 
-def test_wrong_arguments(client: Any) -> None:
+def test_invalid_arguments(client: Any) -> None:
     for wrong in (
         lambda: Progress(client, ""),
         lambda: Progress(client, "j", total=-1),
@@ -328,7 +328,7 @@ def test_following(place: Place, client: Any) -> None:
 # --- asyncio classes
 
 
-def test_on_asyncio() -> None:
+def test_with_asyncio() -> None:
     async def program() -> None:
         client = Looped(Place(), 1)
         job = AsyncProgress(client, "j", total=4)

@@ -79,7 +79,7 @@ def test_foreign_keys_are_not_members(key: bytes) -> None:
     assert parse_member(KeyValue(key, b"{}")) is None
 
 
-def test_wrong_arguments() -> None:
+def test_invalid_arguments() -> None:
     client: Any = client_of(Place())
     for wrong in (
         lambda: Party(client, ""),

@@ -161,12 +161,12 @@ def test_zone_first_uses_other_zones_while_its_own_is_empty() -> None:
 @pytest.mark.parametrize(
     ("name", "zone", "says"),
     [
-        ("fastest", None, "round_robin, random, weighted, least_loaded, sticky, zone_first, not 'fastest'"),
-        (None, None, "not None"),
+        ("fastest", None, "round_robin, random, weighted, least_loaded, sticky, zone_first, got 'fastest'"),
+        (None, None, "got None"),
         ("zone_first", None, "needs zone="),
         ("random", "a", "no other balance takes it"),
-        ("zone_first", "", "must be text"),
-        ("zone_first", 5, "must be text"),
+        ("zone_first", "", "non-empty str"),
+        ("zone_first", 5, "non-empty str"),
     ],
 )
 def test_invalid_balances(name: Any, zone: Any, says: str) -> None:

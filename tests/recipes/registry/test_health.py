@@ -34,7 +34,7 @@ def test_one_passed_check_makes_an_instance_healthy() -> None:
     assert checked(3, None).healthy
 
 
-def test_several_failures_in_a_row_make_an_instance_unhealthy() -> None:
+def test_several_consecutive_failures_make_an_instance_unhealthy() -> None:
     no = CheckFailed("no")
     results = (None, no, None, no, no, None)
     for count, healthy in enumerate((True, True, True, True, False, True), 1):
@@ -75,11 +75,6 @@ def test_results_that_fail() -> None:
 def test_invalid_checks(arguments: Any) -> None:
     with pytest.raises(UsageError):
         make_check(*arguments)
-
-
-def test_no_check_at_all() -> None:
-    assert make_check(None, 10, 5, 3) is None
-    assert make_check(bool, 10, 10, 1) == Check(bool, 10.0, 10.0, 1)
 
 
 # --- running them

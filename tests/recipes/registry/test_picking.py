@@ -47,7 +47,7 @@ def test_round_robin_is_the_default(place: Place, client: Moved) -> None:
         assert picks(view) == dict.fromkeys("abcd", 10)
 
 
-def test_instances_that_take_no_calls_are_not_picked(place: Place, client: Moved) -> None:
+def test_instances_that_are_unavailable_are_not_picked(place: Place, client: Moved) -> None:
     register(place, "a")
     register(place, "b", weight=0)
     register(place, "c", state=UNHEALTHY)
@@ -77,7 +77,7 @@ def test_picks_follow_the_changes(place: Place, client: Moved) -> None:
 def test_no_instances(place: Place, client: Moved) -> None:
     register(place, "a", weight=0)
     with View(client, "s") as view:
-        with pytest.raises(NoInstances, match="no instance of 's' takes calls") as caught:
+        with pytest.raises(NoInstances, match="no instance of 's' is available") as caught:
             view.pick()
         assert caught.value.service == "s"
         assert caught.value.retryable
@@ -200,19 +200,19 @@ def test_sticky_takes_text_or_bytes(place: Place, client: Moved) -> None:
         assert len({view.pick(f"u{number}").id for number in range(100)}) == 4
         with pytest.raises(UsageError, match="by a key"):
             view.pick()
-        with pytest.raises(UsageError, match="text or bytes, not 5"):
+        with pytest.raises(UsageError, match="str or bytes, got int"):
             view.pick(5)  # type: ignore[arg-type]  # the mistake
 
 
 def test_an_invalid_balance_is_refused_immediately(client: Moved) -> None:
     for kind in (View, AsyncView):
-        with pytest.raises(UsageError, match="balance is one of"):
+        with pytest.raises(UsageError, match="balance must be one of"):
             kind(client, "s", balance="best")  # type: ignore[arg-type]  # the mistake
         with pytest.raises(UsageError, match="zone="):
             kind(client, "s", balance="zone_first")
 
 
-def test_on_asyncio() -> None:
+def test_with_asyncio() -> None:
     async def program() -> None:
         place = Place()
         client = Looped(place, 1)

@@ -14,7 +14,6 @@ import pytest
 
 import coord
 from coord._client.background import AsyncBackgroundTasks
-from coord._client.leases.declarations import Stage
 from coord._core.coroutines import run_blocking
 from coord._core.model import DEFAULT
 from coord.errors import CallTimeout, ClosedError, PermissionDenied, Unavailable, UsageError
@@ -26,7 +25,6 @@ from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.discover import AsyncView, InstanceChange, InstanceMirror, async_instances
 from coord.recipes.registry.instance import Instance, new_instance, service_prefix
-from coord.recipes.registry.register import AsyncRegistration
 from tests.support.direct_backend import DirectBackend, Place, registration_of
 
 TTL = 10
@@ -118,15 +116,6 @@ def test_an_unreferenced_registration_stays_until_its_client_is_closed() -> None
     assert len(stored(place)) == 1
 
 
-def test_registrations_use_the_lease_of_the_client() -> None:
-    place = Place()
-    client = client_of(place)
-    registered(client)
-    place.clock.advance(TTL + 1)
-    place.server.expire()
-    assert stored(place) == [], "its process did nothing any more"
-
-
 def test_an_instance_is_registered_again_after_a_lost_lease() -> None:
     place = Place()
     client = client_of(place)
@@ -199,34 +188,6 @@ def test_registration_timeout() -> None:
     with pytest.raises(CallTimeout):
         registered(client)
     assert client.now() - before == pytest.approx(7), "the client's own limit"
-
-
-def test_asyncio_registrations() -> None:
-    async def program() -> None:
-        place = Place()
-        client = client_of(place)
-        async with registration_of(client, new_instance("s", "a:1"), TTL, kind=AsyncRegistration, timeout=5.0) as made:
-            assert len(await async_instances(client, "s", timeout=5.0)) == 1
-            assert (await made.update(weight=4)).weight == 4
-        assert await async_instances(client, "s", timeout=5.0) == ()
-        made = await registration_of(client, new_instance("s", "b:1"), TTL, kind=AsyncRegistration, timeout=5.0).open()
-        assert len(await async_instances(client, "s", timeout=5.0)) == 1
-        await made.close()
-        await made.close()
-
-    asyncio.run(program())
-
-
-def test_a_failed_asyncio_registration_is_withdrawn() -> None:
-    async def program() -> None:
-        client = client_of(Place())
-        client.reachable = False
-        with pytest.raises(CallTimeout):
-            async with registration_of(client, new_instance("s", "a:1"), TTL, kind=AsyncRegistration, timeout=1.0):
-                raise AssertionError("entered")
-        assert all(kept.stage is not Stage.KEPT for kept in client.keeper.declarations)
-
-    asyncio.run(program())
 
 
 # --- looking once

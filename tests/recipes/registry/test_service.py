@@ -103,12 +103,12 @@ def test_as_a_context_manager() -> None:
     for _ in range(2):
         with service as made:
             assert made.instance.address == "a:1"
-            with pytest.raises(UsageError, match="entered already"):
+            with pytest.raises(UsageError, match="already open"):
                 service.__enter__()
         assert there(client) == []
 
 
-def test_on_asyncio() -> None:
+def test_with_asyncio() -> None:
     async def program() -> None:
         client = AsyncClient()
         service = client.service("s", address="a:1")
@@ -122,7 +122,7 @@ def test_on_asyncio() -> None:
         assert there(client) == []
         async with service as made:
             assert made.instance.address == "a:1"
-            with pytest.raises(UsageError, match="entered already"):
+            with pytest.raises(UsageError, match="already open"):
                 await service.__aenter__()
         assert there(client) == []
 

@@ -86,7 +86,7 @@ def write(file: Path, *addresses: str, **options: Any) -> None:
         saved(view)
 
 
-def test_the_file_is_used_if_no_server_answers(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file, place = tmp_path / "s.json", Place()
     write(file, "a:1", "b:1", "c:1")
     assert oct(file.stat().st_mode & 0o777) == "0o600"
@@ -96,7 +96,7 @@ def test_the_file_is_used_if_no_server_answers(tmp_path: Path, caplog: pytest.Lo
         assert (addresses(view), view.stale, view.in_panic_mode) == (["a:1", "b:1", "c:1"], True, False)
         picked = view.pick()
         assert picked.metadata == {"v": picked.address}
-        assert f"no server answers; using {file}" in caplog.text
+        assert f"the server is unreachable; using {file}" in caplog.text
         client.troubles.clear()
         changes = view.changes()
         assert [next(changes).instance.address for _ in range(3)] == ["a:1", "b:1", "c:1"]
@@ -112,7 +112,7 @@ def test_the_file_is_used_if_no_server_answers(tmp_path: Path, caplog: pytest.Lo
         assert not view.in_panic_mode, "they did not vanish just now"
 
 
-def test_the_file_is_not_used_if_a_server_answers(tmp_path: Path) -> None:
+def test_the_file_is_not_used_if_the_server_responds(tmp_path: Path) -> None:
     file = tmp_path / "s.json"
     write(file, "a:1")
     with View(Client(Place()), "s", cache=file) as view:
@@ -223,7 +223,7 @@ def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> No
         pass
 
 
-def test_a_file_with_gos_layout(tmp_path: Path) -> None:
+def test_a_file_with_the_go_layout(tmp_path: Path) -> None:
     file, place = tmp_path / "s.json", Place()
     registration_of(Client(place, 50), new_instance("s", "ü:1", layout="go"), 10).settle()
     with View(Client(place), "s", cache=file, layout="go") as view:
@@ -234,7 +234,7 @@ def test_a_file_with_gos_layout(tmp_path: Path) -> None:
         assert [(each.address, each.id, each.layout) for each in view.instances] == [("ü:1", "ü:1", "go")]
 
 
-def test_on_asyncio(tmp_path: Path) -> None:
+def test_with_asyncio(tmp_path: Path) -> None:
     file = tmp_path / "s.json"
 
     class OnAsyncio(Client):

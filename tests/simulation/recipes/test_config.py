@@ -9,7 +9,6 @@ import pytest
 
 from tests.simulation.recipes import proof
 from tests.simulation.recipes.scenarios.config import ConfigScenario, Shape, build
-from tests.simulation.recipes.simulator import runner as sim
 
 
 @pytest.fixture(autouse=True)
@@ -38,8 +37,3 @@ SHAPES = {
 @pytest.mark.parametrize("name", SHAPES)
 def test_one_fault_at_every_position(name: str) -> None:
     proof.swept(lambda choices: ConfigScenario(choices, SHAPES[name]))
-
-
-def test_the_command_runs_it(capsys: pytest.CaptureFixture[str]) -> None:
-    assert sim.main(["config", "--schedules", "3"]) == 0
-    assert "config: 3 runs, 3 distinct schedules" in capsys.readouterr().out

@@ -7,8 +7,8 @@
 4. The history has every change exactly once, with the state that it made; what strangers wrote is in it before the next
    change. A rollback makes exactly the state of its revision.
 5. Nothing is left behind: the history has at most `keep` entries.
-6. Who is in a roll-out shows what is staged over what is stored, everybody else what is stored. Beginning, changing and
-   aborting a roll-out change no field; promoting it makes all of what was staged everybody's in one step.
+6. Who is in a rollout shows what is staged over what is stored, everybody else what is stored. Beginning, changing and
+   aborting a rollout change no field; promoting it makes all of what was staged everybody's in one step.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class Shape:
         writers: clients that count up.
         changes: how often each does.
         rollbacks: the first writer goes back to some revision after its changes.
-        rollouts: what one more writer does with a roll-out, one after the other.
+        rollouts: what one more writer does with a rollout, one after the other.
         strangers: what others do to `level`, one after the other: a number, or empty to delete it.
         followers: clients that follow it.
         keep: entries that the history keeps.
@@ -111,7 +111,7 @@ class Attempt:
     made: list[int] = field(default_factory=list)  # revisions at which it was
     answer: str = "unknown"
     goal: State | None = None  # of a rollback
-    step: str = ""  # of a roll-out
+    step: str = ""  # of a rollout
 
 
 class ConfigScenario(Scenario):
@@ -266,7 +266,7 @@ class ConfigScenario(Scenario):
                 raise Violation(f"a rollback to {attempt.goal} made {after}")
         elif attempt.step:
             if not _is_step(attempt.step, before, after):
-                raise Violation(f"{own.author} of a roll-out made {after} of {before}")
+                raise Violation(f"{own.author} of a rollout made {after} of {before}")
         elif _counts(after) != (_counts(before)[0] + 1,) * 2 or before.get(ROLLOUT_PATH) != after.get(ROLLOUT_PATH):
             raise Violation(f"change {own.author} made {after} of {before}: an update is lost, or half of one")
 
