@@ -31,13 +31,11 @@ if TYPE_CHECKING:
         cache,
         config,
         counter,
-        cyclic_barrier,
-        delay_queue,
         discover,
         double_barrier,
         election,
+        event,
         every,
-        gated_queue,
         instances,
         latch,
         lock,
@@ -47,7 +45,6 @@ if TYPE_CHECKING:
         once,
         partitioner,
         party,
-        priority_queue,
         progress,
         queue,
         rate_limit,
@@ -130,8 +127,8 @@ if TYPE_CHECKING:
     from coord.recipes._base.client import Background
     from coord.recipes._base.guard import Guard
     from coord.recipes._blocking.barriers.barrier import Barrier
-    from coord.recipes._blocking.barriers.cyclic_barrier import CyclicBarrier
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
+    from coord.recipes._blocking.barriers.event import Event
     from coord.recipes._blocking.barriers.latch import Latch
     from coord.recipes._blocking.cache import KeyCache
     from coord.recipes._blocking.config.config import Config
@@ -149,7 +146,8 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.locks.semaphore import Semaphore
     from coord.recipes._blocking.membership.monitor import Monitor
     from coord.recipes._blocking.membership.party import Membership, Party
-    from coord.recipes._blocking.queue.queue import DelayQueue, GatedQueue, Job, PriorityQueue, Queue
+    from coord.recipes._blocking.queue.job import Job
+    from coord.recipes._blocking.queue.queue import Queue
     from coord.recipes._blocking.rate_limit import RateLimit
     from coord.recipes._blocking.registry.discover import View
     from coord.recipes._blocking.registry.register import Registration, Service
@@ -164,9 +162,10 @@ if TYPE_CHECKING:
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.membership.monitor import MonitorEvent
     from coord.recipes.membership.party import PartyChange, PartyMember
+    from coord.recipes.queue.gate import QueueGate
     from coord.recipes.registry.discover import InstanceChange
     from coord.recipes.registry.instance import Instance
-    from coord.recipes.topic import Message
+    from coord.recipes.topic import TopicMessage
 
     __all__ = [
         "DEFAULT",
@@ -191,14 +190,12 @@ if TYPE_CHECKING:
         "Contender",
         "CoordError",
         "Counter",
-        "CyclicBarrier",
-        "DelayQueue",
         "DoubleBarrier",
         "Election",
+        "Event",
         "EventKind",
         "Every",
         "ForkedError",
-        "GatedQueue",
         "Guard",
         "Health",
         "HistoryLost",
@@ -222,7 +219,6 @@ if TYPE_CHECKING:
         "LockTimeout",
         "Locks",
         "Membership",
-        "Message",
         "MessagesMissed",
         "Monitor",
         "MonitorEvent",
@@ -239,11 +235,11 @@ if TYPE_CHECKING:
         "PartyChange",
         "PartyMember",
         "PermissionDenied",
-        "PriorityQueue",
         "Progress",
         "Queue",
         "QueueEmpty",
         "QueueFull",
+        "QueueGate",
         "RLock",
         "RWLock",
         "RateLimit",
@@ -262,6 +258,7 @@ if TYPE_CHECKING:
         "Subscription",
         "Tls",
         "Topic",
+        "TopicMessage",
         "Transaction",
         "TxnConflict",
         "Unavailable",
@@ -280,16 +277,14 @@ if TYPE_CHECKING:
         "connect",
         "connect_as_default",
         "counter",
-        "cyclic_barrier",
         "default_client",
-        "delay_queue",
         "discover",
         "double_barrier",
         "election",
+        "event",
         "events",
         "every",
         "exit_on_sigterm",
-        "gated_queue",
         "instances",
         "latch",
         "lock",
@@ -300,7 +295,6 @@ if TYPE_CHECKING:
         "ops",
         "partitioner",
         "party",
-        "priority_queue",
         "progress",
         "queue",
         "rate_limit",

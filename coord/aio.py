@@ -10,13 +10,11 @@ if TYPE_CHECKING:
         cache,
         config,
         counter,
-        cyclic_barrier,
-        delay_queue,
         discover,
         double_barrier,
         election,
+        event,
         every,
-        gated_queue,
         instances,
         latch,
         lock,
@@ -26,7 +24,6 @@ if TYPE_CHECKING:
         once,
         partitioner,
         party,
-        priority_queue,
         progress,
         queue,
         rate_limit,
@@ -104,8 +101,8 @@ if TYPE_CHECKING:
     from coord.recipes._base.client import Background
     from coord.recipes._base.guard import AsyncGuard as Guard
     from coord.recipes.barriers.barrier import AsyncBarrier as Barrier
-    from coord.recipes.barriers.cyclic_barrier import AsyncCyclicBarrier as CyclicBarrier
     from coord.recipes.barriers.double_barrier import AsyncDoubleBarrier as DoubleBarrier
+    from coord.recipes.barriers.event import AsyncEvent as Event
     from coord.recipes.barriers.latch import AsyncLatch as Latch
     from coord.recipes.cache import AsyncKeyCache as KeyCache
     from coord.recipes.config.config import AsyncConfig as Config
@@ -135,10 +132,8 @@ if TYPE_CHECKING:
     from coord.recipes.membership.party import AsyncMembership as Membership
     from coord.recipes.membership.party import AsyncParty as Party
     from coord.recipes.membership.party import PartyChange, PartyMember
-    from coord.recipes.queue.queue import AsyncDelayQueue as DelayQueue
-    from coord.recipes.queue.queue import AsyncGatedQueue as GatedQueue
-    from coord.recipes.queue.queue import AsyncJob as Job
-    from coord.recipes.queue.queue import AsyncPriorityQueue as PriorityQueue
+    from coord.recipes.queue.gate import QueueGate
+    from coord.recipes.queue.job import AsyncJob as Job
     from coord.recipes.queue.queue import AsyncQueue as Queue
     from coord.recipes.rate_limit import AsyncRateLimit as RateLimit
     from coord.recipes.registry.discover import AsyncView as View
@@ -151,7 +146,7 @@ if TYPE_CHECKING:
     from coord.recipes.stm import AsyncTransaction as Transaction
     from coord.recipes.topic import AsyncSubscription as Subscription
     from coord.recipes.topic import AsyncTopic as Topic
-    from coord.recipes.topic import Message
+    from coord.recipes.topic import TopicMessage
 
     __all__ = [
         "DEFAULT",
@@ -176,14 +171,12 @@ if TYPE_CHECKING:
         "Contender",
         "CoordError",
         "Counter",
-        "CyclicBarrier",
-        "DelayQueue",
         "DoubleBarrier",
         "Election",
+        "Event",
         "EventKind",
         "Every",
         "ForkedError",
-        "GatedQueue",
         "Guard",
         "Health",
         "HistoryLost",
@@ -207,7 +200,6 @@ if TYPE_CHECKING:
         "LockTimeout",
         "Locks",
         "Membership",
-        "Message",
         "MessagesMissed",
         "Monitor",
         "MonitorEvent",
@@ -224,11 +216,11 @@ if TYPE_CHECKING:
         "PartyChange",
         "PartyMember",
         "PermissionDenied",
-        "PriorityQueue",
         "Progress",
         "Queue",
         "QueueEmpty",
         "QueueFull",
+        "QueueGate",
         "RLock",
         "RWLock",
         "RateLimit",
@@ -247,6 +239,7 @@ if TYPE_CHECKING:
         "Subscription",
         "Tls",
         "Topic",
+        "TopicMessage",
         "Transaction",
         "TxnConflict",
         "Unavailable",
@@ -265,16 +258,14 @@ if TYPE_CHECKING:
         "connect",
         "connect_as_default",
         "counter",
-        "cyclic_barrier",
         "default_client",
-        "delay_queue",
         "discover",
         "double_barrier",
         "election",
+        "event",
         "events",
         "every",
         "exit_on_sigterm",
-        "gated_queue",
         "instances",
         "latch",
         "lock",
@@ -285,7 +276,6 @@ if TYPE_CHECKING:
         "ops",
         "partitioner",
         "party",
-        "priority_queue",
         "progress",
         "queue",
         "rate_limit",

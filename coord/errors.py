@@ -21,7 +21,7 @@
     │   └── LockLost, LeadershipLost, ShardLost, JobLost
     ├── UsageError (ValueError)
     ├── WaitTimeout (TimeoutError)
-    │   └── LockTimeout, QueueEmpty, QueueFull
+    │   └── LockTimeout, QueueEmpty, QueueFull, BarrierTimeout
     └── …  one class for each other way in which a recipe can fail
 
 Every error has two class attributes. ``retryable`` says that the same call may succeed if it is repeated.
@@ -36,6 +36,7 @@ gRPC statuses are translated to these errors in `coord._wire.status` and nowhere
 
 from __future__ import annotations
 
+import asyncio
 import queue
 import threading
 from collections.abc import Sequence
@@ -257,18 +258,16 @@ class ShardLost(LeaseLost):
 
 
 class JobLost(LeaseLost):
-    """A job was returned to its queue while it was processed. Another consumer may have it already.
+    """A job was requeued while it was being processed. Another consumer may already have it.
 
     Attributes:
-        cause: As in `LeaseLost`; "overdue" if the job was held for longer than allowed.
-        queue: Name of the queue.
+        cause: As in `LeaseLost`, or "overdue" if the visibility timeout expired.
         job: Id of the job.
-        tries: Number of times that the job had been taken.
+        attempts: How many times the job had been delivered.
     """
 
-    queue: str = ""
     job: str = ""
-    tries: int = 0
+    attempts: int = 0
 
 
 class WaitTimeout(CoordError, TimeoutError):
@@ -289,28 +288,12 @@ class WaitTimeout(CoordError, TimeoutError):
     retryable = True
 
 
-class QueueEmpty(WaitTimeout, queue.Empty):
-    """No job arrived before the timeout.
-
-    Attributes:
-        queue: Name of the queue.
-    """
-
-    queue: str = ""
-
-    retryable = True
+class QueueEmpty(WaitTimeout, queue.Empty, asyncio.QueueEmpty):
+    """No job became available before the timeout."""
 
 
-class QueueFull(WaitTimeout, queue.Full):
-    """The queue had no room before the timeout. The job was not added.
-
-    Attributes:
-        queue: Name of the queue.
-    """
-
-    queue: str = ""
-
-    retryable = True
+class QueueFull(WaitTimeout, queue.Full, asyncio.QueueFull):
+    """The queue had no free space before the timeout. The job was not enqueued."""
 
 
 class LockTimeout(WaitTimeout):
@@ -333,8 +316,8 @@ class LockTimeout(WaitTimeout):
     retryable = True
 
 
-class BarrierBroken(CoordError, threading.BrokenBarrierError):
-    """A participant of a cyclic barrier left, died or aborted it. Reset the barrier to use it again.
+class BarrierBroken(CoordError, threading.BrokenBarrierError, asyncio.BrokenBarrierError):
+    """A party of a barrier died, timed out or aborted it. Reset the barrier to use it again.
 
     Attributes:
         name: Name of the barrier.
@@ -343,6 +326,10 @@ class BarrierBroken(CoordError, threading.BrokenBarrierError):
 
     name: str = ""
     round: int = 0
+
+
+class BarrierTimeout(WaitTimeout, BarrierBroken):
+    """The other parties did not arrive before the timeout. As with `threading.Barrier`, this breaks the barrier."""
 
 
 class TxnConflict(CoordError):

@@ -34,16 +34,13 @@ RECIPES: Final = {
     "rate_limit": "rate_limit.AsyncRateLimit",
     # work and messages
     "queue": "queue.queue.AsyncQueue",
-    "priority_queue": "queue.queue.AsyncPriorityQueue",
-    "delay_queue": "queue.queue.AsyncDelayQueue",
-    "gated_queue": "queue.queue.AsyncGatedQueue",
     "topic": "topic.AsyncTopic",
     "progress": "jobs.progress.AsyncProgress",
     # synchronization
     "barrier": "barriers.barrier.AsyncBarrier",
     "latch": "barriers.latch.AsyncLatch",
     "double_barrier": "barriers.double_barrier.AsyncDoubleBarrier",
-    "cyclic_barrier": "barriers.cyclic_barrier.AsyncCyclicBarrier",
+    "event": "barriers.event.AsyncEvent",
 }
 
 DECORATORS: Final = {"election", "every", "once", "service", "synchronized", "unique"}

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from coord.recipes._base.client import HasBackend, RecipeClient
     from coord.recipes._base.guard import AsyncGuard
     from coord.recipes.barriers.barrier import AsyncBarrier
-    from coord.recipes.barriers.cyclic_barrier import AsyncCyclicBarrier
     from coord.recipes.barriers.double_barrier import AsyncDoubleBarrier
+    from coord.recipes.barriers.event import AsyncEvent
     from coord.recipes.barriers.latch import AsyncLatch
     from coord.recipes.cache import AsyncKeyCache
     from coord.recipes.config.config import AsyncConfig, T
@@ -42,7 +42,9 @@ if TYPE_CHECKING:
     from coord.recipes.locks.synchronized import P, R
     from coord.recipes.membership.monitor import AsyncMonitor, OnEvent
     from coord.recipes.membership.party import AsyncParty
-    from coord.recipes.queue.queue import AsyncDelayQueue, AsyncGatedQueue, AsyncJob, AsyncPriorityQueue, AsyncQueue
+    from coord.recipes.queue.gate import QueueGate
+    from coord.recipes.queue.job import AsyncJob
+    from coord.recipes.queue.queue import AsyncQueue
     from coord.recipes.rate_limit import AsyncRateLimit
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.discover import AsyncView
@@ -452,22 +454,24 @@ class AsyncRecipes:
         fn: Callable[[AsyncTransaction], Awaitable[T1]],
         *,
         isolation: Isolation = "serializable_snapshot",
-        attempts: int = 50,
+        max_attempts: int = 50,
         prefetch: Sequence[str | bytes] = (),
         timeout: Timeout = DEFAULT,
     ) -> T1:
-        """Run a function as one transaction: its writes are committed if nothing that it has read was changed.
+        """Run a function as one transaction, and return its result.
 
         See `coord.aio.stm`.
         """
         from coord.recipes.stm import async_stm
 
-        return await async_stm(self, fn, isolation=isolation, attempts=attempts, prefetch=prefetch, timeout=timeout)
+        return await async_stm(
+            self, fn, isolation=isolation, max_attempts=max_attempts, prefetch=prefetch, timeout=timeout
+        )
 
     def counter(
         self: RecipeClient, name: str | bytes, *, start: int = 0, minimum: int | None = None, maximum: int | None = None
     ) -> AsyncCounter:
-        """A number that processes on all machines change: ``await client.counter("stock").add()``.
+        """An integer shared between processes: ``await client.counter("stock").add()``.
 
         See `coord.aio.counter`.
         """
@@ -476,7 +480,7 @@ class AsyncRecipes:
         return AsyncCounter(self, name, start=start, minimum=minimum, maximum=maximum)
 
     def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncSequence:
-        """Unique ids for the whole cluster: ``await client.sequence("orders").next()``.
+        """Generates cluster-wide unique ids: ``await client.sequence("orders").next()``.
 
         See `coord.aio.sequence`.
         """
@@ -487,7 +491,7 @@ class AsyncRecipes:
     def rate_limit(
         self: RecipeClient, name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None
     ) -> AsyncRateLimit:
-        """Limits how often all processes together do something: ``await client.rate_limit("mails", 100).acquire()``.
+        """A rate limit shared between processes: ``await client.rate_limit("mails", 100).acquire()``.
 
         See `coord.aio.rate_limit`.
         """
@@ -498,16 +502,16 @@ class AsyncRecipes:
     def queue(
         self: RecipeClient,
         name: str,
+        maxsize: int = 0,
         *,
+        visibility_timeout: Duration | None = None,
+        max_attempts: int | None = None,
+        dedup_window: Duration = 300,
+        gate: QueueGate | None = None,
         ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        tries: int | None = None,
-        hold: Duration | None = None,
-        capacity: int | None = None,
-        window: Duration = 300.0,
         on_lost: Callable[[AsyncJob], object] | None = None,
     ) -> AsyncQueue:
-        """A queue of jobs, first in, first out: ``async with client.queue("mail").take() as job: ...``.
+        """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
 
         See `coord.aio.queue`.
         """
@@ -516,113 +520,19 @@ class AsyncRecipes:
         return AsyncQueue(
             self,
             name,
+            maxsize,
+            visibility_timeout=visibility_timeout,
+            max_attempts=max_attempts,
+            dedup_window=dedup_window,
+            gate=gate,
             ttl=ttl,
-            timeout=timeout,
-            tries=tries,
-            hold=hold,
-            capacity=capacity,
-            window=window,
-            on_lost=on_lost,
-        )
-
-    def priority_queue(
-        self: RecipeClient,
-        name: str,
-        *,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        tries: int | None = None,
-        hold: Duration | None = None,
-        capacity: int | None = None,
-        window: Duration = 300.0,
-        on_lost: Callable[[AsyncJob], object] | None = None,
-    ) -> AsyncPriorityQueue:
-        """A queue whose most important jobs are taken first: ``await client.priority_queue("mail").put("x", priority=5)``.
-
-        See `coord.aio.priority_queue`.
-        """
-        from coord.recipes.queue.queue import AsyncPriorityQueue
-
-        return AsyncPriorityQueue(
-            self,
-            name,
-            ttl=ttl,
-            timeout=timeout,
-            tries=tries,
-            hold=hold,
-            capacity=capacity,
-            window=window,
-            on_lost=on_lost,
-        )
-
-    def delay_queue(
-        self: RecipeClient,
-        name: str,
-        *,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        tries: int | None = None,
-        hold: Duration | None = None,
-        capacity: int | None = None,
-        window: Duration = 300.0,
-        on_lost: Callable[[AsyncJob], object] | None = None,
-    ) -> AsyncDelayQueue:
-        """A queue whose jobs can wait until they are due: ``await client.delay_queue("mail").put("x", delay=60)``.
-
-        See `coord.aio.delay_queue`.
-        """
-        from coord.recipes.queue.queue import AsyncDelayQueue
-
-        return AsyncDelayQueue(
-            self,
-            name,
-            ttl=ttl,
-            timeout=timeout,
-            tries=tries,
-            hold=hold,
-            capacity=capacity,
-            window=window,
-            on_lost=on_lost,
-        )
-
-    def gated_queue(
-        self: RecipeClient,
-        name: str,
-        *,
-        count: int | None = None,
-        task: str | None = None,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        tries: int | None = None,
-        hold: Duration | None = None,
-        capacity: int | None = None,
-        window: Duration = 300.0,
-        on_lost: Callable[[AsyncJob], object] | None = None,
-    ) -> AsyncGatedQueue:
-        """A queue whose jobs can only be taken once its gate is open: ``client.gated_queue("mail", count=10)``.
-
-        See `coord.aio.gated_queue`.
-        """
-        from coord.recipes.queue.queue import AsyncGatedQueue
-
-        return AsyncGatedQueue(
-            self,
-            name,
-            count=count,
-            task=task,
-            ttl=ttl,
-            timeout=timeout,
-            tries=tries,
-            hold=hold,
-            capacity=capacity,
-            window=window,
             on_lost=on_lost,
         )
 
     def topic(
         self: RecipeClient, name: str, *, keep: int | None = 1000, keep_for: Duration | None = None
     ) -> AsyncTopic:
-        """Publish and subscribe: ``await topic.publish("x")``, ``async for message in topic.subscribe(): ...``.
+        """A publish/subscribe topic with retained messages: ``await client.topic("news").publish("hello")``.
 
         See `coord.aio.topic`.
         """
@@ -647,17 +557,25 @@ class AsyncRecipes:
 
         return AsyncProgress(self, job, total=total, part=part, ttl=ttl, timeout=timeout)
 
-    def barrier(self: RecipeClient, name: str | bytes) -> AsyncBarrier:
-        """A barrier that stops everybody while it is closed: ``await client.barrier("maintenance").wait()``.
+    def barrier(
+        self: RecipeClient,
+        name: str | bytes,
+        parties: int,
+        action: Callable[[], Awaitable[object] | object] | None = None,
+        timeout: Duration | None = None,
+        *,
+        ttl: Duration = 10,
+    ) -> AsyncBarrier:
+        """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
 
         See `coord.aio.barrier`.
         """
         from coord.recipes.barriers.barrier import AsyncBarrier
 
-        return AsyncBarrier(self, name)
+        return AsyncBarrier(self, name, parties, action, timeout, ttl=ttl)
 
     def latch(self: RecipeClient, name: str | bytes, count: int) -> AsyncLatch:
-        """Releases all waiters once it was counted down to zero: ``await client.latch("ready", 3).count_down()``.
+        """A single-use latch that releases all waiters when its count reaches zero.
 
         See `coord.aio.latch`.
         """
@@ -666,9 +584,9 @@ class AsyncRecipes:
         return AsyncLatch(self, name, count)
 
     def double_barrier(
-        self: RecipeClient, name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Timeout = DEFAULT
+        self: RecipeClient, name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Duration | None = None
     ) -> AsyncDoubleBarrier:
-        """A number of members begin together and end together: ``async with client.double_barrier("round", 3): ...``.
+        """Makes N parties enter and leave a block together: ``async with client.double_barrier("round", 3): ...``.
 
         See `coord.aio.double_barrier`.
         """
@@ -676,19 +594,11 @@ class AsyncRecipes:
 
         return AsyncDoubleBarrier(self, name, parties, ttl=ttl, timeout=timeout)
 
-    def cyclic_barrier(
-        self: RecipeClient,
-        name: str | bytes,
-        parties: int,
-        *,
-        action: Callable[[], Awaitable[object] | object] | None = None,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-    ) -> AsyncCyclicBarrier:
-        """A number of parties meet, again and again: ``await client.cyclic_barrier("step", 3).wait()``.
+    def event(self: RecipeClient, name: str | bytes) -> AsyncEvent:
+        """A flag that processes can wait for, with the interface of `threading.Event` and `asyncio.Event`.
 
-        See `coord.aio.cyclic_barrier`.
+        See `coord.aio.event`.
         """
-        from coord.recipes.barriers.cyclic_barrier import AsyncCyclicBarrier
+        from coord.recipes.barriers.event import AsyncEvent
 
-        return AsyncCyclicBarrier(self, name, parties, action=action, ttl=ttl, timeout=timeout)
+        return AsyncEvent(self, name)

@@ -1,140 +1,88 @@
-"""A shared number whose changes are each made exactly once, even if answers are lost.
+"""A shared counter whose updates are applied exactly once, even if responses are lost.
 
-The number is one key. A change reads it, computes the new value, and writes it on condition that the key still has the
-revision that was read. If someone else was faster, the condition fails and the change starts again from the new value.
-
-**Receipts.** If an answer is lost, the number alone cannot tell whether the change was made: others may have changed it
-since. So each change also writes a receipt in the same transaction: a key of the caller's own with the number of
-changes it has made and the value after the last one. The transaction also requires that the receipt has its previous
-content. So the same request can be sent again: if the first one succeeded, the second is refused, and the receipt has
-the result.
-
-A receipt is attached to the client's lease and reused by later calls. Concurrent calls have one each.
+The value is one key, updated by compare-and-swap on its revision. After a lost response, the value alone cannot show
+whether the update was applied, because other clients may have changed it since. Each update therefore also writes a
+receipt with its result; see `coord.recipes._base.receipts`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Final, NamedTuple
 
-from coord._core.backend import Backend, Session, Ticket
+from coord._core.backend import Backend, Session
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
-from coord._core.model import DEFAULT, KeyValue, TxnResult
+from coord._core.model import DEFAULT, KeyValue
+from coord._core.validation import check_int
 from coord.errors import OutcomeUnknown, OutOfBounds, UsageError
-from coord.ops import Attribute, Compare, Get, Put, Relation, Txn, missing, unchanged
+from coord.ops import Get, Put, Txn, unchanged
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.keys import own_range
+from coord.recipes._base.receipts import Receipt, ReceiptPool
 from coord.recipes._base.retry import Retrier, back_off
 from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, with_session
 
-TTL: Final = 10.0  # seconds, of the lease to which receipts are attached
+RECEIPT_TTL: Final = 10.0
 
 Transform = Callable[[int], int | None]
-"""Computes the new value from the current one; None leaves it unchanged."""
-
-
-def counter_key(name: bytes) -> bytes:
-    """The key that holds the number of a counter."""
-    return own_range(b"counters", name)
-
-
-def receipts_prefix(name: bytes) -> bytes:
-    """The prefix of the receipts of a counter."""
-    return own_range(b"counters", name) + b"/by"
+"""Computes the new value from the current one, or returns None to leave it unchanged."""
 
 
 class ChangeResult(NamedTuple):
-    """The result of a call.
-
-    Attributes:
-        value: The number after the call.
-        changed: False if the call left the number unchanged.
-        error: What the caller's function raised, None if it returned.
-    """
+    """The value after a call, whether the call changed it, and the exception that the transform raised, if any."""
 
     value: int
     changed: bool
     error: Exception | None = None
 
 
-class Receipt:
-    """A key that records the last change made with it. Only one call uses a receipt at a time."""
-
-    __slots__ = ("__weakref__", "count", "stored", "ticket")
-
-    def __init__(self, ticket: Ticket) -> None:
-        self.ticket = ticket
-        self.count = 0
-        self.stored = b"0 0"
-
-    def after_next(self, value: int) -> bytes:
-        """The content of the receipt after one more change, which makes the number `value`."""
-        return b"%d %d" % (self.count + 1, value)
-
-    def result(self, found: KeyValue | None) -> int | None:
-        """The value that the pending change made, if the stored receipt `found` shows that it succeeded."""
-        count, _, value = (b"" if found is None else found.value).partition(b" ")
-        return int(value) if count == b"%d" % (self.count + 1) else None
-
-    def record(self, value: int) -> None:
-        """Note that a change made the number `value`."""
-        self.stored = self.after_next(value)
-        self.count += 1
-
-
 class SharedNumber:
-    """The algorithm of a counter. Several threads or tasks may use it at the same time.
+    """A number with exactly-once updates. Thread-safe.
 
     Args:
-        backend: The backend for all requests.
-        name: The name of the counter.
-        start: The value before the first change.
+        backend: Sends the requests.
+        key: The key that holds the number.
+        receipts: The prefix of the receipts.
+        start: The value while the key does not exist.
     """
 
-    def __init__(self, backend: Backend, name: bytes, start: int) -> None:
+    reuses_receipts = True
+
+    def __init__(self, backend: Backend, key: bytes, receipts: bytes, start: int) -> None:
         self._backend = backend
+        self._key = key
+        self._receipts = ReceiptPool(receipts, b"0 0")
         self._start = start
-        self._key: Final = counter_key(name)
-        self._receipts_prefix: Final = receipts_prefix(name)
-        self._free_receipts: list[Receipt] = []
-        self._seen: KeyValue | None = None  # the last known state; a change verifies it by its revision
+        self._seen: KeyValue | None = None  # may be stale; each update compares its revision
 
     async def get(self, deadline: float | None) -> int:
-        """The current value.
-
-        Raises:
-            UsageError: If the key holds something else than a number.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
-        """
+        """Return the current value."""
         return self._value((await self._backend.range(Get(self._key), deadline=deadline)).first)
 
     async def change(self, transform: Transform, deadline: float | None) -> ChangeResult:
-        """Change the number exactly once. `transform` may be called several times and may raise.
+        """Update the number exactly once. `transform` may be called several times, and may raise.
 
         Raises:
-            UsageError: If the key holds something else than a number.
-            CallTimeout: If the deadline passed. The number was not changed.
+            CallTimeout: If the deadline passes. The number was not changed.
             OutcomeUnknown: If the number may have been changed.
-            LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError.
         """
-        return await with_session(
-            self._backend,
-            AcquireOptions(TTL, deadline),
-            lambda session: self._change_in_session(session, transform, deadline),
-        )
+        options = AcquireOptions(RECEIPT_TTL, deadline)
+        return await with_session(self._backend, options, lambda session: self._change(session, transform, deadline))
 
-    async def _change_in_session(self, session: Session, transform: Transform, deadline: float | None) -> ChangeResult:
+    async def _change(self, session: Session, transform: Transform, deadline: float | None) -> ChangeResult:
         retrier = Retrier(self._backend, deadline, session)
-        receipt, seen, fresh = await self._take_receipt(session, retrier)
+        receipt, read = await self._receipts.acquire(session, retrier, Get(self._key))
+        reuse = False
         try:
-            result = await self._commit(receipt, seen, fresh, transform, retrier)
-        except BaseException:
-            # A request that may still be on its way is refused once its receipt is deleted.
-            await self._backend.withdraw(receipt.ticket)
-            raise
-        self._free_receipts.append(receipt)
+            seen = self._seen if read is None else read.first
+            result = await self._commit(receipt, seen, read is not None, transform, retrier)
+            reuse = self.reuses_receipts
+        finally:
+            if not reuse:  # deleting the receipt invalidates any request that is still in flight
+                await self._backend.withdraw(receipt.ticket)
+        if reuse:
+            self._receipts.idle.append(receipt)
         if result.error is not None:
             raise result.error
         return result
@@ -142,98 +90,77 @@ class SharedNumber:
     async def _commit(
         self, receipt: Receipt, seen: KeyValue | None, fresh: bool, transform: Transform, retrier: Retrier
     ) -> ChangeResult:
-        """Compute and write the new value until it succeeds. `fresh` says that `seen` was read during this call."""
+        """Retry the compare-and-swap until it succeeds. `fresh` means that `seen` was read during this call."""
         conflicts = 0
         while True:
-            result = self._compute(transform, seen)
+            self._seen, result = seen, self._compute(transform, seen)
             if not result.changed:
                 if fresh:
                     return result
-                # The known state may be outdated: decide again with the current one.
                 fresh, seen = True, (await retrier.read(Get(self._key))).first
-                self._seen = seen
                 continue
-            answer, repeated = await retrier.resolve(self._request(receipt, seen, result.value))
-            made = result.value if answer.succeeded else receipt.result(answer.range(0).first)
-            if made is not None:
-                receipt.record(made)
-                self._remember(answer, made)
-                return ChangeResult(made, True)
-            found = answer.range(0).first
-            if found is None or found.value != receipt.stored:
+            writes, value = self._writes(result.value), b"%d" % result.value
+            compares = (receipt.unchanged, unchanged(self._key, seen))
+            reads = (Get(receipt.ticket.key), Get(self._key))
+            response, repeated = await retrier.resolve(Txn(compares, (*writes, receipt.increment(value)), reads))
+            if response.succeeded or receipt.shows_applied(response.range(0).first):
+                receipt.confirm(value)
+                written = KeyValue(self._key, writes[0].value, mod_revision=response.header.revision)
+                self._seen = written if response.succeeded else response.range(1).first
+                return result
+            if not receipt.shows_not_applied(response.range(0).first):
                 if repeated:
-                    raise OutcomeUnknown("the lease ended before it was known whether the number was changed")
+                    raise OutcomeUnknown("the lease expired; the update may or may not have been applied")
                 raise PlaceLost
-            # Someone else changed the number, so a request based on its old state can never succeed any more.
-            fresh, seen = True, answer.range(1).first
-            self._seen = seen
+            # Another client has changed the number, so no copy of this request can succeed any more.
+            fresh, seen = True, response.range(1).first
             conflicts += 1
             await back_off(self._backend, conflicts, receipt.ticket.key, retrier.session)
 
     def _compute(self, transform: Transform, seen: KeyValue | None) -> ChangeResult:
         value = self._value(seen)
         try:
-            wanted = transform(value)
-        except Exception as error:  # noqa: BLE001  # whatever the caller's function raises is raised to the caller
+            new = transform(value)
+        except Exception as error:  # noqa: BLE001  # re-raised to the caller if the value turns out to be current
             return ChangeResult(value, False, error)
-        return ChangeResult(value, False) if wanted is None else ChangeResult(wanted, True)
+        return ChangeResult(value, False) if new is None else ChangeResult(new, True)
 
-    async def _take_receipt(self, session: Session, retrier: Retrier) -> tuple[Receipt, KeyValue | None, bool]:
-        """A receipt for the exclusive use of one call, the state of the number, and whether that was read just now."""
-        while True:
-            try:
-                receipt = self._free_receipts.pop()
-            except IndexError:  # not `while self._free_receipts`: another thread may take the last one in between
-                break
-            if receipt.ticket.session is session:
-                return receipt, self._seen, False
-        ticket = self._backend.ticket(session, self._receipts_prefix)
-        try:
-            receipt = Receipt(ticket)
-            create = Put(ticket.key, receipt.stored, session.lease)
-            read = Get(self._key)
-            answer = await retrier.claim(ticket, Txn((missing(ticket.key),), (read, create), (read,)))
-            seen = self._seen = answer.range(0).first
-            self._backend.hold(ticket, receipt)
-            return receipt, seen, True
-        except BaseException:
-            await self._backend.withdraw(ticket)
-            raise
+    def _value(self, item: KeyValue | None) -> int:
+        return self._start if item is None else self._parse(item)
 
-    def _request(self, receipt: Receipt, seen: KeyValue | None, value: int) -> Txn:
-        receipt_key = receipt.ticket.key
-        return Txn(
-            compares=(
-                Compare(receipt_key, Attribute.VALUE, Relation.EQUAL, receipt.stored),
-                unchanged(self._key, seen),
-            ),
-            then=(Put(self._key, b"%d" % value), Put(receipt_key, receipt.after_next(value), ignore_lease=True)),
-            otherwise=(Get(receipt_key), Get(self._key)),
-        )
+    def _parse(self, item: KeyValue) -> int:
+        return parse_number(item)
 
-    def _remember(self, answer: TxnResult, value: int) -> None:
-        if answer.succeeded:
-            self._seen = KeyValue(self._key, b"%d" % value, mod_revision=answer.header.revision)
-        else:
-            self._seen = answer.range(1).first
+    def _writes(self, value: int) -> tuple[Put, ...]:
+        """Return the operations that store a value, starting with the one that writes the number's key."""
+        return (Put(self._key, b"%d" % value),)
 
-    def _value(self, found: KeyValue | None) -> int:
-        return self._start if found is None else parse_number(found)
+
+def parse_number(item: KeyValue) -> int:
+    """Return the integer stored in a key.
+
+    Raises:
+        UsageError: If the key holds anything else.
+    """
+    try:
+        return int(item.value)
+    except ValueError as error:
+        raise UsageError(f"{item.name!r} does not hold a number: {item.value[:40]!r}") from error
 
 
 class AsyncCounter(Named):
-    """A number that processes on all machines change: ``await client.counter("stock").add()``.
+    """An integer shared between processes: ``await client.counter("stock").add()``.
 
-    Each change is made exactly once, even if answers are lost. Any number of threads or tasks may use one object.
+    Each update is applied exactly once, even if responses are lost. Threads and tasks can share one counter object.
 
     Args:
         name: The name of the counter.
-        start: The value before the first change.
-        minimum: Lower bound for changes by this object; None for no bound.
-        maximum: Upper bound for changes by this object; None for no bound.
+        start: The initial value.
+        minimum: The lower bound for updates made through this object, if any.
+        maximum: The upper bound for updates made through this object, if any.
 
     Raises:
-        UsageError: If the name is empty, a number is not whole, or `start` is out of bounds.
+        UsageError: If the name is empty, a number is not an int, or `start` is out of bounds.
 
     Example:
         >>> import coord
@@ -255,107 +182,65 @@ class AsyncCounter(Named):
         maximum: int | None = None,
     ) -> None:
         super().__init__(client, name)
-        for number, parameter in ((minimum, "minimum"), (maximum, "maximum")):
-            if number is not None:
-                check_integer(number, parameter)
-        self._minimum = minimum
-        self._maximum = maximum
-        if self._is_out_of_bounds(check_integer(start, "start")):
-            raise UsageError(f"start is out of bounds: {start}")
-        self._number = PerBackend(client, partial(SharedNumber, name=self._key, start=start))
+        self._minimum = None if minimum is None else check_int(minimum, "minimum")
+        self._maximum = None if maximum is None else check_int(maximum, "maximum")
+        check_int(start, "start", minimum=minimum, maximum=maximum)
+        key = own_range(b"counters", self._key)
+        self._number = PerBackend(client, lambda backend: SharedNumber(backend, key, key + b"/by", start))
 
     async def get(self, *, timeout: Timeout = DEFAULT) -> int:
-        """The current value.
+        """Return the current value.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable: If the server is unreachable.
         """
         return await run_async(self._number().get(self._deadline(timeout)))
 
     async def add(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
-        """Add `n` exactly once; returns the new value.
+        """Add `n` and return the new value.
 
         Raises:
-            OutOfBounds: If the result is out of bounds. The counter was not changed.
-            UsageError: If `n` is not a whole number.
-            CallTimeout: If the timeout passed. The counter was not changed, and will not be.
-            OutcomeUnknown: If the counter may have been changed.
-            RequestRefused, HistoryLost, ForkedError, ClosedError.
+            OutOfBounds: If the result would be out of bounds. The counter is unchanged.
+            UsageError: If `n` is not an int.
+            CallTimeout: If the timeout expires. The counter is unchanged.
+            OutcomeUnknown: If the update may have been applied.
         """
-        step = check_integer(n, "n")
-        return (await self._change(lambda value: value + step, timeout)).value
+        check_int(n, "n")
+        return (await self._change(lambda value: value + n, timeout)).value
 
     async def subtract(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
-        """Subtract `n` exactly once; returns the new value.
-
-        Raises: As `add`.
-        """
-        return await self.add(-check_integer(n, "n"), timeout=timeout)
+        """Subtract `n` and return the new value. See `add` for the errors."""
+        return await self.add(-check_int(n, "n"), timeout=timeout)
 
     async def set(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Set the value, whatever it was before.
-
-        Raises: As `add`.
-        """
+        """Set the value unconditionally. See `add` for the errors."""
+        check_int(value, "value")
         await self._change(lambda _: value, timeout)
 
     async def compare_and_set(self, expected: int, new: int, *, timeout: Timeout = DEFAULT) -> bool:
-        """Set the value to `new` if it is `expected`; otherwise returns False and changes nothing.
-
-        Raises: As `add`.
-        """
-        check_integer(expected, "expected")
-        check_integer(new, "new")
+        """Set the value to `new` if it equals `expected`, and return whether it did. See `add` for the errors."""
+        check_int(expected, "expected")
+        check_int(new, "new")
         return (await self._change(lambda value: new if value == expected else None, timeout)).changed
 
     async def update(self, function: Callable[[int], int], *, timeout: Timeout = DEFAULT) -> int:
-        """Set the value to the result of ``function(value)``; returns the new value.
+        """Replace the value with ``function(value)`` and return the result. See `add` for the errors.
 
-        The function is called again if others changed the counter in the meantime, so it must have no side effects. If
-        it raises, the error is passed on and nothing is changed.
-
-        Raises: As `add`.
+        The function is called again after a conflict, so it must not have side effects. If it raises, the exception
+        propagates and the counter is unchanged.
         """
         return (await self._change(function, timeout)).value
 
     async def _change(self, transform: Transform, timeout: Timeout) -> ChangeResult:
+        low, high = self._minimum, self._maximum
+
         def bounded(value: int) -> int | None:
-            wanted = transform(value)
-            if wanted is not None and self._is_out_of_bounds(check_integer(wanted, "the new value")):
-                raise OutOfBounds(
-                    f"counter {self.name!r} is {value} and cannot be {wanted}",
-                    name=self.name,
-                    value=value,
-                    minimum=self._minimum,
-                    maximum=self._maximum,
-                )
-            return wanted
+            if (new := transform(value)) is None:
+                return None
+            check_int(new, "the new value")
+            if (low is not None and new < low) or (high is not None and new > high):
+                text = f"counter {self.name!r} cannot go from {value} to {new}"
+                raise OutOfBounds(text, name=self.name, value=value, minimum=low, maximum=high)
+            return new
 
         return await run_async(self._number().change(bounded, self._deadline(timeout)))
-
-    def _is_out_of_bounds(self, value: int) -> bool:
-        too_small = self._minimum is not None and value < self._minimum
-        return too_small or (self._maximum is not None and value > self._maximum)
-
-
-def parse_number(item: KeyValue) -> int:
-    """The number that a key holds.
-
-    Raises:
-        UsageError: If it holds something else.
-    """
-    try:
-        return int(item.value)
-    except ValueError as error:
-        raise UsageError(f"{item.name!r} does not hold a number: {item.value[:40]!r}") from error
-
-
-def check_integer(number: int, parameter: str) -> int:
-    """The number. `parameter` names it in the error.
-
-    Raises:
-        UsageError: If it is not a whole number.
-    """
-    if isinstance(number, bool) or not isinstance(number, int):
-        raise UsageError(f"{parameter} is a whole number, not {number!r}")
-    return number

@@ -1,15 +1,11 @@
-"""A rate limit for the whole cluster: a token bucket that all processes share.
+"""A cluster-wide rate limit, implemented as a shared token bucket.
 
-The bucket is one key. It holds the time at which the bucket will be full, and the time of the bucket's own clock.
-Taking tokens moves the first time forward by what the tokens cost, on condition that the key still has the revision
-that was read.
+One key holds the time at which the bucket will be full. Acquiring tokens advances that time by compare-and-swap. If
+there are too few tokens, the caller reserves future ones in the same way and sleeps until they are available. There is
+therefore no polling, callers are served in request order, and the wait is known before any token is consumed.
 
-**Waiting.** If there are too few tokens, a caller takes those that will come next in the same way, and sleeps until
-they are there. So no caller polls, callers are served in the order of their requests, and the waiting time is known
-before anything is taken.
-
-**Clocks.** The bucket's clock is the newest wall clock time of all who took tokens. It never goes back when a caller
-with a slower clock comes.
+The key also holds the bucket's clock: the latest wall-clock time of any caller. A caller with a slower clock does not
+move it backwards.
 """
 
 from __future__ import annotations
@@ -27,58 +23,56 @@ from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.keys import as_text
 from coord._core.model import DEFAULT, KeyValue
-from coord.errors import CallTimeout, UsageError
+from coord._core.validation import check_int, check_number
+from coord.errors import CallTimeout, UsageError, WaitTimeout
 from coord.ops import Delete, Get, Put, Txn, unchanged
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.retry import Retrier, back_off
-from coord.recipes.barriers.barrier import wait_limit
+from coord.recipes._base.waiting import wait_limit
 
 logger = logging.getLogger("coord.rate_limit")
 
 SECOND: Final = 1_000_000
-"""Stored times are whole microseconds. Costs are rounded up, so that rounding never gives away tokens."""
+"""Stored times are whole microseconds. Costs are rounded up, so rounding never grants extra tokens."""
+
+MIN_RATE: Final = 1 / (1000 * 366 * 86400)
 
 FRESH_SECONDS: Final = 1.0
-"""How long a call may be refused because of the last known state, without a request."""
+"""How long the cached state may be used to reject calls without a request."""
 
 MAX_CLOCK_LEAD: Final = 60 * SECOND
-"""How far the bucket's clock may be ahead of a caller's. Beyond that, another clock was wrong, and it is set back."""
+"""If the bucket's clock is further ahead of the local clock than this, it is considered wrong and is set back."""
 
 
 def bucket_key(name: bytes) -> bytes:
-    """The key that holds the bucket of a rate limit."""
+    """Return the key that holds the bucket."""
     return own_range(b"rate-limits", name)
 
 
 class Rate(NamedTuple):
-    """How fast a bucket fills, and how much it holds.
-
-    Attributes:
-        per_second: Tokens per second.
-        burst: Capacity of the bucket in tokens.
-    """
+    """The refill rate of a bucket in tokens per second, and its capacity."""
 
     per_second: float
     burst: int
 
     @property
     def fill_time(self) -> int:
-        """Microseconds until the empty bucket is full."""
+        """Microseconds needed to fill an empty bucket."""
         return math.floor(self.burst * SECOND / self.per_second)
 
     def cost(self, tokens: int) -> int:
-        """Microseconds in which this number of tokens comes."""
+        """Return the microseconds needed to refill this many tokens."""
         return math.ceil(tokens * SECOND / self.per_second)
 
 
 class BucketState(NamedTuple):
-    """The stored state of a bucket. Times are microseconds since 1970.
+    """The stored state of a bucket. Times are Unix microseconds.
 
     Attributes:
         full_at: When the bucket will be full.
-        clock: The bucket's clock when the state was written.
-        writer: The call that wrote it.
+        clock: The bucket's clock at the time of the write.
+        writer: Identifies the call that wrote the state.
     """
 
     full_at: int
@@ -86,15 +80,15 @@ class BucketState(NamedTuple):
     writer: str = "-"
 
     def encode(self) -> bytes:
-        """The stored value."""
+        """Return the stored value."""
         return f"{self.full_at} {self.clock} {self.writer}".encode()
 
 
 def parse_state(item: KeyValue) -> BucketState:
-    """The state in a stored value.
+    """Parse the key of a bucket.
 
     Raises:
-        UsageError: If the key holds something else.
+        UsageError: If the key holds anything else.
     """
     try:
         full_at, clock, writer = item.value.decode().split(" ")
@@ -104,11 +98,11 @@ def parse_state(item: KeyValue) -> BucketState:
 
 
 class Reservation(NamedTuple):
-    """The result of a call.
+    """The result of a request for tokens.
 
     Attributes:
-        granted: False if the tokens would have come too late. Nothing was taken then.
-        ready: When the tokens are there, by the backend's clock.
+        granted: False if the tokens would be available too late, in which case none were consumed.
+        ready: When the tokens are available, by the backend's clock.
     """
 
     granted: bool
@@ -116,14 +110,14 @@ class Reservation(NamedTuple):
 
 
 class TokenBucket:
-    """The algorithm of a rate limit. Several threads or tasks may use it at the same time.
+    """The algorithm of a rate limit. Thread-safe.
 
     Args:
-        backend: The backend for all requests.
+        backend: Sends the requests.
         name: The name of the rate limit.
-        rate: Its rate, which must be the same for all users of the name.
-        wall_clock: Returns the wall clock time in seconds since 1970.
-        salt: Different for each user; it identifies calls.
+        rate: The refill rate and capacity.
+        wall_clock: Returns the Unix time.
+        salt: Identifies this client's writes. It must differ between clients.
     """
 
     def __init__(self, backend: Backend, name: bytes, rate: Rate, wall_clock: Callable[[], float], salt: str) -> None:
@@ -131,24 +125,17 @@ class TokenBucket:
         self._rate = rate
         self._wall_clock = wall_clock
         self._salt = salt
-        self._calls = itertools.count(1)  # safe to use from several threads
+        self._calls = itertools.count(1)  # thread-safe
         self._key: Final = bucket_key(name)
-        self._seen: KeyValue | None = None  # the last known state; a write verifies it by its revision
+        self._seen: KeyValue | None = None  # may be stale; each write compares its revision
         self._seen_at = float("-inf")
         self._warned = False
 
     async def take(self, tokens: int, deadline: float | None, *, wait: bool = True) -> Reservation:
-        """Take tokens that are there, or will come before the deadline. Does not sleep until they come.
-
-        Args:
-            tokens: How many.
-            deadline: When the tokens must be there, None for any time.
-            wait: False to take only tokens that are there now.
+        """Reserve tokens that are available by the deadline, or immediately if `wait` is false. Does not sleep.
 
         Raises:
-            UsageError: If the key holds something else.
-            CallTimeout: If the server did not answer in time. The tokens may be lost.
-            RequestRefused, HistoryLost, ForkedError, ClosedError.
+            CallTimeout: If the server is unreachable. The tokens may have been consumed.
         """
         writer = f"{self._salt}-{next(self._calls)}"
         retrier = Retrier(self._backend, deadline)
@@ -158,7 +145,7 @@ class TokenBucket:
             state = self.state_after(seen, tokens, writer)
             ready = self._ready_at(state)
             if (not wait and self._waiting_time(state)) or (deadline is not None and ready > deadline):
-                # Since then, others can only have taken more, unless someone reset the bucket.
+                # A newer state can only have fewer tokens, unless the bucket was reset.
                 if self._backend.now() - seen_at < FRESH_SECONDS:
                     return Reservation(False, ready)
                 try:
@@ -167,45 +154,36 @@ class TokenBucket:
                     return Reservation(False, ready)
                 continue
             request = Txn((unchanged(self._key, seen),), (Put(self._key, state.encode()),), (Get(self._key),))
-            answer = await retrier.txn(request)
-            if answer.succeeded:
-                self._remember(KeyValue(self._key, state.encode(), mod_revision=answer.header.revision))
+            response = await retrier.txn(request)
+            if response.succeeded:
+                self._remember(KeyValue(self._key, state.encode(), mod_revision=response.header.revision))
                 return Reservation(True, self._ready_at(state))
-            item = answer.range(0).first
+            item = response.range(0).first
             self._remember(item)
             found = None if item is None else parse_state(item)
             if found is not None and found.writer == writer:
-                return Reservation(True, self._ready_at(found))  # the answer to an earlier attempt was lost
+                return Reservation(True, self._ready_at(found))  # an earlier attempt was applied
             conflicts += 1
             await back_off(self._backend, conflicts, self._salt.encode())
 
     async def available(self, deadline: float | None) -> float:
-        """The number of tokens that are there now.
-
-        Raises:
-            UsageError: If the key holds something else.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
-        """
+        """Return the number of tokens currently available."""
         state = self._current_state((await self._backend.range(Get(self._key), deadline=deadline)).first)
         until_full = max(0, state.full_at - state.clock)
         return max(0, self._rate.fill_time - until_full) * self._rate.per_second / SECOND
 
     async def reset(self, deadline: float | None) -> None:
-        """Fill the bucket.
-
-        Raises:
-            CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError.
-        """
+        """Refill the bucket."""
         await self._backend.txn(Txn(then=(Delete(self._key),)), deadline=deadline)
         self._seen = None
 
     def state_after(self, seen: KeyValue | None, tokens: int, writer: str) -> BucketState:
-        """The state after tokens were taken."""
+        """Return the state after consuming tokens."""
         state = self._current_state(seen)
         return BucketState(max(state.full_at, state.clock) + self._rate.cost(tokens), state.clock, writer)
 
     def _current_state(self, seen: KeyValue | None) -> BucketState:
-        """The stored state with the bucket's clock advanced to now."""
+        """Return the stored state, with the bucket's clock advanced to the present."""
         wall = int(self._wall_clock() * SECOND)
         if seen is None:
             return BucketState(wall, wall)
@@ -216,15 +194,15 @@ class TokenBucket:
         if not self._warned:
             self._warned = True
             logger.warning(
-                "the rate limit %r was used by a host whose clock is %.0f s ahead of this machine's; it is set back",
+                "rate limit %r was written by a host that is %.0f s ahead of the local clock; setting it back",
                 as_text(self._key),
                 ahead / SECOND,
             )
-        # Both times go back by the same amount, so that nobody gains tokens.
+        # Shift both times equally, so that no tokens are gained.
         return state._replace(full_at=state.full_at - ahead, clock=wall)
 
     def _waiting_time(self, state: BucketState) -> int:
-        """Microseconds until the tokens that were taken last are there."""
+        """Return the microseconds until the most recently reserved tokens are available."""
         return max(0, state.full_at - state.clock - self._rate.fill_time)
 
     def _ready_at(self, state: BucketState) -> float:
@@ -235,20 +213,19 @@ class TokenBucket:
 
 
 class AsyncRateLimit(Named):
-    """Limits how often all processes together do something: ``await client.rate_limit("mails", 100).acquire()``.
+    """A rate limit shared between processes: ``await client.rate_limit("mails", 100).acquire()``.
 
-    The limit is a token bucket: tokens come at a fixed rate, and each call takes one or more. All users of a name must
-    give the same rate, period and burst. Any number of threads or tasks may use one object.
+    The limit is a token bucket that refills at a fixed rate. All clients must pass the same rate, period and burst.
+    Threads and tasks can share one object.
 
     Args:
-        name: The name of the limit.
-        rate: Number of tokens that come in each period.
-        per: The period: seconds, a timedelta, or text like ``"1m"``.
-        burst: Number of tokens that can be taken at once after a pause. Defaults to the tokens of one period, at least
-            1.
+        name: The name of the rate limit.
+        rate: The number of tokens added per period.
+        per: The length of the period.
+        burst: The capacity of the bucket. The default is one period's worth of tokens, and at least 1.
 
     Raises:
-        UsageError: If the name is empty, or the rate, period or burst is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -265,76 +242,60 @@ class AsyncRateLimit(Named):
     ) -> None:
         super().__init__(client, name)
         length = seconds(per, "per")
-        if isinstance(rate, bool) or not isinstance(rate, (int, float)) or not 0 < rate < math.inf or not length:
-            raise UsageError(f"a rate is a number of tokens above 0 in a time above 0, not {rate!r} in {per!r}")
-        capacity = max(1, math.floor(rate)) if burst is None else burst
-        if isinstance(capacity, bool) or not isinstance(capacity, int) or capacity < 1:
-            raise UsageError(f"burst is a whole number above 0, or None, not {burst!r}")
+        if not (length and MIN_RATE <= check_number(rate, "rate") / length <= SECOND):
+            raise UsageError(f"rate must be between one per 1,000 years and a million per second, got {rate} per {per}")
+        capacity = max(1, math.floor(rate)) if burst is None else check_int(burst, "burst", minimum=1)
         key, speed = self._key, Rate(rate / length, capacity)
-        if speed.cost(1) > 1000 * 366 * 86400 * SECOND or speed.per_second > SECOND:
-            raise UsageError(
-                f"a rate is from one token in 1,000 years to a million per second, not {rate!r} in {per!r}"
-            )
         self._rate = speed
         self._bucket = PerBackend(
             client, lambda backend: TokenBucket(backend, key, speed, time.time, secrets.token_hex(6))
         )
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} {self._rate.per_second:g}/s burst={self._rate.burst}>"
-
     async def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> None:
-        """Take `n` tokens, and wait until they are there.
+        """Consume `n` tokens, waiting until they are available.
 
-        Callers are served in the order of their requests. By default there is no time limit; a timeout of 0 does not
-        wait. If the caller is interrupted while it waits, its tokens are lost.
+        Callers are served in request order. By default there is no timeout, and 0 does not wait. Tokens are not
+        returned if the wait is interrupted.
 
         Raises:
-            CallTimeout: If the tokens do not come in time. It is raised at once, and nothing is taken. Its
-                `retry_after` is the number of seconds until they would come.
-            UsageError: If `n` is larger than the burst.
-            RequestRefused, HistoryLost, ClosedError.
+            WaitTimeout: Immediately, if the tokens would not be available in time. See its `retry_after`.
+            CallTimeout: If the server is unreachable.
+            UsageError: If `n` exceeds the burst.
         """
         backend, tokens = self._client._backend, self._check_tokens(n)
         within = wait_limit(backend, timeout)
         reservation = await run_async(self._bucket().take(tokens, within.deadline, wait=within.wait))
         if not reservation.granted:
             after = max(0.0, reservation.ready - backend.now())
-            raise CallTimeout(
-                f"rate limit {self.name!r}: {after:.3f} s until {tokens} of {self._rate.burst} tokens are there",
-                name=self.name,
-                retry_after=after,
-            )
+            text = f"rate limit {self.name!r} exceeded; retry in {after:.3f} s"
+            raise WaitTimeout(text, name=self.name, retry_after=after)
         await run_async(backend.sleep(until=reservation.ready))
 
     async def try_acquire(self, n: int = 1) -> bool:
-        """Take `n` tokens if they are there. No request is made while it is known that they are not.
+        """Consume `n` tokens if they are available, and return whether they were.
 
         Raises:
-            CallTimeout: If the server did not answer in time. The tokens may be lost.
-            UsageError: If `n` is larger than the burst.
-            RequestRefused, HistoryLost, ClosedError.
+            CallTimeout: If the server is unreachable. The tokens may have been consumed.
+            UsageError: If `n` exceeds the burst.
         """
         tokens, deadline = self._check_tokens(n), self._deadline(DEFAULT)
         return (await run_async(self._bucket().take(tokens, deadline, wait=False))).granted
 
     async def available(self, *, timeout: Timeout = DEFAULT) -> float:
-        """The number of tokens that are there now.
+        """Return the number of tokens currently available.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable: If the server is unreachable.
         """
         return await run_async(self._bucket().available(self._deadline(timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Fill the bucket.
+        """Refill the bucket.
 
         Raises:
-            CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, OutcomeUnknown: If the server is unreachable.
         """
         await run_async(self._bucket().reset(self._deadline(timeout)))
 
     def _check_tokens(self, n: int) -> int:
-        if isinstance(n, bool) or not isinstance(n, int) or not 1 <= n <= self._rate.burst:
-            raise UsageError(f"n is from 1 to the burst, which is {self._rate.burst}, not {n!r}")
-        return n
+        return check_int(n, "n", minimum=1, maximum=self._rate.burst)

@@ -1,9 +1,7 @@
-"""Unique ids for the whole cluster, reserved in blocks.
+"""Cluster-wide unique ids, reserved in blocks.
 
-One key holds the last reserved id. A block is reserved by writing a larger number, on condition that the key still has
-the revision that was read. If an answer is lost, the same request is sent again: if the first one succeeded, the second
-is refused, and another block is reserved after it. So an id that was reserved and not used leaves a gap, and no id is
-given twice.
+One key holds the last reserved id. A block is reserved by compare-and-swap. If the response is lost, the retry fails
+and reserves the next block instead, so a lost response can leave a gap but never produces a duplicate.
 """
 
 from __future__ import annotations
@@ -18,31 +16,30 @@ from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, KeyValue
+from coord._core.validation import check_int
 from coord._core.waiting import async_mutex
-from coord.errors import UsageError
 from coord.ops import Get, Put, Txn, unchanged
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes._base.keys import own_range
 from coord.recipes._base.retry import Retrier, back_off
-from coord.recipes.counter import check_integer, parse_number
+from coord.recipes.counter import parse_number
 
 MAX_BLOCK: Final = 1_000_000
-"""Largest number of ids that can be reserved at once."""
 
 
 def sequence_key(name: bytes) -> bytes:
-    """The key that holds the last reserved id."""
+    """Return the key that holds the last reserved id."""
     return own_range(b"sequences", name)
 
 
 class IdAllocator:
-    """Reserves blocks of ids. Several threads or tasks may use it at the same time.
+    """Reserves blocks of ids. Thread-safe.
 
     Args:
-        backend: The backend for all requests.
+        backend: Sends the requests.
         name: The name of the sequence.
         start: The first id.
-        salt: Different for each user, so that pauses after a conflict differ in length.
+        salt: Seeds the backoff jitter. It must differ between clients.
     """
 
     def __init__(self, backend: Backend, name: bytes, start: int, salt: bytes) -> None:
@@ -50,48 +47,35 @@ class IdAllocator:
         self._start = start
         self._salt = salt
         self._key: Final = sequence_key(name)
-        self._seen: KeyValue | None = None  # the last known state; a reservation verifies it by its revision
+        self._seen: KeyValue | None = None  # may be stale; each reservation compares its revision
 
     async def last(self, deadline: float | None) -> int:
-        """The last id that anyone reserved; ``start - 1`` if there is none.
-
-        Raises:
-            UsageError: If the key holds something else than a number.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
-        """
+        """Return the last id reserved by any client, or ``start - 1`` if there is none."""
         return self._value((await self._backend.range(Get(self._key), deadline=deadline)).first)
 
     async def reserve(self, count: int, deadline: float | None) -> range:
-        """Reserve the next `count` ids for the caller.
-
-        Raises:
-            UsageError: If the key holds something else than a number.
-            CallTimeout: If the deadline passed. There may be a gap.
-            RequestRefused, HistoryLost, ForkedError, ClosedError.
-        """
+        """Reserve the next `count` ids. A timeout may leave a gap."""
         retrier = Retrier(self._backend, deadline)
         conflicts = 0
         while True:
             seen = self._seen
             last = self._value(seen)
-            answer = await retrier.txn(self._request(seen, last + count))
-            if answer.succeeded:
-                self._seen = KeyValue(self._key, b"%d" % (last + count), mod_revision=answer.header.revision)
+            put = Put(self._key, b"%d" % (last + count))
+            response = await retrier.txn(Txn((unchanged(self._key, seen),), (put,), (Get(self._key),)))
+            if response.succeeded:
+                self._seen = KeyValue(self._key, put.value, mod_revision=response.header.revision)
                 return range(last + 1, last + count + 1)
-            # The stored number may be the requested one, but someone else may have requested the same.
-            self._seen = answer.range(0).first
+            # Finding our own value proves nothing, because another client may have written the same number.
+            self._seen = response.range(0).first
             conflicts += 1
             await back_off(self._backend, conflicts, self._salt)
-
-    def _request(self, seen: KeyValue | None, last: int) -> Txn:
-        return Txn((unchanged(self._key, seen),), (Put(self._key, b"%d" % last),), (Get(self._key),))
 
     def _value(self, found: KeyValue | None) -> int:
         return self._start - 1 if found is None else parse_number(found)
 
 
 class _Block:
-    """The unused ids of a reserved block, shared by all callers that can use the same mutex."""
+    """The unused ids of a reserved block, shared by all callers in one scope."""
 
     def __init__(self, scope: object, mutex: Any) -> None:
         self.scope = scope
@@ -100,29 +84,28 @@ class _Block:
 
 
 def current_scope() -> object:
-    """Identifies the callers that can share a `mutex`: those of one process."""
+    """Identify the callers that can share a `mutex`: the threads of one process."""
     return os.getpid()
 
 
 def async_current_scope() -> object:
-    """Identifies the callers that can share an `async_mutex`: those of one process and event loop."""
+    """Identify the callers that can share an `async_mutex`: the tasks of one process and event loop."""
     return os.getpid(), asyncio.get_running_loop()
 
 
 class AsyncSequence(Named):
-    """Unique ids for the whole cluster: ``await client.sequence("orders").next()``.
+    """Generates cluster-wide unique ids: ``await client.sequence("orders").next()``.
 
-    No id is given twice. With ``block=1`` each id is larger than all ids that were given before it was requested.
-    Unused ids leave gaps. Any number of threads or tasks may use one object.
+    With ``block=1``, ids increase strictly across all clients. Unused ids leave gaps. Threads and tasks can share one
+    sequence object.
 
     Args:
         name: The name of the sequence.
         start: The first id.
-        block: Number of ids that this object reserves at a time. Larger blocks need fewer requests; ids of different
-            objects are then no longer in order.
+        block: How many ids to reserve per request. With more than 1, ids from different objects are not ordered.
 
     Raises:
-        UsageError: If the name is empty, or a number is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -137,20 +120,16 @@ class AsyncSequence(Named):
     def __init__(self, client: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> None:
         super().__init__(client, name)
         key = self._key
-        check_integer(start, "start")
-        self._block_size = _check_size(block, "block")
+        check_int(start, "start")
+        self._block_size = check_int(block, "block", minimum=1, maximum=MAX_BLOCK)
         self._allocator = PerBackend(client, lambda backend: IdAllocator(backend, key, start, secrets.token_bytes(4)))
         self._current: _Block | None = None
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} block={self._block_size}>"
-
     async def next(self, *, timeout: Timeout = DEFAULT) -> int:
-        """The next id, which nobody else has or ever gets.
+        """Return the next id.
 
         Raises:
-            CallTimeout: If the timeout passed. There may be a gap.
-            RequestRefused, HistoryLost, ClosedError.
+            CallTimeout: If the timeout expires. This may leave a gap.
         """
         deadline = self._deadline(timeout)
         block = self._shared_block()
@@ -163,23 +142,26 @@ class AsyncSequence(Named):
     async def take(self, n: int, *, timeout: Timeout = DEFAULT) -> range:
         """Reserve `n` consecutive ids with one request.
 
-        Raises: As `next`, and UsageError if `n` is out of bounds.
+        Raises:
+            UsageError: If `n` is not between 1 and 1,000,000.
+            CallTimeout: If the timeout expires. This may leave a gap.
         """
-        count, deadline = _check_size(n, "n"), self._deadline(timeout)
+        count, deadline = check_int(n, "n", minimum=1, maximum=MAX_BLOCK), self._deadline(timeout)
         block = self._shared_block()
         async with block.mutex:
-            # The unused ids are given up: the next call would return them after larger ones.
+            # Discard the unused ids, or the next call would return them after larger ones.
             block.unused = range(0)
             return await run_async(self._allocator().reserve(count, deadline))
 
     async def last(self, *, timeout: Timeout = DEFAULT) -> int:
-        """The last id that anyone reserved; ``start - 1`` if there is none.
+        """Return the last id reserved by any client, or ``start - 1`` if there is none.
 
-        Raises: As `next`.
+        Raises:
+            CallTimeout, Unavailable: If the server is unreachable.
         """
         return await run_async(self._allocator().last(self._deadline(timeout)))
 
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
+    __contains__ = None  # otherwise `in` would iterate and consume ids
 
     async def __aiter__(self) -> AsyncIterator[int]:
         while True:
@@ -190,9 +172,3 @@ class AsyncSequence(Named):
         if block is None or block.scope != scope:
             block = self._current = _Block(scope, async_mutex())
         return block
-
-
-def _check_size(number: int, parameter: str) -> int:
-    if not 1 <= check_integer(number, parameter) <= MAX_BLOCK:
-        raise UsageError(f"{parameter} is from 1 to {MAX_BLOCK}, not {number!r}")
-    return number

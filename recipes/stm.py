@@ -1,16 +1,11 @@
-"""Software transactional memory: a function reads and writes any keys, and is committed as one transaction.
+"""Software transactional memory: runs a function that reads and writes keys as one transaction.
 
-`TransactionRunner` runs the function. Reads are remembered, writes are collected (`Attempt`). The commit writes
-everything in one etcd transaction on condition that what was read is unchanged. If it is not, the function runs again.
-No lock is taken. The names and meanings of the isolation levels are those of etcd's Go package `concurrency`.
+Reads are recorded and writes are buffered. The commit applies all writes in one etcd transaction, provided that the
+keys that were read are unchanged. Otherwise the function is retried after a randomized backoff, using the current
+values that the failed commit returned. No lock is taken. The isolation levels match etcd's Go `concurrency` package.
 
-**Conflicts.** The answer to a refused commit contains the current state of all keys that were read, so that the next
-run needs no further reads. Before it there is a pause that grows and whose length is random, so that callers that
-collided do not collide again.
-
-**Lost answers.** If the answer to a commit is lost, the commit is sent again only if it is possible to tell afterwards
-whether it was made. That is so if it writes a key that it has read and found: then only one of several copies can
-succeed, and a refused copy shows whether an earlier one did.
+A commit whose response is lost is resent only if it overwrites an existing key that it has read. In that case at most
+one copy can succeed, and a failed copy shows whether an earlier one may have been applied.
 """
 
 from __future__ import annotations
@@ -27,6 +22,7 @@ from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout
 from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT, KeyValue, TxnResult
+from coord._core.validation import check_int
 from coord.errors import CallTimeout, Compacted, OutcomeUnknown, RequestRefused, TxnConflict, Unavailable, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, unchanged
 from coord.recipes._base.client import RecipeClient, client_deadline
@@ -35,7 +31,7 @@ from coord.recipes._base.retry import Retrier
 T = TypeVar("T")
 T2 = TypeVar("T2")
 
-FIRST_PAUSE: Final = 0.01  # longest pause in seconds after the first conflict; it doubles after each further one
+FIRST_PAUSE: Final = 0.01  # maximum backoff after the first conflict, in seconds; doubles with each conflict
 LONGEST_PAUSE: Final = 1.0
 _TOO_MANY: Final = "too many operations"
 
@@ -45,12 +41,12 @@ KeyStates = Mapping[bytes, KeyValue | None]
 
 
 class IsolationLevel(NamedTuple):
-    """What an isolation level requires.
+    """The requirements of an isolation level.
 
     Attributes:
-        one_revision: Everything is read at the revision of the first read.
-        check_reads: What was read must be unchanged at the commit.
-        check_writes: What is written must be unchanged since the first read, even if it was not read.
+        one_revision: All keys are read at the revision of the first read.
+        check_reads: Keys that were read must be unchanged at commit time.
+        check_writes: Keys that are written must be unchanged since the first read.
     """
 
     one_revision: bool
@@ -67,13 +63,13 @@ _LEVELS: Final[dict[str, IsolationLevel]] = {
 
 
 def isolation_level(isolation: str) -> IsolationLevel:
-    """The isolation level of this name.
+    """Look up an isolation level by name.
 
     Raises:
         UsageError: If there is no such level.
     """
     if isolation not in _LEVELS:
-        raise UsageError(f"isolation is one of {', '.join(_LEVELS)}, not {isolation!r}")
+        raise UsageError(f"isolation must be one of {', '.join(_LEVELS)}, got {isolation!r}")
     return _LEVELS[isolation]
 
 
@@ -81,17 +77,17 @@ class Attempt:
     """The reads and writes of one run of the function.
 
     Args:
-        backend: The backend for all reads.
+        backend: Sends the requests.
         level: The isolation level.
-        deadline: When reads give up, None for never.
-        known: Keys that were read before the function runs.
-        revision: The revision of `known`, 0 if nothing was read.
+        deadline: The deadline for reads, if any.
+        known: Prefetched keys.
+        revision: The revision of `known`; 0 if nothing was prefetched.
     """
 
     def __init__(
         self, backend: Backend, level: IsolationLevel, deadline: float | None, known: KeyStates, revision: int
     ) -> None:
-        self._patience = Retrier(backend, deadline)
+        self._retrier = Retrier(backend, deadline)
         self._level = level
         self._known = known
         self._revision = revision  # of the first read
@@ -100,12 +96,10 @@ class Attempt:
         self.ended = False
 
     async def get(self, key: bytes) -> KeyValue | None:
-        """One key as this transaction sees it, with its own writes.
+        """Read a key, taking buffered writes into account.
 
         Raises:
-            UsageError: If the function has ended.
-            Compacted: If the revision at which everything is read was compacted.
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            Compacted: If the transaction's revision has been compacted.
         """
         self._check_running()
         write = self.writes.get(key)
@@ -118,33 +112,29 @@ class Attempt:
     async def _read(self, key: bytes) -> KeyValue | None:
         while True:
             revision = self._revision if self._level.one_revision else 0
-            found = await self._patience.read(Get(key, revision=revision))
+            found = await self._retrier.read(Get(key, revision=revision))
             self._revision = self._revision or found.header.revision
-            # If several first reads run at the same time, one of them determines the revision for all.
+            # If the first reads are concurrent, the one that finishes first fixes the revision for all.
             if not self._level.one_revision or self._revision in (revision, found.header.revision):
                 return found.first
 
     def write(self, op: Put | Delete) -> None:
-        """Add a write to the commit. It replaces an earlier write to the same key.
-
-        Raises:
-            UsageError: If the function has ended.
-        """
+        """Buffer a write, replacing any earlier write to the same key."""
         self._check_running()
         self.writes[op.key] = op
 
     def _check_running(self) -> None:
         if self.ended:
-            raise UsageError("the function of this transaction has ended")
+            raise UsageError("the function of this transaction has already returned")
 
     @property
     def needs_commit(self) -> bool:
-        """False if there is nothing to write, and everything that was read belongs to one revision."""
+        """False if there are no writes and the reads need no validation."""
         return bool(self.writes) or (self._level.check_reads and not self._level.one_revision and len(self.reads) > 1)
 
     @property
     def request(self) -> Txn:
-        """The commit. If a condition fails, it reads again what was read."""
+        """The commit. If it fails, it returns the current state of the keys that were read."""
         compares: list[Compare] = []
         if self._level.check_reads:
             compares += [unchanged(key, item) for key, item in self.reads.items()]
@@ -155,17 +145,16 @@ class Attempt:
 
     @property
     def verifiable_keys(self) -> list[bytes]:
-        """Keys that show whether the commit was made: they were read and found, and the commit changes them.
+        """The existing keys that were both read and written. They show whether the commit was applied.
 
-        A key that did not exist is none of them. It may be deleted again, and then a late copy of the commit would
-        succeed a second time.
+        A newly created key does not qualify: if it is deleted, a delayed copy of the commit can succeed a second time.
         """
         if not self._level.check_reads:
             return []
         return [key for key, item in self.reads.items() if item is not None and key in self.writes]
 
     def has_surely_failed(self, now: KeyStates) -> bool:
-        """True if the commit was not made and no late copy of it can succeed, given the current state of the keys."""
+        """Return whether the current state proves that no copy of the commit was or will be applied."""
         if any(_revision_of(now.get(key)) != _revision_of(self.reads[key]) for key in self.verifiable_keys):
             return False
         return any(
@@ -173,7 +162,7 @@ class Attempt:
         )
 
     def changed_keys(self, now: KeyStates) -> tuple[bytes, ...]:
-        """The keys that have changed since they were read."""
+        """Return the keys that have changed since they were read."""
         return tuple(key for key, item in self.reads.items() if _revision_of(now.get(key)) != _revision_of(item))
 
 
@@ -187,38 +176,30 @@ def _revision_of(item: KeyValue | None) -> int:
 
 @dataclass(slots=True)
 class TransactionRunner(Generic[T]):
-    """Runs a function until it is committed.
+    """Runs a function until it commits.
 
     Attributes:
-        backend: The backend for all requests.
-        body: The function. It may run many times.
+        backend: Sends the requests.
+        body: The function.
         level: The isolation level.
-        attempts: How often it runs at most.
-        prefetch: Keys to read together before the first run.
-        chance: Returns a random number from 0 to 1.
+        max_attempts: The maximum number of runs.
+        prefetch: Keys to read in one request before the first run.
+        chance: Returns a random number between 0 and 1.
     """
 
     backend: Backend
     body: Callable[[Attempt], Awaitable[T]]
     level: IsolationLevel
-    attempts: int
+    max_attempts: int
     prefetch: Sequence[bytes]
     chance: Callable[[], float]
 
     async def execute(self, deadline: float | None) -> T:
-        """Run the function until it is committed; returns the result of its last run.
-
-        Raises:
-            TxnConflict: If there was a conflict in each run, or no time was left for another one.
-            OutcomeUnknown: If the answer to the commit was lost, and it is not known whether it was made.
-            UsageError: If it reads or writes more keys than the server accepts in one transaction.
-            CallTimeout: If the server did not answer in time. Nothing was written.
-            RequestRefused, HistoryLost, ClosedError, and any error of the function. Nothing was written.
-        """
+        """Return the result of the run that commits. `async_stm` documents the errors."""
         known, revision = await self._read(self.prefetch, deadline)
         changed: tuple[bytes, ...] = ()
         number = 0
-        for number in range(1, self.attempts + 1):
+        for number in range(1, self.max_attempts + 1):
             attempt = Attempt(self.backend, self.level, deadline, known, revision)
             try:
                 try:
@@ -230,15 +211,15 @@ class TransactionRunner(Generic[T]):
                 continue
             if not attempt.needs_commit:
                 return result
-            answer = await self._commit(attempt, deadline)
-            if answer.succeeded:
+            response = await self._commit(attempt, deadline)
+            if response.succeeded:
                 return result
-            known, revision = _current_states(attempt, answer), answer.header.revision
+            known, revision = _current_states(attempt, response), response.header.revision
             changed = attempt.changed_keys(known)
-            if number < self.attempts and not await self._pause(number, deadline):
+            if number < self.max_attempts and not await self._pause(number, deadline):
                 break
         raise TxnConflict(
-            "others changed what the transaction had read, in each of its runs", keys=changed, attempts=number
+            "the transaction conflicted with other clients in every attempt", keys=changed, attempts=number
         )
 
     async def _read(self, keys: Collection[bytes], deadline: float | None) -> tuple[KeyStates, int]:
@@ -254,21 +235,21 @@ class TransactionRunner(Generic[T]):
         retrier = Retrier(self.backend, deadline)
         if not attempt.verifiable_keys:
             return await self._check_size(self._commit_once(request, retrier), size)
-        answer, unknown = await self._check_size(retrier.resolve(request), size)
-        if unknown and not answer.succeeded and not attempt.has_surely_failed(_current_states(attempt, answer)):
-            raise OutcomeUnknown("it is not known whether the transaction was committed")
-        return answer
+        response, unknown = await self._check_size(retrier.resolve(request), size)
+        if unknown and not response.succeeded and not attempt.has_surely_failed(_current_states(attempt, response)):
+            raise OutcomeUnknown("the transaction may or may not have been committed")
+        return response
 
     async def _commit_once(self, request: Txn, retrier: Retrier) -> TxnResult:
-        """Retry while the request cannot have reached the server. If it may have, a lost answer is an error."""
+        """Commit a request, retrying only while it is certain that it was not applied."""
         while True:
             try:
                 return await self.backend.txn(request, deadline=retrier.attempt())
-            except (Unavailable, CallTimeout) as trouble:
-                await retrier.pause(trouble)
+            except (Unavailable, CallTimeout) as error:
+                await retrier.pause(error)
 
     async def _check_size(self, call: Awaitable[T2], size: int) -> T2:
-        """The result of the call. The server's refusal of a transaction with too many keys becomes a `UsageError`."""
+        """Await a request, converting the server's "too many operations" error to `UsageError`."""
         try:
             return await call
         except RequestRefused as refused:
@@ -277,7 +258,7 @@ class TransactionRunner(Generic[T]):
             raise UsageError(f"{size} keys are more than the server accepts in one transaction", size=size) from refused
 
     async def _pause(self, number: int, deadline: float | None) -> bool:
-        """Wait after a conflict; returns False if there is no time left."""
+        """Back off after a conflict. Return False if there is no time left."""
         until = self.backend.now() + self.chance() * min(LONGEST_PAUSE, FIRST_PAUSE * 2 ** (number - 1))
         if deadline is not None and until >= deadline:
             return False
@@ -285,13 +266,13 @@ class TransactionRunner(Generic[T]):
         return True
 
 
-def _current_states(attempt: Attempt, answer: TxnResult) -> KeyStates:
-    """The current state of the keys that were read, from the answer to a refused commit."""
-    return {key: answer.range(position).first for position, key in enumerate(attempt.reads)}
+def _current_states(attempt: Attempt, response: TxnResult) -> KeyStates:
+    """Extract the current state of the keys that were read from the response to a failed commit."""
+    return {key: response.range(position).first for position, key in enumerate(attempt.reads)}
 
 
 class AsyncTransaction:
-    """A running transaction. The function receives it as its argument and may use it until it returns."""
+    """The transaction that `stm` passes to its function. It is valid until the function returns."""
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
@@ -300,26 +281,27 @@ class AsyncTransaction:
         return f"<{type(self).__name__} reads={len(self._attempt.reads)} writes={len(self._attempt.writes)}>"
 
     async def get(self, key: str | bytes) -> KeyValue | None:
-        """One key, None if it does not exist. Writes of this transaction are visible, with revisions of 0.
+        """Return a key, or None if it does not exist. This transaction's own writes are visible, with revision 0.
 
         Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError, UsageError.
+            CallTimeout: If the server is unreachable.
+            UsageError: If the function has already returned.
         """
         return await run_async(self._attempt.get(to_bytes(key)))
 
     def put(self, key: str | bytes, value: str | bytes = b"", *, lease: int = 0, keep_lease: bool = False) -> None:
-        """Write a key with the commit.
+        """Write a key when the transaction commits.
 
         Raises:
-            UsageError: If the key is empty, both `lease` and `keep_lease` are given, or the function has ended.
+            UsageError: If an argument is invalid, or the function has already returned.
         """
         self._attempt.write(ops.put(key, value, lease=lease, keep_lease=keep_lease))
 
     def delete(self, key: str | bytes) -> None:
-        """Delete a key with the commit.
+        """Delete a key when the transaction commits.
 
         Raises:
-            UsageError: If the key is empty, or the function has ended.
+            UsageError: If the key is empty, or the function has already returned.
         """
         self._attempt.write(ops.delete(key))
 
@@ -332,27 +314,27 @@ async def async_stm(
     fn: Callable[[AsyncTransaction], Awaitable[T]],
     *,
     isolation: Isolation = "serializable_snapshot",
-    attempts: int = 50,
+    max_attempts: int = 50,
     prefetch: Sequence[str | bytes] = (),
     timeout: Timeout = DEFAULT,
 ) -> T:
-    """Run a function as one transaction: its writes are committed if nothing that it has read was changed.
+    """Run a function as one transaction, and return its result.
 
-    The function reads and writes with the `Transaction` that it receives. After a conflict it runs again, so it must
-    have no other side effects.
+    The function reads and writes through the `Transaction` that it receives. It is retried if another client changes a
+    key that it has read, so it must not have other side effects. If it raises, nothing is written.
 
     Args:
-        fn: The function. Its result is returned.
-        isolation: How strictly transactions are separated; see docs/recipes/stm.md.
-        attempts: How often the function runs at most.
-        prefetch: Keys to read together before the first run.
-        timeout: Seconds for all runs together. Defaults to the timeout of the client.
+        fn: The function.
+        isolation: The isolation level; see docs/recipes/stm.md.
+        max_attempts: The maximum number of runs.
+        prefetch: Keys to read in one request before the first run.
+        timeout: The total time for all runs. The default is the client's timeout.
 
     Raises:
-        TxnConflict: If there was a conflict in each run.
-        UsageError: If an argument is invalid.
-        OutcomeUnknown: If the answer to the commit was lost.
-        CallTimeout, RequestRefused, HistoryLost, ClosedError, and any error of the function.
+        TxnConflict: If every run had a conflict.
+        OutcomeUnknown: If the response to the commit was lost.
+        CallTimeout: If the server is unreachable. Nothing was written.
+        UsageError: If an argument is invalid, or the transaction has too many keys.
 
     Example:
         >>> import coord
@@ -365,15 +347,14 @@ async def async_stm(
         '10'
     """
     async_check_function(fn)
-    if isinstance(attempts, bool) or not isinstance(attempts, int) or attempts < 1:
-        raise UsageError(f"attempts is a whole number above 0, not {attempts!r}")
+    check_int(max_attempts, "max_attempts", minimum=1)
     if isinstance(prefetch, (str, bytes)):
-        raise UsageError("prefetch is a list of keys")
+        raise UsageError("prefetch must be a list of keys, got a single key")
 
     @async_as_coroutine
     async def body(attempt: Attempt) -> T:
         return await async_call(fn, AsyncTransaction(attempt))
 
     keys = tuple(dict.fromkeys(to_bytes(key) for key in prefetch))
-    runner = TransactionRunner(client._backend, body, isolation_level(isolation), attempts, keys, _random.random)
+    runner = TransactionRunner(client._backend, body, isolation_level(isolation), max_attempts, keys, _random.random)
     return await run_async(runner.execute(client_deadline(client, timeout)))

@@ -1,15 +1,13 @@
-"""Publish and subscribe to topics that keep their messages.
+"""Publish/subscribe with retained messages.
 
-Each message is a key below ``coord/topics/<topic>/messages/``, ordered by create revision. A subscriber reads the
-messages that are kept, page by page, and then watches for new ones. So it loses nothing if etcd compacts its history.
+Each message is a key below ``coord/topics/<topic>/messages/``, ordered by create revision. A subscriber pages through
+the retained messages and then watches for new ones, so compaction cannot make it miss any.
 
-Publishers delete the oldest messages when there are too many, or when they are too old. The same transaction stores the
-newest deleted revision in ``coord/topics/<topic>/trimmed``. A subscriber that asks for an older revision is told that
-it missed messages.
+Publishers trim the oldest messages by count or age. The same transaction records the newest trimmed revision in
+``coord/topics/<topic>/trimmed``, which lets a subscriber detect that it has missed messages.
 
-A message is published once, even if an answer is lost and the request is sent again: the second attempt finds the key
-of the message. If the message was trimmed in between, the key is gone. For that case the transaction also compares how
-far the topic is trimmed with a revision that was seen before the first attempt.
+Publishing is safe to retry, because the retry finds the message's key. The key may have been trimmed in between, so the
+transaction also requires that nothing newer than a revision seen before the first attempt has been trimmed.
 """
 
 from __future__ import annotations
@@ -21,15 +19,16 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
-from types import TracebackType
+from functools import partial
 from typing import Final, Self
 
 from coord._core.backend import Backend, Watching, WatchTarget
 from coord._core.coroutines import run_async
-from coord._core.durations import Duration, Timeout, seconds, waits
+from coord._core.durations import Duration, Timeout, seconds
 from coord._core.error_groups import TRANSIENT
 from coord._core.keys import prefix_end, to_bytes
-from coord._core.model import DEFAULT, Default, KeyValue
+from coord._core.model import DEFAULT, KeyValue
+from coord._core.validation import check_int
 from coord.errors import (
     CallTimeout,
     ClosedError,
@@ -40,38 +39,38 @@ from coord.errors import (
     OutcomeUnknown,
     Unavailable,
     UsageError,
+    WaitTimeout,
 )
 from coord.ops import Attribute, Compare, Delete, Get, Order, Put, Relation, Target, Txn, missing, unchanged
-from coord.recipes._base.client import RecipeClient, call_deadline, client_deadline
+from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.retry import Retrier
+from coord.recipes._base.waiting import wait_limit
 
 logger = logging.getLogger("coord.topics")
 
 ROOT: Final = b"coord/topics/"
 
 DEFAULT_KEEP: Final = 1000
-"""Messages that a topic keeps, unless its publisher says otherwise."""
 
 TRIM_BATCH: Final = 100
-"""Messages that are deleted at once. etcd accepts 128 operations in one transaction."""
+"""Messages deleted per transaction. etcd allows 128 operations."""
 
 PAGE_SIZE: Final = 100
-"""Messages that a subscriber reads at once."""
 
 _MESSAGE_ID: Final = re.compile(rb"([0-9a-f]{16})-[0-9a-f]{16}")
 _REVISION: Final = re.compile(rb"[0-9a-f]{16}")
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
-    """A message of a topic.
+class TopicMessage:
+    """A message on a topic.
 
     Attributes:
-        topic: Name of the topic.
-        value: What was published.
-        revision: Revision of the store at which it was published. Messages are ordered by it.
-        published: When it was published, in seconds since 1970 by the publisher's clock.
+        topic: The name of the topic.
+        value: The payload.
+        revision: The revision at which the message was published. Messages are ordered by it.
+        published: The Unix time at which it was published, by the publisher's clock.
     """
 
     topic: str
@@ -93,10 +92,10 @@ class TopicKeys:
     """The keys of one topic.
 
     Attributes:
-        topic: Name of the topic, as the user gave it.
-        start: First key of the messages.
-        end: End of the range of messages.
-        trimmed: Has the newest revision that was trimmed.
+        topic: The name of the topic.
+        start: The start of the key range of the messages.
+        end: The end of that range.
+        trimmed: The key that holds the newest trimmed revision.
     """
 
     def __init__(self, topic: str) -> None:
@@ -107,24 +106,24 @@ class TopicKeys:
         self.trimmed: Final = root + b"trimmed"
 
     def new_message_key(self, now: float) -> bytes:
-        """A unique key for a message that is published at `now`, in seconds of the wall clock."""
+        """Return a unique key for a message published at the Unix time `now`."""
         return self.start + b"%016x-%s" % (max(0, int(now * 1000)), secrets.token_hex(8).encode())
 
     def parse_published(self, key: bytes) -> float | None:
-        """When the message with this key was published; None if it is not the key of a message."""
+        """Return the publication time in a message's key; None for any other key."""
         found = _MESSAGE_ID.fullmatch(key, len(self.start))
         return None if found is None else int(found[1], 16) / 1000
 
-    def parse_message(self, item: KeyValue) -> Message | None:
-        """The message that is stored in a key; None if it is not the key of a message."""
+    def parse_message(self, item: KeyValue) -> TopicMessage | None:
+        """Return the message stored in a key; None if it is not a message."""
         published = self.parse_published(item.key)
-        return None if published is None else Message(self.topic, item.value, item.create_revision, published)
+        return None if published is None else TopicMessage(self.topic, item.value, item.create_revision, published)
 
     def parse_trimmed(self, item: KeyValue | None) -> int:
         """The newest revision that was trimmed; 0 for none.
 
         Raises:
-            CoordError: If another program wrote the key.
+            CoordError: If the key holds anything else.
         """
         if item is None:
             return 0
@@ -134,7 +133,7 @@ class TopicKeys:
 
 
 def encode_revision(revision: int) -> bytes:
-    """A revision with a fixed length, so that stored revisions can be compared as text."""
+    """Encode a revision with a fixed width, so that stored revisions compare correctly as bytes."""
     return b"%016x" % revision
 
 
@@ -142,13 +141,13 @@ def encode_revision(revision: int) -> bytes:
 
 
 class Publisher:
-    """Publishes the messages of one topic, and deletes old ones. Threads and tasks may share it.
+    """Publishes and trims the messages of one topic. Thread-safe.
 
     Args:
-        keys: Keys of the topic.
-        wall: Returns the seconds of the wall clock, for the age of messages.
-        keep: How many messages to keep; None for all.
-        keep_for: Seconds for which to keep messages; None for ever.
+        keys: The keys of the topic.
+        wall: Returns the Unix time.
+        keep: How many messages to retain; None for all.
+        keep_for: Seconds for which to retain messages; None for no limit.
     """
 
     def __init__(self, keys: TopicKeys, wall: Callable[[], float], keep: int | None, keep_for: float | None) -> None:
@@ -156,22 +155,17 @@ class Publisher:
         self._wall = wall
         self._keep = keep
         self._keep_for = keep_for
-        # A topic may have a tenth more messages than are to be kept. Otherwise each new message would trim.
+        # Allow 10% more messages than the limit, so that not every publish has to trim.
         self._allowed_excess = 0 if keep is None else max(1, keep // 10)
         self._count_every = max(1, min(self._allowed_excess, TRIM_BATCH) // 4)  # messages
         self._published = 0
-        # If the next two are outdated, a publish fails once, reads the current values and is sent again.
+        # If the next two are stale, a publish fails once, refreshes them and is retried.
         self._known_revision = 0  # new messages get a later one
         self._was_trimmed = False
         self._oldest = 0.0  # when the oldest message was published; 0 if unknown
 
     async def publish(self, backend: Backend, value: bytes, deadline: float | None) -> int:
-        """Publish a message, and return its revision.
-
-        Raises:
-            OutcomeUnknown: If no answer came in time. The message may have been published.
-            CallTimeout, RequestRefused, HistoryLost, ClosedError: If it was not published.
-        """
+        """Publish a message and return its revision. `AsyncTopic.publish` documents the errors."""
         try:
             return await self._publish(backend, value, deadline)
         except HistoryLost:
@@ -194,13 +188,12 @@ class Publisher:
             if message is not None:  # An earlier attempt has published it.
                 return message.create_revision
             if unknown and self._keys.parse_trimmed(trimmed) > known_revision:
-                raise OutcomeUnknown("the message may have been published and trimmed already")
-            # No attempt has published the message, and none that is still on its way can: the trimmed revision that
-            # they compare only grows.
+                raise OutcomeUnknown("the message may have been published and has already been trimmed")
+            # No attempt was applied, and none that is still in flight can be: the trimmed revision only increases.
             self._known_revision, self._was_trimmed = result.header.revision, trimmed is not None
 
     def _request(self, key: bytes, value: bytes, known_revision: int, count: bool) -> Txn:
-        """The transaction that publishes a message if nothing newer than `known_revision` was trimmed."""
+        """Return the transaction that publishes a message unless a revision after `known_revision` was trimmed."""
         keys = self._keys
         not_trimmed = (
             Compare(keys.trimmed, Attribute.VALUE, Relation.LESS, encode_revision(known_revision + 1))
@@ -221,7 +214,7 @@ class Publisher:
         try:
             await self._trim(retrier)
         except (CallTimeout, OutcomeUnknown) as late:
-            # The message is published. The next publisher trims.
+            # The message is already published, and the next publish will trim.
             logger.debug("the topic %r was not trimmed in time: %s", self._keys.topic, late)
 
     def _is_too_old(self, published: float) -> bool:
@@ -243,15 +236,14 @@ class Publisher:
             self._oldest = self._wall() if oldest.count == len(oldest.items) else 0.0
         if not to_delete:
             return
-        # Only one publisher may trim at a time. Otherwise one that is late would store an older revision, and
-        # subscribers would not be told what they missed.
+        # Without this comparison, a slow publisher could store an older revision and hide a gap from subscribers.
         put_trimmed = Put(keys.trimmed, encode_revision(to_delete[-1].create_revision))
         deletions = (Delete(item.key) for item in to_delete)
         result = await retrier.txn(Txn((unchanged(keys.trimmed, trimmed),), (put_trimmed, *deletions)))
         self._known_revision, self._was_trimmed = result.header.revision, True
 
     def _select_old(self, oldest: Sequence[KeyValue], count: int) -> list[KeyValue]:
-        """The messages among the oldest ones that are too many or too old. `count` is the number of all messages."""
+        """Return those of the oldest messages that exceed the limits. `count` is the total number of messages."""
         excess = 0 if self._keep is None else count - self._keep
         selected = []
         for position, item in enumerate(oldest):
@@ -266,13 +258,13 @@ class Publisher:
 
 
 class Reader:
-    """Reads the messages of one topic in order. Only one thread or task may use it at a time.
+    """Reads the messages of one topic in order. Not thread-safe, except for `close`.
 
     Args:
         backend: Sends the requests.
-        keys: Keys of the topic.
-        start: First revision to read; 0 for all messages that are kept, None for those that are published from now on.
-        page_size: How many messages to read at once.
+        keys: The keys of the topic.
+        start: The first revision to read; 0 for all retained messages, None for new messages only.
+        page_size: Messages per request.
     """
 
     def __init__(self, backend: Backend, keys: TopicKeys, start: int | None, *, page_size: int = PAGE_SIZE) -> None:
@@ -280,35 +272,24 @@ class Reader:
         self._keys = keys
         self._next_revision = start  # first revision that was neither read nor watched
         self._page_size = page_size
-        self._buffer: deque[Message] = deque()
+        self._buffer: deque[TopicMessage] = deque()
         self._watch: Watching | None = None
         self.closed = False  # by `close`
         self._reported: set[bytes] = set()  # keys that are not messages
 
     @property
     def position(self) -> int | None:
-        """Revision at which another reader would continue; None if this one starts now and has not started."""
+        """The revision at which another reader would resume; None if it is not known yet."""
         return self._buffer[0].revision if self._buffer else self._next_revision
 
     async def start(self, deadline: float | None) -> None:
-        """Start watching, if the reader is to return what is published from now on.
-
-        Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
-        """
+        """Start watching, if the reader returns only new messages."""
         if self._next_revision is None:
             current = await Retrier(self._backend, deadline).read(Get(self._keys.trimmed, keys_only=True))
             self._watch_after(current.header.revision)
 
-    async def next(self, deadline: float | None, *, wait: bool = True) -> Message:
-        """Return the next message. Without `wait`, only wait for the requests that look for one.
-
-        Raises:
-            MessagesMissed: If messages were trimmed before they were read. The next call continues after them.
-            CallTimeout: If there is no message in time.
-            HistoryLost: If the cluster was replaced or restored from a backup. The next call returns what it keeps.
-            RequestRefused, ClosedError.
-        """
+    async def next(self, deadline: float | None, *, wait: bool = True) -> TopicMessage:
+        """Return the next message. `AsyncSubscription.receive` documents the errors."""
         await self.start(deadline)
         while not self._buffer:
             if self.closed:
@@ -329,17 +310,17 @@ class Reader:
         try:
             batch = await watch.next(deadline=deadline if wait else self._backend.now())
         except Compacted:
-            self._stop_watching()  # The messages are still there, and are read next.
+            self._stop_watching()  # the messages still exist, so fall back to reading them
             return
-        except Unavailable as trouble:
+        except Unavailable as error:
             self._stop_watching()
-            await Retrier(self._backend, deadline).pause(trouble)
+            await Retrier(self._backend, deadline).pause(error)
             return
         self._add([event.item for event in batch.events if event.created])
         self._next_revision = batch.revision + 1
 
     async def _read_page(self, deadline: float | None) -> None:
-        """Read the next messages that are kept. After the last page, start to watch."""
+        """Read the next page of retained messages, and start watching after the last one."""
         keys, start = self._keys, self._next_revision or 0
         get_page = Get(
             keys.start,
@@ -352,13 +333,13 @@ class Reader:
         retrier = Retrier(self._backend, deadline)
         try:
             found = await self._backend.txn(Txn(then=(Get(keys.trimmed), get_page)), deadline=retrier.attempt())
-        except TRANSIENT as trouble:
-            await retrier.pause(trouble)
+        except TRANSIENT as error:
+            await retrier.pause(error)
             return  # `next` tries again, unless the reader was closed meanwhile.
         items, revision = found.range(1).items, found.header.revision
         if start > revision + 1:
             raise HistoryLost(
-                f"revision {start} of the topic {keys.topic!r} does not exist yet: the store is at {revision}"
+                f"revision {start} of the topic {keys.topic!r} does not exist yet; the current revision is {revision}"
             )
         trimmed = keys.parse_trimmed(found.range(0).first)
         if 0 < start <= trimmed:
@@ -389,10 +370,10 @@ class Reader:
                 self._buffer.append(message)
             elif item.key not in self._reported:
                 self._reported.add(item.key)
-                logger.warning("ignoring the key %r among the messages of a topic: it is not a message", item.key)
+                logger.warning("ignoring key %r, which is not a topic message", item.key)
 
     def close(self) -> None:
-        """Stop reading. A call of `next` in another thread or task ends with `ClosedError`."""
+        """Stop reading. A concurrent call to `next` raises `ClosedError`."""
         self.closed = True
         self._stop_watching()
 
@@ -403,16 +384,16 @@ class Reader:
 
 
 class AsyncSubscription:
-    """The messages of a topic in order, each once: ``async for message in topic.subscribe(): ...``.
+    """An iterator over the messages of a topic: ``async with topic.subscribe() as messages: ...``.
 
-    Only one thread or task may read from it at a time. After `MessagesMissed` it can be iterated again, and continues
-    after the gap.
+    Only one thread or task may read from it at a time. After `MessagesMissed`, iterating again resumes after the gap.
     """
 
     def __init__(self, client: RecipeClient, keys: TopicKeys, start: int | None) -> None:
         self._client = client
         self._keys = keys
         self._reader = Reader(client._backend, keys, start)
+        self._opened = False
 
     def __repr__(self) -> str:
         state = "closed" if self._reader.closed else f"position={self.position}"
@@ -420,36 +401,41 @@ class AsyncSubscription:
 
     @property
     def position(self) -> int | None:
-        """Revision at which a later subscription continues; None if this one starts now and has not started.
+        """The `from_revision` at which a later subscription would resume; None if it is not known yet.
 
-        Pass it to `subscribe` as `from_revision`. Store it after a message was processed, so that none is lost if the
-        program ends.
+        Store it after processing a message, so that no message is lost if the process exits.
         """
         return self._reader.position
 
-    async def receive(self, *, timeout: Timeout = DEFAULT) -> Message:
-        """Return the next message, waiting for one if necessary.
+    async def receive(self, *, timeout: Duration | None = None) -> TopicMessage:
+        """Return the next message, waiting if necessary.
 
         Args:
-            timeout: Seconds to wait; 0 does not wait. By default, and with None, it waits for ever.
+            timeout: How long to wait. None waits forever, and 0 does not wait.
 
         Raises:
-            MessagesMissed: If messages were trimmed before they were read. The next call continues after them.
-            CallTimeout: If there is no message in time.
-            HistoryLost: If the cluster was replaced or restored from a backup. The next call returns what it keeps.
-            RequestRefused, ClosedError.
+            WaitTimeout: If no message arrives in time.
+            MessagesMissed: If messages were trimmed before they were read. The next call resumes after them.
+            HistoryLost: If the cluster was replaced or restored. The next call starts with its retained messages.
+            CallTimeout: If the server is unreachable.
+            UsageError, ClosedError: If the subscription is not open.
         """
         if self._reader.closed:
             raise ClosedError("the subscription was closed")
-        deadline = call_deadline(self._client._backend, None if isinstance(timeout, Default) else timeout)
-        return await run_async(self._reader.next(deadline, wait=waits(timeout)))
+        if not self._opened:
+            raise UsageError("the subscription is not open; use it in a with block or call open()")
+        limit = wait_limit(self._client._backend, timeout)
+        expired = partial(WaitTimeout, f"no message arrived on topic {self._keys.topic!r}", name=self._keys.topic)
+        receiving = self._reader.next(limit.deadline, wait=limit.wait)
+        # A non-blocking call also ends with the timeout of its watch, which does not indicate an unreachable server.
+        return await run_async(limit._replace(wait=True).run(self._client._backend, receiving, expired))
 
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
+    __contains__ = None  # otherwise `in` would iterate and consume messages
 
-    def __aiter__(self) -> AsyncIterator[Message]:
+    def __aiter__(self) -> AsyncIterator[TopicMessage]:
         return self
 
-    async def __anext__(self) -> Message:
+    async def __anext__(self) -> TopicMessage:
         try:
             return await self.receive()
         except ClosedError:
@@ -457,17 +443,24 @@ class AsyncSubscription:
                 raise StopAsyncIteration from None
             raise
 
-    async def __aenter__(self) -> Self:
+    async def open(self) -> Self:
+        """Start the subscription. Entering its ``with`` block calls this.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
         await run_async(self._reader.start(client_deadline(self._client, DEFAULT)))
+        self._opened = True
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aenter__(self) -> Self:
+        return await self.open()
+
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.close()
 
     async def close(self) -> None:
-        """End the subscription, and any iteration over it. It may be closed more than once."""
+        """Close the subscription and stop any iteration over it. Closing twice is harmless."""
         self._reader.close()
 
 
@@ -475,40 +468,37 @@ class AsyncSubscription:
 
 
 class AsyncTopic:
-    """Publish and subscribe: ``await topic.publish("x")``, ``async for message in topic.subscribe(): ...``.
+    """A publish/subscribe topic with retained messages: ``await client.topic("news").publish("hello")``.
 
-    All subscribers get all messages, in the same order. Messages are kept for a while, so a subscriber may also start
-    later, or continue where it stopped.
-
-    `keep` and `keep_for` are applied when this object publishes. All publishers of a topic should use the same values.
+    All subscribers receive all messages in the same order. A subscriber can start with the retained messages, or resume
+    where it stopped. Publishers enforce `keep` and `keep_for`, so they should all pass the same values.
 
     Args:
-        name: Name of the topic.
-        keep: How many messages to keep at least; None for all.
-        keep_for: Seconds after which messages are deleted; None for never.
+        name: The name of the topic.
+        keep: The minimum number of messages to retain; None for all.
+        keep_for: The age at which messages are deleted; None for no limit.
 
     Raises:
-        UsageError: If the name is empty or an argument is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> async with coord.aio.connect("memory://") as client:
         ...     topic = client.topic("news")
         ...     revision = await topic.publish("hello")
-        ...     async for message in topic.subscribe(from_revision=revision):
-        ...         print(message.text)
-        ...         break
+        ...     async with topic.subscribe(from_revision=revision) as messages:
+        ...         print((await messages.receive()).text)
         hello
     """
 
     def __init__(
         self, client: RecipeClient, name: str, *, keep: int | None = DEFAULT_KEEP, keep_for: Duration | None = None
     ) -> None:
-        if keep is not None and (isinstance(keep, bool) or not isinstance(keep, int) or keep < 1):
-            raise UsageError(f"keep must be a number of messages from 1 on, or None for all, not {keep!r}")
+        if keep is not None:
+            check_int(keep, "keep", minimum=1)
         keep_seconds = None if keep_for is None else seconds(keep_for, "keep_for")
         if keep_seconds == 0:
-            raise UsageError("keep_for must be more than 0 seconds, or None for ever")
+            raise UsageError("keep_for must be greater than 0, or None for no limit")
         self._client = client
         self._keys = TopicKeys(name)
         self._publisher = Publisher(self._keys, time.time, keep, keep_seconds)
@@ -522,29 +512,25 @@ class AsyncTopic:
         return self._keys.topic
 
     async def publish(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> int:
-        """Publish a message, and return its revision. It is published at most once, even if answers are lost.
+        """Publish a message and return its revision. Retries never publish it twice.
 
         Raises:
-            OutcomeUnknown: If no answer came in time. The message may have been published.
-            CallTimeout: If the message was not published in time.
-            RequestRefused, HistoryLost, ClosedError.
+            CallTimeout: If the server is unreachable. The message was not published.
+            OutcomeUnknown: If the response was lost. The message may have been published.
         """
         deadline = client_deadline(self._client, timeout)
         return await run_async(self._publisher.publish(self._client._backend, to_bytes(value), deadline))
 
     def subscribe(self, *, from_revision: int | None = None) -> AsyncSubscription:
-        """Subscribe to the messages from a revision on, including those that are published later.
+        """Create a subscription. Use it in a ``with`` block, or call its `open` method.
 
         Args:
-            from_revision: 0 for all messages that are kept, or the `position` of an earlier subscription to continue
-                there. None for messages that are published from now on; "now" is when the block of the subscription is
-                entered, or when the first message is requested.
+            from_revision: 0 for all retained messages, the `position` of an earlier subscription to resume there,
+                or None for messages published after the subscription is opened.
 
         Raises:
             UsageError: If the revision is invalid.
         """
-        if from_revision is not None and (
-            isinstance(from_revision, bool) or not isinstance(from_revision, int) or from_revision < 0
-        ):
-            raise UsageError(f"from_revision must be a revision, 0 for all messages or None, not {from_revision!r}")
+        if from_revision is not None:
+            check_int(from_revision, "from_revision", minimum=0)
         return AsyncSubscription(self._client, self._keys, from_revision)

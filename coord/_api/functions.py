@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from coord._core.durations import Duration, Timeout
     from coord.recipes._base.guard import Guard
     from coord.recipes._blocking.barriers.barrier import Barrier
-    from coord.recipes._blocking.barriers.cyclic_barrier import CyclicBarrier
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
+    from coord.recipes._blocking.barriers.event import Event
     from coord.recipes._blocking.barriers.latch import Latch
     from coord.recipes._blocking.cache import KeyCache
     from coord.recipes._blocking.config.config import Config
@@ -39,7 +39,8 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
     from coord.recipes._blocking.membership.monitor import Monitor
     from coord.recipes._blocking.membership.party import Party
-    from coord.recipes._blocking.queue.queue import DelayQueue, GatedQueue, Job, PriorityQueue, Queue
+    from coord.recipes._blocking.queue.job import Job
+    from coord.recipes._blocking.queue.queue import Queue
     from coord.recipes._blocking.rate_limit import RateLimit
     from coord.recipes._blocking.registry.discover import View
     from coord.recipes._blocking.registry.register import Registration, Service
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.synchronized import P, R
     from coord.recipes.membership.monitor import OnEvent
+    from coord.recipes.queue.gate import QueueGate
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
@@ -848,27 +850,27 @@ def stm(
     fn: Callable[[Transaction], T1],
     *,
     isolation: Isolation = "serializable_snapshot",
-    attempts: int = 50,
+    max_attempts: int = 50,
     prefetch: Sequence[str | bytes] = (),
     timeout: Timeout = DEFAULT,
 ) -> T1:
-    """Run a function as one transaction: its writes are committed if nothing that it has read was changed.
+    """Run a function as one transaction, and return its result.
 
-    The function reads and writes with the `Transaction` that it receives. After a conflict it runs again, so it must
-    have no other side effects.
+    The function reads and writes through the `Transaction` that it receives. It is retried if another client changes a
+    key that it has read, so it must not have other side effects. If it raises, nothing is written.
 
     Args:
-        fn: The function. Its result is returned.
-        isolation: How strictly transactions are separated; see docs/recipes/stm.md.
-        attempts: How often the function runs at most.
-        prefetch: Keys to read together before the first run.
-        timeout: Seconds for all runs together. Defaults to the timeout of the client.
+        fn: The function.
+        isolation: The isolation level; see docs/recipes/stm.md.
+        max_attempts: The maximum number of runs.
+        prefetch: Keys to read in one request before the first run.
+        timeout: The total time for all runs. The default is the client's timeout.
 
     Raises:
-        TxnConflict: If there was a conflict in each run.
-        UsageError: If an argument is invalid.
-        OutcomeUnknown: If the answer to the commit was lost.
-        CallTimeout, RequestRefused, HistoryLost, ClosedError, and any error of the function.
+        TxnConflict: If every run had a conflict.
+        OutcomeUnknown: If the response to the commit was lost.
+        CallTimeout: If the server is unreachable. Nothing was written.
+        UsageError: If an argument is invalid, or the transaction has too many keys.
 
     Example:
         >>> import coord
@@ -882,22 +884,24 @@ def stm(
     """
     from coord.recipes._blocking.stm import stm
 
-    return stm(default_or_later(), fn, isolation=isolation, attempts=attempts, prefetch=prefetch, timeout=timeout)
+    return stm(
+        default_or_later(), fn, isolation=isolation, max_attempts=max_attempts, prefetch=prefetch, timeout=timeout
+    )
 
 
 def counter(name: str | bytes, *, start: int = 0, minimum: int | None = None, maximum: int | None = None) -> Counter:
-    """A number that processes on all machines change: ``client.counter("stock").add()``.
+    """An integer shared between processes: ``client.counter("stock").add()``.
 
-    Each change is made exactly once, even if answers are lost. Any number of threads or tasks may use one object.
+    Each update is applied exactly once, even if responses are lost. Threads and tasks can share one counter object.
 
     Args:
         name: The name of the counter.
-        start: The value before the first change.
-        minimum: Lower bound for changes by this object; None for no bound.
-        maximum: Upper bound for changes by this object; None for no bound.
+        start: The initial value.
+        minimum: The lower bound for updates made through this object, if any.
+        maximum: The upper bound for updates made through this object, if any.
 
     Raises:
-        UsageError: If the name is empty, a number is not whole, or `start` is out of bounds.
+        UsageError: If the name is empty, a number is not an int, or `start` is out of bounds.
 
     Example:
         >>> import coord
@@ -912,19 +916,18 @@ def counter(name: str | bytes, *, start: int = 0, minimum: int | None = None, ma
 
 
 def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> Sequence1:
-    """Unique ids for the whole cluster: ``client.sequence("orders").next()``.
+    """Generates cluster-wide unique ids: ``client.sequence("orders").next()``.
 
-    No id is given twice. With ``block=1`` each id is larger than all ids that were given before it was requested.
-    Unused ids leave gaps. Any number of threads or tasks may use one object.
+    With ``block=1``, ids increase strictly across all clients. Unused ids leave gaps. Threads and tasks can share one
+    sequence object.
 
     Args:
         name: The name of the sequence.
         start: The first id.
-        block: Number of ids that this object reserves at a time. Larger blocks need fewer requests; ids of different
-            objects are then no longer in order.
+        block: How many ids to reserve per request. With more than 1, ids from different objects are not ordered.
 
     Raises:
-        UsageError: If the name is empty, or a number is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -939,20 +942,19 @@ def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> Sequence1:
 
 
 def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None) -> RateLimit:
-    """Limits how often all processes together do something: ``client.rate_limit("mails", 100).acquire()``.
+    """A rate limit shared between processes: ``client.rate_limit("mails", 100).acquire()``.
 
-    The limit is a token bucket: tokens come at a fixed rate, and each call takes one or more. All users of a name must
-    give the same rate, period and burst. Any number of threads or tasks may use one object.
+    The limit is a token bucket that refills at a fixed rate. All clients must pass the same rate, period and burst.
+    Threads and tasks can share one object.
 
     Args:
-        name: The name of the limit.
-        rate: Number of tokens that come in each period.
-        per: The period: seconds, a timedelta, or text like ``"1m"``.
-        burst: Number of tokens that can be taken at once after a pause. Defaults to the tokens of one period, at least
-            1.
+        name: The name of the rate limit.
+        rate: The number of tokens added per period.
+        per: The length of the period.
+        burst: The capacity of the bucket. The default is one period's worth of tokens, and at least 1.
 
     Raises:
-        UsageError: If the name is empty, or the rate, period or burst is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -968,208 +970,79 @@ def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int 
 
 def queue(
     name: str,
+    maxsize: int = 0,
     *,
+    visibility_timeout: Duration | None = None,
+    max_attempts: int | None = None,
+    dedup_window: Duration = 300,
+    gate: QueueGate | None = None,
     ttl: Duration = 10,
-    timeout: Timeout = DEFAULT,
-    tries: int | None = None,
-    hold: Duration | None = None,
-    capacity: int | None = None,
-    window: Duration = 300.0,
     on_lost: Callable[[Job], object] | None = None,
 ) -> Queue:
-    """A queue of jobs, first in, first out: ``with client.queue("mail").take() as job: ...``.
+    """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
 
-    Each job is put once and done at least once. One consumer has it at a time. It leaves the queue when the block of
-    that consumer ends; if the consumer dies or raises an exception, another one gets the job.
-
-    Several threads or tasks may share the object.
+    Each job is enqueued once and processed at least once, by one consumer at a time. It is redelivered unless its
+    consumer acknowledges it, either with `task_done` after `get`, or by leaving ``with queue.take() as job:``.
+    Threads and tasks can share one queue object.
 
     Args:
-        name: Name of the queue. All clients that use this name share the queue.
-        ttl: Seconds after which the jobs of a consumer that died are given to others. The work itself may take longer.
-        timeout: Seconds for which `take` waits. By default, and with None, it waits for ever; 0 does not wait.
-        tries: How often a job may be taken before it counts as dead; None for no limit.
-        hold: Seconds for which a consumer may have a job without calling `extend`; None for as long as it lives.
-        capacity: Maximum number of jobs, not counting dead ones; `put` waits for room. None for no limit.
-        window: Seconds for which the `key` of a put is remembered.
-        on_lost: Called with a job that was lost: on the event loop in asyncio, otherwise on a thread of its own.
+        name: The name of the queue.
+        maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
+        visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
+        max_attempts: Number of deliveries after which a job is dead. None means no limit.
+        dedup_window: How long the `dedup_key` of a job is remembered.
+        gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
+        ttl: How long after a consumer's death its jobs are redelivered. Processing a job may take longer than this.
+        on_lost: Called with a job that this consumer has lost.
 
     Raises:
-        UsageError: If the name is empty or an argument is invalid.
+        UsageError: If an argument is invalid, or if the gate waits for more jobs than `maxsize` allows.
 
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
         ...     mail = client.queue("mail")
-        ...     _ = mail.put("hello")
+        ...     _ = mail.put({"to": "alice"})
         ...     with mail.take() as job:
-        ...         job.text
-        'hello'
+        ...         job.item
+        {'to': 'alice'}
     """
     from coord.recipes._blocking.queue.queue import Queue
 
     return Queue(
         default_or_later(),
         name,
+        maxsize,
+        visibility_timeout=visibility_timeout,
+        max_attempts=max_attempts,
+        dedup_window=dedup_window,
+        gate=gate,
         ttl=ttl,
-        timeout=timeout,
-        tries=tries,
-        hold=hold,
-        capacity=capacity,
-        window=window,
-        on_lost=on_lost,
-    )
-
-
-def priority_queue(
-    name: str,
-    *,
-    ttl: Duration = 10,
-    timeout: Timeout = DEFAULT,
-    tries: int | None = None,
-    hold: Duration | None = None,
-    capacity: int | None = None,
-    window: Duration = 300.0,
-    on_lost: Callable[[Job], object] | None = None,
-) -> PriorityQueue:
-    """A queue whose most important jobs are taken first: ``client.priority_queue("mail").put("x", priority=5)``.
-
-    Jobs of the same priority are first in, first out. An unimportant job waits as long as more important ones come.
-    Otherwise it works like `Queue`, and consumers may use a plain queue of the same name.
-
-    Args:
-        name: Name of the queue.
-        ttl, timeout, tries, hold, capacity, window, on_lost: See `Queue`.
-
-    Raises:
-        UsageError: If the name is empty or an argument is invalid.
-    """
-    from coord.recipes._blocking.queue.queue import PriorityQueue
-
-    return PriorityQueue(
-        default_or_later(),
-        name,
-        ttl=ttl,
-        timeout=timeout,
-        tries=tries,
-        hold=hold,
-        capacity=capacity,
-        window=window,
-        on_lost=on_lost,
-    )
-
-
-def delay_queue(
-    name: str,
-    *,
-    ttl: Duration = 10,
-    timeout: Timeout = DEFAULT,
-    tries: int | None = None,
-    hold: Duration | None = None,
-    capacity: int | None = None,
-    window: Duration = 300.0,
-    on_lost: Callable[[Job], object] | None = None,
-) -> DelayQueue:
-    """A queue whose jobs can wait until they are due: ``client.delay_queue("mail").put("x", delay=60)``.
-
-    A job joins the end of the queue when it is due. Producers compute that time with their wall clock, and consumers
-    compare it with theirs, so a job is early or late by the difference of the clocks. Otherwise it works like
-    `Queue`, and consumers may use a plain queue of the same name.
-
-    Args:
-        name: Name of the queue.
-        ttl, timeout, tries, hold, capacity, window, on_lost: See `Queue`.
-
-    Raises:
-        UsageError: If the name is empty or an argument is invalid.
-    """
-    from coord.recipes._blocking.queue.queue import DelayQueue
-
-    return DelayQueue(
-        default_or_later(),
-        name,
-        ttl=ttl,
-        timeout=timeout,
-        tries=tries,
-        hold=hold,
-        capacity=capacity,
-        window=window,
-        on_lost=on_lost,
-    )
-
-
-def gated_queue(
-    name: str,
-    *,
-    count: int | None = None,
-    task: str | None = None,
-    ttl: Duration = 10,
-    timeout: Timeout = DEFAULT,
-    tries: int | None = None,
-    hold: Duration | None = None,
-    capacity: int | None = None,
-    window: Duration = 300.0,
-    on_lost: Callable[[Job], object] | None = None,
-) -> GatedQueue:
-    """A queue whose jobs can only be taken once its gate is open: ``client.gated_queue("mail", count=10)``.
-
-    The gate opens when `count` jobs are ready, when a job was put with the name `task`, or when somebody calls `go`. It
-    stays open until somebody calls `halt`. Without `count` and `task`, only `go` opens it.
-
-    Otherwise it works like `Queue`. All consumers must use a gated queue with the same `count` and `task`, because
-    a plain queue of the same name ignores the gate.
-
-    Args:
-        name: Name of the queue.
-        count: How many jobs must be ready for the gate to open; None if the number does not matter.
-        task: Name of the task that opens the gate when it is put; None for no such task.
-        ttl, timeout, tries, hold, capacity, window, on_lost: See `Queue`.
-
-    Raises:
-        UsageError: If the name is empty or an argument is invalid, or if the gate could never open because `capacity`
-            is smaller than `count` and there is no `task`.
-    """
-    from coord.recipes._blocking.queue.queue import GatedQueue
-
-    return GatedQueue(
-        default_or_later(),
-        name,
-        count=count,
-        task=task,
-        ttl=ttl,
-        timeout=timeout,
-        tries=tries,
-        hold=hold,
-        capacity=capacity,
-        window=window,
         on_lost=on_lost,
     )
 
 
 def topic(name: str, *, keep: int | None = 1000, keep_for: Duration | None = None) -> Topic:
-    """Publish and subscribe: ``topic.publish("x")``, ``for message in topic.subscribe(): ...``.
+    """A publish/subscribe topic with retained messages: ``client.topic("news").publish("hello")``.
 
-    All subscribers get all messages, in the same order. Messages are kept for a while, so a subscriber may also start
-    later, or continue where it stopped.
-
-    `keep` and `keep_for` are applied when this object publishes. All publishers of a topic should use the same values.
+    All subscribers receive all messages in the same order. A subscriber can start with the retained messages, or resume
+    where it stopped. Publishers enforce `keep` and `keep_for`, so they should all pass the same values.
 
     Args:
-        name: Name of the topic.
-        keep: How many messages to keep at least; None for all.
-        keep_for: Seconds after which messages are deleted; None for never.
+        name: The name of the topic.
+        keep: The minimum number of messages to retain; None for all.
+        keep_for: The age at which messages are deleted; None for no limit.
 
     Raises:
-        UsageError: If the name is empty or an argument is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
         ...     topic = client.topic("news")
         ...     revision = topic.publish("hello")
-        ...     for message in topic.subscribe(from_revision=revision):
-        ...         print(message.text)
-        ...         break
+        ...     with topic.subscribe(from_revision=revision) as messages:
+        ...         print((messages.receive()).text)
         hello
     """
     from coord.recipes._blocking.topic import Topic
@@ -1208,43 +1081,53 @@ def progress(
     return Progress(default_or_later(), job, total=total, part=part, ttl=ttl, timeout=timeout)
 
 
-def barrier(name: str | bytes) -> Barrier:
-    """A barrier that stops everybody while it is closed: ``client.barrier("maintenance").wait()``.
+def barrier(
+    name: str | bytes,
+    parties: int,
+    action: Callable[[], object] | None = None,
+    timeout: Duration | None = None,
+    *,
+    ttl: Duration = 10,
+) -> Barrier:
+    """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
 
-    A barrier that was never closed is open. It does not belong to a process: it stays closed until it is opened.
+    If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties get `BarrierBroken`.
+    Threads and tasks can share one barrier object; each call to `wait` counts as a party.
 
     Args:
-        name: Name of the barrier.
+        name: The name of the barrier.
+        parties: The number of parties, from 1 to 100. All clients must pass the same value.
+        action: Called by the last party of each round, before any party is released.
+        timeout: The default timeout of `wait`. None waits forever.
+        ttl: How long after the death of a waiting party the barrier breaks.
 
     Raises:
-        UsageError: If the name is empty.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
-        ...     barrier = client.barrier("maintenance")
-        ...     barrier.close()
-        ...     print(barrier.closed())
-        ...     barrier.open()
+        ...     barrier = client.barrier("step", 1)
         ...     barrier.wait()
+        ...     barrier.abort()
+        ...     barrier.broken
+        0
         True
     """
     from coord.recipes._blocking.barriers.barrier import Barrier
 
-    return Barrier(default_or_later(), name)
+    return Barrier(default_or_later(), name, parties, action, timeout, ttl=ttl)
 
 
 def latch(name: str | bytes, count: int) -> Latch:
-    """Releases all waiters once it was counted down to zero: ``client.latch("ready", 3).count_down()``.
-
-    The first count-down stores the initial count. A latch can be used once.
+    """A single-use latch that releases all waiters when its count reaches zero.
 
     Args:
-        name: Name of the latch.
-        count: The initial count, the same for all users of the latch.
+        name: The name of the latch.
+        count: The initial count. All clients must pass the same value.
 
     Raises:
-        UsageError: If the name is empty or the count is invalid.
+        UsageError: If the name is empty or the count is less than 1.
 
     Example:
         >>> import coord
@@ -1261,26 +1144,28 @@ def latch(name: str | bytes, count: int) -> Latch:
     return Latch(default_or_later(), name, count)
 
 
-def double_barrier(name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Timeout = DEFAULT) -> DoubleBarrier:
-    """A number of members begin together and end together: ``with client.double_barrier("round", 3): ...``.
+def double_barrier(
+    name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Duration | None = None
+) -> DoubleBarrier:
+    """Makes N parties enter and leave a block together: ``with client.double_barrier("round", 3): ...``.
 
-    Entering the block waits until there are enough members. Leaving it waits until all members of the group have left
-    or died. If an exception ends the block, it does not wait. Each member needs an object of its own.
+    Entering waits until the group is complete. Leaving waits until the rest of the group has left or died, unless the
+    block raises an exception. Each party needs its own object.
 
     Args:
-        name: Name of the barrier.
-        parties: Number of members that begin together, from 1 to 100. All members use the same number.
-        ttl: Seconds after which a member that died does not delay the others any more.
-        timeout: Seconds that entering and leaving may wait. There is no limit by default, and 0 does not wait.
+        name: The name of the barrier.
+        parties: The size of a group, from 1 to 100. All clients must pass the same value.
+        ttl: How long a dead party can delay the others.
+        timeout: The default timeout of `enter` and `leave`. None waits forever, and 0 does not wait.
 
     Raises:
-        UsageError: If the name is empty, or the number or a duration is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
-        ...     with client.double_barrier("round", 1) as member:
-        ...         member.parties
+        ...     with client.double_barrier("round", 1) as barrier:
+        ...         barrier.parties
         1
     """
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
@@ -1288,40 +1173,28 @@ def double_barrier(name: str | bytes, parties: int, *, ttl: Duration = 10, timeo
     return DoubleBarrier(default_or_later(), name, parties, ttl=ttl, timeout=timeout)
 
 
-def cyclic_barrier(
-    name: str | bytes,
-    parties: int,
-    *,
-    action: Callable[[], object] | None = None,
-    ttl: Duration = 10,
-    timeout: Timeout = DEFAULT,
-) -> CyclicBarrier:
-    """A number of parties meet, again and again: ``client.cyclic_barrier("step", 3).wait()``.
+def event(name: str | bytes) -> Event:
+    """A flag that processes can wait for, with the interface of `threading.Event` and `asyncio.Event`.
 
-    It has the methods of `threading.Barrier`. If a party dies, times out or is cancelled while it waits, the barrier is
-    broken: all others get `BarrierBroken` instead of waiting forever. One object may be used by several threads or
-    tasks; each call of `wait` is a party.
+    An event is initially clear. It has no owner, so it keeps its state when the process that changed it exits.
+
+    In asyncio, `set` and `clear` send their request in the background, in call order. Awaiting them is optional, but it
+    is the only way to catch errors.
 
     Args:
-        name: Name of the barrier.
-        parties: How many parties meet, from 1 to 100. All parties use the same number.
-        action: Called by the last party of each round, in its thread or task, before anybody continues.
-        ttl: Seconds after which a party that died while it waited breaks the barrier.
-        timeout: Seconds that `wait` waits. There is no limit by default, and 0 does not wait.
+        name: The name of the event.
 
     Raises:
-        UsageError: If the name is empty, or the number or a duration is invalid.
+        UsageError: If the name is empty.
 
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
-        ...     barrier = client.cyclic_barrier("step", 1)
-        ...     barrier.wait()
-        ...     barrier.abort()
-        ...     barrier.broken()
-        0
+        ...     migrated = client.event("migrated")
+        ...     migrated.set()
+        ...     migrated.wait(timeout=30)
         True
     """
-    from coord.recipes._blocking.barriers.cyclic_barrier import CyclicBarrier
+    from coord.recipes._blocking.barriers.event import Event
 
-    return CyclicBarrier(default_or_later(), name, parties, action=action, ttl=ttl, timeout=timeout)
+    return Event(default_or_later(), name)

@@ -3,7 +3,7 @@
 import coord
 
 coord.exit_on_sigterm()
-orders = coord.queue("orders", tries=3)
+orders = coord.queue("orders", max_attempts=3)
 while True:
     with orders.take() as job:  # done at the end of the block, returned to the queue after an error
         number, item, price = job.text.split()

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from coord.recipes._base.client import HasBackend, RecipeClient
     from coord.recipes._base.guard import Guard
     from coord.recipes._blocking.barriers.barrier import Barrier
-    from coord.recipes._blocking.barriers.cyclic_barrier import CyclicBarrier
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
+    from coord.recipes._blocking.barriers.event import Event
     from coord.recipes._blocking.barriers.latch import Latch
     from coord.recipes._blocking.cache import KeyCache
     from coord.recipes._blocking.config.config import Config
@@ -39,7 +39,8 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
     from coord.recipes._blocking.membership.monitor import Monitor
     from coord.recipes._blocking.membership.party import Party
-    from coord.recipes._blocking.queue.queue import DelayQueue, GatedQueue, Job, PriorityQueue, Queue
+    from coord.recipes._blocking.queue.job import Job
+    from coord.recipes._blocking.queue.queue import Queue
     from coord.recipes._blocking.rate_limit import RateLimit
     from coord.recipes._blocking.registry.discover import View
     from coord.recipes._blocking.registry.register import Registration, Service
@@ -52,6 +53,7 @@ if TYPE_CHECKING:
     from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.synchronized import P, R
     from coord.recipes.membership.monitor import OnEvent
+    from coord.recipes.queue.gate import QueueGate
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
@@ -452,22 +454,22 @@ class Recipes:
         fn: Callable[[Transaction], T1],
         *,
         isolation: Isolation = "serializable_snapshot",
-        attempts: int = 50,
+        max_attempts: int = 50,
         prefetch: Sequence[str | bytes] = (),
         timeout: Timeout = DEFAULT,
     ) -> T1:
-        """Run a function as one transaction: its writes are committed if nothing that it has read was changed.
+        """Run a function as one transaction, and return its result.
 
         See `coord.stm`.
         """
         from coord.recipes._blocking.stm import stm
 
-        return stm(self, fn, isolation=isolation, attempts=attempts, prefetch=prefetch, timeout=timeout)
+        return stm(self, fn, isolation=isolation, max_attempts=max_attempts, prefetch=prefetch, timeout=timeout)
 
     def counter(
         self: RecipeClient, name: str | bytes, *, start: int = 0, minimum: int | None = None, maximum: int | None = None
     ) -> Counter:
-        """A number that processes on all machines change: ``client.counter("stock").add()``.
+        """An integer shared between processes: ``client.counter("stock").add()``.
 
         See `coord.counter`.
         """
@@ -476,7 +478,7 @@ class Recipes:
         return Counter(self, name, start=start, minimum=minimum, maximum=maximum)
 
     def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> Sequence1:
-        """Unique ids for the whole cluster: ``client.sequence("orders").next()``.
+        """Generates cluster-wide unique ids: ``client.sequence("orders").next()``.
 
         See `coord.sequence`.
         """
@@ -487,7 +489,7 @@ class Recipes:
     def rate_limit(
         self: RecipeClient, name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None
     ) -> RateLimit:
-        """Limits how often all processes together do something: ``client.rate_limit("mails", 100).acquire()``.
+        """A rate limit shared between processes: ``client.rate_limit("mails", 100).acquire()``.
 
         See `coord.rate_limit`.
         """
@@ -498,16 +500,16 @@ class Recipes:
     def queue(
         self: RecipeClient,
         name: str,
+        maxsize: int = 0,
         *,
+        visibility_timeout: Duration | None = None,
+        max_attempts: int | None = None,
+        dedup_window: Duration = 300,
+        gate: QueueGate | None = None,
         ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        tries: int | None = None,
-        hold: Duration | None = None,
-        capacity: int | None = None,
-        window: Duration = 300.0,
         on_lost: Callable[[Job], object] | None = None,
     ) -> Queue:
-        """A queue of jobs, first in, first out: ``with client.queue("mail").take() as job: ...``.
+        """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
 
         See `coord.queue`.
         """
@@ -516,111 +518,17 @@ class Recipes:
         return Queue(
             self,
             name,
+            maxsize,
+            visibility_timeout=visibility_timeout,
+            max_attempts=max_attempts,
+            dedup_window=dedup_window,
+            gate=gate,
             ttl=ttl,
-            timeout=timeout,
-            tries=tries,
-            hold=hold,
-            capacity=capacity,
-            window=window,
-            on_lost=on_lost,
-        )
-
-    def priority_queue(
-        self: RecipeClient,
-        name: str,
-        *,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        tries: int | None = None,
-        hold: Duration | None = None,
-        capacity: int | None = None,
-        window: Duration = 300.0,
-        on_lost: Callable[[Job], object] | None = None,
-    ) -> PriorityQueue:
-        """A queue whose most important jobs are taken first: ``client.priority_queue("mail").put("x", priority=5)``.
-
-        See `coord.priority_queue`.
-        """
-        from coord.recipes._blocking.queue.queue import PriorityQueue
-
-        return PriorityQueue(
-            self,
-            name,
-            ttl=ttl,
-            timeout=timeout,
-            tries=tries,
-            hold=hold,
-            capacity=capacity,
-            window=window,
-            on_lost=on_lost,
-        )
-
-    def delay_queue(
-        self: RecipeClient,
-        name: str,
-        *,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        tries: int | None = None,
-        hold: Duration | None = None,
-        capacity: int | None = None,
-        window: Duration = 300.0,
-        on_lost: Callable[[Job], object] | None = None,
-    ) -> DelayQueue:
-        """A queue whose jobs can wait until they are due: ``client.delay_queue("mail").put("x", delay=60)``.
-
-        See `coord.delay_queue`.
-        """
-        from coord.recipes._blocking.queue.queue import DelayQueue
-
-        return DelayQueue(
-            self,
-            name,
-            ttl=ttl,
-            timeout=timeout,
-            tries=tries,
-            hold=hold,
-            capacity=capacity,
-            window=window,
-            on_lost=on_lost,
-        )
-
-    def gated_queue(
-        self: RecipeClient,
-        name: str,
-        *,
-        count: int | None = None,
-        task: str | None = None,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        tries: int | None = None,
-        hold: Duration | None = None,
-        capacity: int | None = None,
-        window: Duration = 300.0,
-        on_lost: Callable[[Job], object] | None = None,
-    ) -> GatedQueue:
-        """A queue whose jobs can only be taken once its gate is open: ``client.gated_queue("mail", count=10)``.
-
-        See `coord.gated_queue`.
-        """
-        from coord.recipes._blocking.queue.queue import GatedQueue
-
-        return GatedQueue(
-            self,
-            name,
-            count=count,
-            task=task,
-            ttl=ttl,
-            timeout=timeout,
-            tries=tries,
-            hold=hold,
-            capacity=capacity,
-            window=window,
             on_lost=on_lost,
         )
 
     def topic(self: RecipeClient, name: str, *, keep: int | None = 1000, keep_for: Duration | None = None) -> Topic:
-        """Publish and subscribe: ``topic.publish("x")``, ``for message in topic.subscribe(): ...``.
+        """A publish/subscribe topic with retained messages: ``client.topic("news").publish("hello")``.
 
         See `coord.topic`.
         """
@@ -645,17 +553,25 @@ class Recipes:
 
         return Progress(self, job, total=total, part=part, ttl=ttl, timeout=timeout)
 
-    def barrier(self: RecipeClient, name: str | bytes) -> Barrier:
-        """A barrier that stops everybody while it is closed: ``client.barrier("maintenance").wait()``.
+    def barrier(
+        self: RecipeClient,
+        name: str | bytes,
+        parties: int,
+        action: Callable[[], object] | None = None,
+        timeout: Duration | None = None,
+        *,
+        ttl: Duration = 10,
+    ) -> Barrier:
+        """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
 
         See `coord.barrier`.
         """
         from coord.recipes._blocking.barriers.barrier import Barrier
 
-        return Barrier(self, name)
+        return Barrier(self, name, parties, action, timeout, ttl=ttl)
 
     def latch(self: RecipeClient, name: str | bytes, count: int) -> Latch:
-        """Releases all waiters once it was counted down to zero: ``client.latch("ready", 3).count_down()``.
+        """A single-use latch that releases all waiters when its count reaches zero.
 
         See `coord.latch`.
         """
@@ -664,9 +580,9 @@ class Recipes:
         return Latch(self, name, count)
 
     def double_barrier(
-        self: RecipeClient, name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Timeout = DEFAULT
+        self: RecipeClient, name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Duration | None = None
     ) -> DoubleBarrier:
-        """A number of members begin together and end together: ``with client.double_barrier("round", 3): ...``.
+        """Makes N parties enter and leave a block together: ``with client.double_barrier("round", 3): ...``.
 
         See `coord.double_barrier`.
         """
@@ -674,19 +590,11 @@ class Recipes:
 
         return DoubleBarrier(self, name, parties, ttl=ttl, timeout=timeout)
 
-    def cyclic_barrier(
-        self: RecipeClient,
-        name: str | bytes,
-        parties: int,
-        *,
-        action: Callable[[], object] | None = None,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-    ) -> CyclicBarrier:
-        """A number of parties meet, again and again: ``client.cyclic_barrier("step", 3).wait()``.
+    def event(self: RecipeClient, name: str | bytes) -> Event:
+        """A flag that processes can wait for, with the interface of `threading.Event` and `asyncio.Event`.
 
-        See `coord.cyclic_barrier`.
+        See `coord.event`.
         """
-        from coord.recipes._blocking.barriers.cyclic_barrier import CyclicBarrier
+        from coord.recipes._blocking.barriers.event import Event
 
-        return CyclicBarrier(self, name, parties, action=action, ttl=ttl, timeout=timeout)
+        return Event(self, name)

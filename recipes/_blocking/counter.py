@@ -4,29 +4,30 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
-from coord.errors import OutOfBounds, UsageError
+from coord._core.validation import check_int
+from coord.errors import OutOfBounds
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
-from coord.recipes.counter import ChangeResult, SharedNumber, Transform, check_integer
+from coord.recipes._base.keys import own_range
+from coord.recipes.counter import ChangeResult, SharedNumber, Transform
 
 
 class Counter(Named):
-    """A number that processes on all machines change: ``client.counter("stock").add()``.
+    """An integer shared between processes: ``client.counter("stock").add()``.
 
-    Each change is made exactly once, even if answers are lost. Any number of threads or tasks may use one object.
+    Each update is applied exactly once, even if responses are lost. Threads and tasks can share one counter object.
 
     Args:
         name: The name of the counter.
-        start: The value before the first change.
-        minimum: Lower bound for changes by this object; None for no bound.
-        maximum: Upper bound for changes by this object; None for no bound.
+        start: The initial value.
+        minimum: The lower bound for updates made through this object, if any.
+        maximum: The upper bound for updates made through this object, if any.
 
     Raises:
-        UsageError: If the name is empty, a number is not whole, or `start` is out of bounds.
+        UsageError: If the name is empty, a number is not an int, or `start` is out of bounds.
 
     Example:
         >>> import coord
@@ -48,84 +49,65 @@ class Counter(Named):
         maximum: int | None = None,
     ) -> None:
         super().__init__(client, name)
-        for number, parameter in ((minimum, "minimum"), (maximum, "maximum")):
-            if number is not None:
-                check_integer(number, parameter)
-        self._minimum = minimum
-        self._maximum = maximum
-        if self._is_out_of_bounds(check_integer(start, "start")):
-            raise UsageError(f"start is out of bounds: {start}")
-        self._number = PerBackend(client, partial(SharedNumber, name=self._key, start=start))
+        self._minimum = None if minimum is None else check_int(minimum, "minimum")
+        self._maximum = None if maximum is None else check_int(maximum, "maximum")
+        check_int(start, "start", minimum=minimum, maximum=maximum)
+        key = own_range(b"counters", self._key)
+        self._number = PerBackend(client, lambda backend: SharedNumber(backend, key, key + b"/by", start))
 
     def get(self, *, timeout: Timeout = DEFAULT) -> int:
-        """The current value.
+        """Return the current value.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable: If the server is unreachable.
         """
         return run_blocking(self._number().get(self._deadline(timeout)))
 
     def add(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
-        """Add `n` exactly once; returns the new value.
+        """Add `n` and return the new value.
 
         Raises:
-            OutOfBounds: If the result is out of bounds. The counter was not changed.
-            UsageError: If `n` is not a whole number.
-            CallTimeout: If the timeout passed. The counter was not changed, and will not be.
-            OutcomeUnknown: If the counter may have been changed.
-            RequestRefused, HistoryLost, ForkedError, ClosedError.
+            OutOfBounds: If the result would be out of bounds. The counter is unchanged.
+            UsageError: If `n` is not an int.
+            CallTimeout: If the timeout expires. The counter is unchanged.
+            OutcomeUnknown: If the update may have been applied.
         """
-        step = check_integer(n, "n")
-        return (self._change(lambda value: value + step, timeout)).value
+        check_int(n, "n")
+        return (self._change(lambda value: value + n, timeout)).value
 
     def subtract(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
-        """Subtract `n` exactly once; returns the new value.
-
-        Raises: As `add`.
-        """
-        return self.add(-check_integer(n, "n"), timeout=timeout)
+        """Subtract `n` and return the new value. See `add` for the errors."""
+        return self.add(-check_int(n, "n"), timeout=timeout)
 
     def set(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Set the value, whatever it was before.
-
-        Raises: As `add`.
-        """
+        """Set the value unconditionally. See `add` for the errors."""
+        check_int(value, "value")
         self._change(lambda _: value, timeout)
 
     def compare_and_set(self, expected: int, new: int, *, timeout: Timeout = DEFAULT) -> bool:
-        """Set the value to `new` if it is `expected`; otherwise returns False and changes nothing.
-
-        Raises: As `add`.
-        """
-        check_integer(expected, "expected")
-        check_integer(new, "new")
+        """Set the value to `new` if it equals `expected`, and return whether it did. See `add` for the errors."""
+        check_int(expected, "expected")
+        check_int(new, "new")
         return (self._change(lambda value: new if value == expected else None, timeout)).changed
 
     def update(self, function: Callable[[int], int], *, timeout: Timeout = DEFAULT) -> int:
-        """Set the value to the result of ``function(value)``; returns the new value.
+        """Replace the value with ``function(value)`` and return the result. See `add` for the errors.
 
-        The function is called again if others changed the counter in the meantime, so it must have no side effects. If
-        it raises, the error is passed on and nothing is changed.
-
-        Raises: As `add`.
+        The function is called again after a conflict, so it must not have side effects. If it raises, the exception
+        propagates and the counter is unchanged.
         """
         return (self._change(function, timeout)).value
 
     def _change(self, transform: Transform, timeout: Timeout) -> ChangeResult:
+        low, high = self._minimum, self._maximum
+
         def bounded(value: int) -> int | None:
-            wanted = transform(value)
-            if wanted is not None and self._is_out_of_bounds(check_integer(wanted, "the new value")):
-                raise OutOfBounds(
-                    f"counter {self.name!r} is {value} and cannot be {wanted}",
-                    name=self.name,
-                    value=value,
-                    minimum=self._minimum,
-                    maximum=self._maximum,
-                )
-            return wanted
+            if (new := transform(value)) is None:
+                return None
+            check_int(new, "the new value")
+            if (low is not None and new < low) or (high is not None and new > high):
+                text = f"counter {self.name!r} cannot go from {value} to {new}"
+                raise OutOfBounds(text, name=self.name, value=value, minimum=low, maximum=high)
+            return new
 
         return run_blocking(self._number().change(bounded, self._deadline(timeout)))
-
-    def _is_out_of_bounds(self, value: int) -> bool:
-        too_small = self._minimum is not None and value < self._minimum
-        return too_small or (self._maximum is not None and value > self._maximum)

@@ -10,27 +10,27 @@ import time
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.model import DEFAULT
-from coord.errors import CallTimeout, UsageError
+from coord._core.validation import check_int, check_number
+from coord.errors import UsageError, WaitTimeout
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
-from coord.recipes.barriers.barrier import wait_limit
-from coord.recipes.rate_limit import SECOND, Rate, TokenBucket
+from coord.recipes._base.waiting import wait_limit
+from coord.recipes.rate_limit import MIN_RATE, SECOND, Rate, TokenBucket
 
 
 class RateLimit(Named):
-    """Limits how often all processes together do something: ``client.rate_limit("mails", 100).acquire()``.
+    """A rate limit shared between processes: ``client.rate_limit("mails", 100).acquire()``.
 
-    The limit is a token bucket: tokens come at a fixed rate, and each call takes one or more. All users of a name must
-    give the same rate, period and burst. Any number of threads or tasks may use one object.
+    The limit is a token bucket that refills at a fixed rate. All clients must pass the same rate, period and burst.
+    Threads and tasks can share one object.
 
     Args:
-        name: The name of the limit.
-        rate: Number of tokens that come in each period.
-        per: The period: seconds, a timedelta, or text like ``"1m"``.
-        burst: Number of tokens that can be taken at once after a pause. Defaults to the tokens of one period, at least
-            1.
+        name: The name of the rate limit.
+        rate: The number of tokens added per period.
+        per: The length of the period.
+        burst: The capacity of the bucket. The default is one period's worth of tokens, and at least 1.
 
     Raises:
-        UsageError: If the name is empty, or the rate, period or burst is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -47,76 +47,60 @@ class RateLimit(Named):
     ) -> None:
         super().__init__(client, name)
         length = seconds(per, "per")
-        if isinstance(rate, bool) or not isinstance(rate, (int, float)) or not 0 < rate < math.inf or not length:
-            raise UsageError(f"a rate is a number of tokens above 0 in a time above 0, not {rate!r} in {per!r}")
-        capacity = max(1, math.floor(rate)) if burst is None else burst
-        if isinstance(capacity, bool) or not isinstance(capacity, int) or capacity < 1:
-            raise UsageError(f"burst is a whole number above 0, or None, not {burst!r}")
+        if not (length and MIN_RATE <= check_number(rate, "rate") / length <= SECOND):
+            raise UsageError(f"rate must be between one per 1,000 years and a million per second, got {rate} per {per}")
+        capacity = max(1, math.floor(rate)) if burst is None else check_int(burst, "burst", minimum=1)
         key, speed = self._key, Rate(rate / length, capacity)
-        if speed.cost(1) > 1000 * 366 * 86400 * SECOND or speed.per_second > SECOND:
-            raise UsageError(
-                f"a rate is from one token in 1,000 years to a million per second, not {rate!r} in {per!r}"
-            )
         self._rate = speed
         self._bucket = PerBackend(
             client, lambda backend: TokenBucket(backend, key, speed, time.time, secrets.token_hex(6))
         )
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} {self._rate.per_second:g}/s burst={self._rate.burst}>"
-
     def acquire(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> None:
-        """Take `n` tokens, and wait until they are there.
+        """Consume `n` tokens, waiting until they are available.
 
-        Callers are served in the order of their requests. By default there is no time limit; a timeout of 0 does not
-        wait. If the caller is interrupted while it waits, its tokens are lost.
+        Callers are served in request order. By default there is no timeout, and 0 does not wait. Tokens are not
+        returned if the wait is interrupted.
 
         Raises:
-            CallTimeout: If the tokens do not come in time. It is raised at once, and nothing is taken. Its
-                `retry_after` is the number of seconds until they would come.
-            UsageError: If `n` is larger than the burst.
-            RequestRefused, HistoryLost, ClosedError.
+            WaitTimeout: Immediately, if the tokens would not be available in time. See its `retry_after`.
+            CallTimeout: If the server is unreachable.
+            UsageError: If `n` exceeds the burst.
         """
         backend, tokens = self._client._backend, self._check_tokens(n)
         within = wait_limit(backend, timeout)
         reservation = run_blocking(self._bucket().take(tokens, within.deadline, wait=within.wait))
         if not reservation.granted:
             after = max(0.0, reservation.ready - backend.now())
-            raise CallTimeout(
-                f"rate limit {self.name!r}: {after:.3f} s until {tokens} of {self._rate.burst} tokens are there",
-                name=self.name,
-                retry_after=after,
-            )
+            text = f"rate limit {self.name!r} exceeded; retry in {after:.3f} s"
+            raise WaitTimeout(text, name=self.name, retry_after=after)
         run_blocking(backend.sleep(until=reservation.ready))
 
     def try_acquire(self, n: int = 1) -> bool:
-        """Take `n` tokens if they are there. No request is made while it is known that they are not.
+        """Consume `n` tokens if they are available, and return whether they were.
 
         Raises:
-            CallTimeout: If the server did not answer in time. The tokens may be lost.
-            UsageError: If `n` is larger than the burst.
-            RequestRefused, HistoryLost, ClosedError.
+            CallTimeout: If the server is unreachable. The tokens may have been consumed.
+            UsageError: If `n` exceeds the burst.
         """
         tokens, deadline = self._check_tokens(n), self._deadline(DEFAULT)
         return (run_blocking(self._bucket().take(tokens, deadline, wait=False))).granted
 
     def available(self, *, timeout: Timeout = DEFAULT) -> float:
-        """The number of tokens that are there now.
+        """Return the number of tokens currently available.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable: If the server is unreachable.
         """
         return run_blocking(self._bucket().available(self._deadline(timeout)))
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Fill the bucket.
+        """Refill the bucket.
 
         Raises:
-            CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, Unavailable, OutcomeUnknown: If the server is unreachable.
         """
         run_blocking(self._bucket().reset(self._deadline(timeout)))
 
     def _check_tokens(self, n: int) -> int:
-        if isinstance(n, bool) or not isinstance(n, int) or not 1 <= n <= self._rate.burst:
-            raise UsageError(f"n is from 1 to the burst, which is {self._rate.burst}, not {n!r}")
-        return n
+        return check_int(n, "n", minimum=1, maximum=self._rate.burst)

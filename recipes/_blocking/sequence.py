@@ -9,26 +9,25 @@ from collections.abc import Iterator
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
+from coord._core.validation import check_int
 from coord._core.waiting import mutex
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
-from coord.recipes.counter import check_integer
-from coord.recipes.sequence import IdAllocator, _Block, _check_size, current_scope
+from coord.recipes.sequence import MAX_BLOCK, IdAllocator, _Block, current_scope
 
 
 class Sequence(Named):
-    """Unique ids for the whole cluster: ``client.sequence("orders").next()``.
+    """Generates cluster-wide unique ids: ``client.sequence("orders").next()``.
 
-    No id is given twice. With ``block=1`` each id is larger than all ids that were given before it was requested.
-    Unused ids leave gaps. Any number of threads or tasks may use one object.
+    With ``block=1``, ids increase strictly across all clients. Unused ids leave gaps. Threads and tasks can share one
+    sequence object.
 
     Args:
         name: The name of the sequence.
         start: The first id.
-        block: Number of ids that this object reserves at a time. Larger blocks need fewer requests; ids of different
-            objects are then no longer in order.
+        block: How many ids to reserve per request. With more than 1, ids from different objects are not ordered.
 
     Raises:
-        UsageError: If the name is empty, or a number is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -43,20 +42,16 @@ class Sequence(Named):
     def __init__(self, client: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> None:
         super().__init__(client, name)
         key = self._key
-        check_integer(start, "start")
-        self._block_size = _check_size(block, "block")
+        check_int(start, "start")
+        self._block_size = check_int(block, "block", minimum=1, maximum=MAX_BLOCK)
         self._allocator = PerBackend(client, lambda backend: IdAllocator(backend, key, start, secrets.token_bytes(4)))
         self._current: _Block | None = None
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} block={self._block_size}>"
-
     def next(self, *, timeout: Timeout = DEFAULT) -> int:
-        """The next id, which nobody else has or ever gets.
+        """Return the next id.
 
         Raises:
-            CallTimeout: If the timeout passed. There may be a gap.
-            RequestRefused, HistoryLost, ClosedError.
+            CallTimeout: If the timeout expires. This may leave a gap.
         """
         deadline = self._deadline(timeout)
         block = self._shared_block()
@@ -69,23 +64,26 @@ class Sequence(Named):
     def take(self, n: int, *, timeout: Timeout = DEFAULT) -> range:
         """Reserve `n` consecutive ids with one request.
 
-        Raises: As `next`, and UsageError if `n` is out of bounds.
+        Raises:
+            UsageError: If `n` is not between 1 and 1,000,000.
+            CallTimeout: If the timeout expires. This may leave a gap.
         """
-        count, deadline = _check_size(n, "n"), self._deadline(timeout)
+        count, deadline = check_int(n, "n", minimum=1, maximum=MAX_BLOCK), self._deadline(timeout)
         block = self._shared_block()
         with block.mutex:
-            # The unused ids are given up: the next call would return them after larger ones.
+            # Discard the unused ids, or the next call would return them after larger ones.
             block.unused = range(0)
             return run_blocking(self._allocator().reserve(count, deadline))
 
     def last(self, *, timeout: Timeout = DEFAULT) -> int:
-        """The last id that anyone reserved; ``start - 1`` if there is none.
+        """Return the last id reserved by any client, or ``start - 1`` if there is none.
 
-        Raises: As `next`.
+        Raises:
+            CallTimeout, Unavailable: If the server is unreachable.
         """
         return run_blocking(self._allocator().last(self._deadline(timeout)))
 
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
+    __contains__ = None  # otherwise `in` would iterate and consume ids
 
     def __iter__(self) -> Iterator[int]:
         while True:

@@ -11,13 +11,14 @@ from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Timeout
 from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT, KeyValue
+from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes.stm import Attempt, Isolation, T, TransactionRunner, _random, isolation_level
 
 
 class Transaction:
-    """A running transaction. The function receives it as its argument and may use it until it returns."""
+    """The transaction that `stm` passes to its function. It is valid until the function returns."""
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
@@ -26,26 +27,27 @@ class Transaction:
         return f"<{type(self).__name__} reads={len(self._attempt.reads)} writes={len(self._attempt.writes)}>"
 
     def get(self, key: str | bytes) -> KeyValue | None:
-        """One key, None if it does not exist. Writes of this transaction are visible, with revisions of 0.
+        """Return a key, or None if it does not exist. This transaction's own writes are visible, with revision 0.
 
         Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError, UsageError.
+            CallTimeout: If the server is unreachable.
+            UsageError: If the function has already returned.
         """
         return run_blocking(self._attempt.get(to_bytes(key)))
 
     def put(self, key: str | bytes, value: str | bytes = b"", *, lease: int = 0, keep_lease: bool = False) -> None:
-        """Write a key with the commit.
+        """Write a key when the transaction commits.
 
         Raises:
-            UsageError: If the key is empty, both `lease` and `keep_lease` are given, or the function has ended.
+            UsageError: If an argument is invalid, or the function has already returned.
         """
         self._attempt.write(ops.put(key, value, lease=lease, keep_lease=keep_lease))
 
     def delete(self, key: str | bytes) -> None:
-        """Delete a key with the commit.
+        """Delete a key when the transaction commits.
 
         Raises:
-            UsageError: If the key is empty, or the function has ended.
+            UsageError: If the key is empty, or the function has already returned.
         """
         self._attempt.write(ops.delete(key))
 
@@ -55,27 +57,27 @@ def stm(
     fn: Callable[[Transaction], T],
     *,
     isolation: Isolation = "serializable_snapshot",
-    attempts: int = 50,
+    max_attempts: int = 50,
     prefetch: Sequence[str | bytes] = (),
     timeout: Timeout = DEFAULT,
 ) -> T:
-    """Run a function as one transaction: its writes are committed if nothing that it has read was changed.
+    """Run a function as one transaction, and return its result.
 
-    The function reads and writes with the `Transaction` that it receives. After a conflict it runs again, so it must
-    have no other side effects.
+    The function reads and writes through the `Transaction` that it receives. It is retried if another client changes a
+    key that it has read, so it must not have other side effects. If it raises, nothing is written.
 
     Args:
-        fn: The function. Its result is returned.
-        isolation: How strictly transactions are separated; see docs/recipes/stm.md.
-        attempts: How often the function runs at most.
-        prefetch: Keys to read together before the first run.
-        timeout: Seconds for all runs together. Defaults to the timeout of the client.
+        fn: The function.
+        isolation: The isolation level; see docs/recipes/stm.md.
+        max_attempts: The maximum number of runs.
+        prefetch: Keys to read in one request before the first run.
+        timeout: The total time for all runs. The default is the client's timeout.
 
     Raises:
-        TxnConflict: If there was a conflict in each run.
-        UsageError: If an argument is invalid.
-        OutcomeUnknown: If the answer to the commit was lost.
-        CallTimeout, RequestRefused, HistoryLost, ClosedError, and any error of the function.
+        TxnConflict: If every run had a conflict.
+        OutcomeUnknown: If the response to the commit was lost.
+        CallTimeout: If the server is unreachable. Nothing was written.
+        UsageError: If an argument is invalid, or the transaction has too many keys.
 
     Example:
         >>> import coord
@@ -88,15 +90,14 @@ def stm(
         '10'
     """
     check_function(fn)
-    if isinstance(attempts, bool) or not isinstance(attempts, int) or attempts < 1:
-        raise UsageError(f"attempts is a whole number above 0, not {attempts!r}")
+    check_int(max_attempts, "max_attempts", minimum=1)
     if isinstance(prefetch, (str, bytes)):
-        raise UsageError("prefetch is a list of keys")
+        raise UsageError("prefetch must be a list of keys, got a single key")
 
     @as_coroutine
     def body(attempt: Attempt) -> T:
         return call(fn, Transaction(attempt))
 
     keys = tuple(dict.fromkeys(to_bytes(key) for key in prefetch))
-    runner = TransactionRunner(client._backend, body, isolation_level(isolation), attempts, keys, _random.random)
+    runner = TransactionRunner(client._backend, body, isolation_level(isolation), max_attempts, keys, _random.random)
     return run_blocking(runner.execute(client_deadline(client, timeout)))

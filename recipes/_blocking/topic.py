@@ -5,29 +5,31 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from types import TracebackType
+from functools import partial
 from typing import Self
 
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout, seconds, waits
+from coord._core.durations import Duration, Timeout, seconds
 from coord._core.keys import to_bytes
-from coord._core.model import DEFAULT, Default
-from coord.errors import ClosedError, UsageError
-from coord.recipes._base.client import RecipeClient, call_deadline, client_deadline
-from coord.recipes.topic import DEFAULT_KEEP, Message, Publisher, Reader, TopicKeys
+from coord._core.model import DEFAULT
+from coord._core.validation import check_int
+from coord.errors import ClosedError, UsageError, WaitTimeout
+from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.waiting import wait_limit
+from coord.recipes.topic import DEFAULT_KEEP, Publisher, Reader, TopicKeys, TopicMessage
 
 
 class Subscription:
-    """The messages of a topic in order, each once: ``for message in topic.subscribe(): ...``.
+    """An iterator over the messages of a topic: ``with topic.subscribe() as messages: ...``.
 
-    Only one thread or task may read from it at a time. After `MessagesMissed` it can be iterated again, and continues
-    after the gap.
+    Only one thread or task may read from it at a time. After `MessagesMissed`, iterating again resumes after the gap.
     """
 
     def __init__(self, client: RecipeClient, keys: TopicKeys, start: int | None) -> None:
         self._client = client
         self._keys = keys
         self._reader = Reader(client._backend, keys, start)
+        self._opened = False
 
     def __repr__(self) -> str:
         state = "closed" if self._reader.closed else f"position={self.position}"
@@ -35,36 +37,41 @@ class Subscription:
 
     @property
     def position(self) -> int | None:
-        """Revision at which a later subscription continues; None if this one starts now and has not started.
+        """The `from_revision` at which a later subscription would resume; None if it is not known yet.
 
-        Pass it to `subscribe` as `from_revision`. Store it after a message was processed, so that none is lost if the
-        program ends.
+        Store it after processing a message, so that no message is lost if the process exits.
         """
         return self._reader.position
 
-    def receive(self, *, timeout: Timeout = DEFAULT) -> Message:
-        """Return the next message, waiting for one if necessary.
+    def receive(self, *, timeout: Duration | None = None) -> TopicMessage:
+        """Return the next message, waiting if necessary.
 
         Args:
-            timeout: Seconds to wait; 0 does not wait. By default, and with None, it waits for ever.
+            timeout: How long to wait. None waits forever, and 0 does not wait.
 
         Raises:
-            MessagesMissed: If messages were trimmed before they were read. The next call continues after them.
-            CallTimeout: If there is no message in time.
-            HistoryLost: If the cluster was replaced or restored from a backup. The next call returns what it keeps.
-            RequestRefused, ClosedError.
+            WaitTimeout: If no message arrives in time.
+            MessagesMissed: If messages were trimmed before they were read. The next call resumes after them.
+            HistoryLost: If the cluster was replaced or restored. The next call starts with its retained messages.
+            CallTimeout: If the server is unreachable.
+            UsageError, ClosedError: If the subscription is not open.
         """
         if self._reader.closed:
             raise ClosedError("the subscription was closed")
-        deadline = call_deadline(self._client._backend, None if isinstance(timeout, Default) else timeout)
-        return run_blocking(self._reader.next(deadline, wait=waits(timeout)))
+        if not self._opened:
+            raise UsageError("the subscription is not open; use it in a with block or call open()")
+        limit = wait_limit(self._client._backend, timeout)
+        expired = partial(WaitTimeout, f"no message arrived on topic {self._keys.topic!r}", name=self._keys.topic)
+        receiving = self._reader.next(limit.deadline, wait=limit.wait)
+        # A non-blocking call also ends with the timeout of its watch, which does not indicate an unreachable server.
+        return run_blocking(limit._replace(wait=True).run(self._client._backend, receiving, expired))
 
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
+    __contains__ = None  # otherwise `in` would iterate and consume messages
 
-    def __iter__(self) -> Iterator[Message]:
+    def __iter__(self) -> Iterator[TopicMessage]:
         return self
 
-    def __next__(self) -> Message:
+    def __next__(self) -> TopicMessage:
         try:
             return self.receive()
         except ClosedError:
@@ -72,55 +79,59 @@ class Subscription:
                 raise StopIteration from None
             raise
 
-    def __enter__(self) -> Self:
+    def open(self) -> Self:
+        """Start the subscription. Entering its ``with`` block calls this.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
         run_blocking(self._reader.start(client_deadline(self._client, DEFAULT)))
+        self._opened = True
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __enter__(self) -> Self:
+        return self.open()
+
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def close(self) -> None:
-        """End the subscription, and any iteration over it. It may be closed more than once."""
+        """Close the subscription and stop any iteration over it. Closing twice is harmless."""
         self._reader.close()
 
 
 class Topic:
-    """Publish and subscribe: ``topic.publish("x")``, ``for message in topic.subscribe(): ...``.
+    """A publish/subscribe topic with retained messages: ``client.topic("news").publish("hello")``.
 
-    All subscribers get all messages, in the same order. Messages are kept for a while, so a subscriber may also start
-    later, or continue where it stopped.
-
-    `keep` and `keep_for` are applied when this object publishes. All publishers of a topic should use the same values.
+    All subscribers receive all messages in the same order. A subscriber can start with the retained messages, or resume
+    where it stopped. Publishers enforce `keep` and `keep_for`, so they should all pass the same values.
 
     Args:
-        name: Name of the topic.
-        keep: How many messages to keep at least; None for all.
-        keep_for: Seconds after which messages are deleted; None for never.
+        name: The name of the topic.
+        keep: The minimum number of messages to retain; None for all.
+        keep_for: The age at which messages are deleted; None for no limit.
 
     Raises:
-        UsageError: If the name is empty or an argument is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
         ...     topic = client.topic("news")
         ...     revision = topic.publish("hello")
-        ...     for message in topic.subscribe(from_revision=revision):
-        ...         print(message.text)
-        ...         break
+        ...     with topic.subscribe(from_revision=revision) as messages:
+        ...         print((messages.receive()).text)
         hello
     """
 
     def __init__(
         self, client: RecipeClient, name: str, *, keep: int | None = DEFAULT_KEEP, keep_for: Duration | None = None
     ) -> None:
-        if keep is not None and (isinstance(keep, bool) or not isinstance(keep, int) or keep < 1):
-            raise UsageError(f"keep must be a number of messages from 1 on, or None for all, not {keep!r}")
+        if keep is not None:
+            check_int(keep, "keep", minimum=1)
         keep_seconds = None if keep_for is None else seconds(keep_for, "keep_for")
         if keep_seconds == 0:
-            raise UsageError("keep_for must be more than 0 seconds, or None for ever")
+            raise UsageError("keep_for must be greater than 0, or None for no limit")
         self._client = client
         self._keys = TopicKeys(name)
         self._publisher = Publisher(self._keys, time.time, keep, keep_seconds)
@@ -134,29 +145,25 @@ class Topic:
         return self._keys.topic
 
     def publish(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> int:
-        """Publish a message, and return its revision. It is published at most once, even if answers are lost.
+        """Publish a message and return its revision. Retries never publish it twice.
 
         Raises:
-            OutcomeUnknown: If no answer came in time. The message may have been published.
-            CallTimeout: If the message was not published in time.
-            RequestRefused, HistoryLost, ClosedError.
+            CallTimeout: If the server is unreachable. The message was not published.
+            OutcomeUnknown: If the response was lost. The message may have been published.
         """
         deadline = client_deadline(self._client, timeout)
         return run_blocking(self._publisher.publish(self._client._backend, to_bytes(value), deadline))
 
     def subscribe(self, *, from_revision: int | None = None) -> Subscription:
-        """Subscribe to the messages from a revision on, including those that are published later.
+        """Create a subscription. Use it in a ``with`` block, or call its `open` method.
 
         Args:
-            from_revision: 0 for all messages that are kept, or the `position` of an earlier subscription to continue
-                there. None for messages that are published from now on; "now" is when the block of the subscription is
-                entered, or when the first message is requested.
+            from_revision: 0 for all retained messages, the `position` of an earlier subscription to resume there,
+                or None for messages published after the subscription is opened.
 
         Raises:
             UsageError: If the revision is invalid.
         """
-        if from_revision is not None and (
-            isinstance(from_revision, bool) or not isinstance(from_revision, int) or from_revision < 0
-        ):
-            raise UsageError(f"from_revision must be a revision, 0 for all messages or None, not {from_revision!r}")
+        if from_revision is not None:
+            check_int(from_revision, "from_revision", minimum=0)
         return Subscription(self._client, self._keys, from_revision)

@@ -1,1 +1,1 @@
-"""Barriers, events and latches."""
+"""Barrier, double barrier, event and count-down latch."""

@@ -1,233 +1,406 @@
-"""A barrier stops everybody who arrives while it is closed, until it is opened.
+"""A reusable barrier for N parties.
 
-The state is stored in the key ``coord/barriers/<name>``: "closed" or "open". A missing key means open.
+``coord/cyclic-barriers/<name>/round`` holds the number of the current round and how many parties have arrived. Each
+party also has a key of its own, attached to its client's lease.
 
-The key is not deleted when the barrier is opened, as in etcd's own recipe. There, closing creates the key if it is
-missing. Such a request may arrive late, after the barrier was opened, and would close it again for good. Here each
-change is compared with the revision that was read, and is written even if the state is already the right one. So a
-change invalidates all requests that were sent before it.
+- A party arrives in one transaction, which increments the count and marks its key as waiting. If there are fewer
+  waiting keys than arrivals, a party is gone, and the first client to notice breaks the round.
+- The last party completes the round in one transaction, which compares the keys of all parties and writes the outcome
+  to them. All parties therefore see the same outcome, and a round never completes with a missing party.
+- Each party watches its own key and its predecessor's. The first party watches all keys, because the last one to arrive
+  has no successor.
 
-This module also has what all barrier recipes share.
+A party's key is created empty and is counted by a second request. A delayed first request therefore cannot add a party
+after its call has ended.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import re
+from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
-from coord._core.backend import Backend, WatchTarget
-from coord._core.coroutines import run_async
-from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
-from coord._core.model import DEFAULT, Default, EventKind, KeyValue, WatchEvent
-from coord.errors import CallTimeout, UsageError
-from coord.ops import Get, Put, Txn, unchanged
-from coord.recipes._base.client import Named, RecipeClient, call_deadline
-from coord.recipes._base.keys import barrier_of, looks_like_place
+from coord._core.backend import Backend, Ticket, WatchTarget
+from coord._core.callables import async_call, async_check_callback
+from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.durations import CALL_SECONDS, Duration, Timeout, timeout_seconds, ttl_seconds
+from coord._core.keys import as_text, prefix_end
+from coord._core.model import DEFAULT, EventKind, KeyValue, RangeResult, TxnResult, WatchEvent
+from coord._core.validation import check_int
+from coord.errors import BarrierBroken, BarrierTimeout, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
+from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn, missing, unchanged
+from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.keys import looks_like_place, own_range
 from coord.recipes._base.retry import Retrier
-
-CLOSED: Final = b"closed"
-OPEN: Final = b"open"
+from coord.recipes._base.wait_queue import Waiter
+from coord.recipes._base.waiting import WaitLimit, wait_limit
 
 MAX_PARTIES: Final = 100
-"""How many can meet. One transaction writes the keys of all, and etcd refuses more than 128 operations."""
+"""One transaction writes the keys of all parties, and etcd allows 128 operations per transaction."""
+
+LEAVE_SECONDS: Final = 1.0
+"""How long a party that has timed out may take to break its round."""
+
+WAITING, PASSED, BROKEN = b"waits", b"met", b"broken"
+
+_ROUND: Final = re.compile(rb"round ([0-9]{1,18}): (?:(broken)|([0-9]{1,3}) of ([0-9]{1,3}))")
+_ARRIVAL: Final = re.compile(rb"(waits|met|broken) in round ([0-9]{1,18}) as ([0-9]{1,3})")
+
+Action = Callable[[], Awaitable[object]]
 
 
-# --- Shared by all barrier recipes
-
-
-class WaitLimit(NamedTuple):
-    """How long a call waits for others.
+class Round(NamedTuple):
+    """The current round of a barrier.
 
     Attributes:
-        deadline: Instant at which it gives up, None for no limit.
-        wait: False if it gives up as soon as it would have to wait.
+        number: Incremented by each completed round and each reset.
+        arrived: Number of parties that have arrived, including those that are gone.
+        parties: Number of parties required. Valid only if a party has arrived.
+        broken: Whether the barrier needs a reset.
+        revision: Mod revision of the key; 0 if it does not exist.
     """
 
-    deadline: float | None
-    wait: bool = True
+    number: int = 1
+    arrived: int = 0
+    parties: int = 0
+    broken: bool = False
+    revision: int = 0
+
+    def encode(self) -> bytes:
+        """Return the stored value."""
+        return b"round %d: %s" % (self.number, BROKEN if self.broken else b"%d of %d" % (self.arrived, self.parties))
 
 
-def wait_limit(backend: Backend, timeout: Timeout) -> WaitLimit:
-    """The limit that a user's `timeout` means. By default and with None there is no limit, and 0 does not wait.
+def _parse_round(item: KeyValue) -> Round:
+    if (match := _ROUND.fullmatch(item.value)) is None:
+        raise UsageError(f"{item.name!r} does not hold the state of a barrier: {item.value!r}")
+    return Round(int(match[1]), int(match[3] or 0), int(match[4] or 0), bool(match[2]), item.mod_revision)
 
-    With 0 the requests themselves may still take as long as those of any other call.
 
-    Raises:
-        UsageError: If `timeout` is not a duration.
+class Arrival(NamedTuple):
+    """The stored state of a party.
+
+    Attributes:
+        state: `WAITING`, `PASSED` or `BROKEN`; empty if the party has not been counted yet.
+        round: Number of the party's round.
+        position: Number of parties that arrived earlier.
+        item: The party's key.
     """
-    if isinstance(timeout, Default) or timeout is None:
-        return WaitLimit(None)
-    number = seconds(timeout, "timeout")
-    return WaitLimit(backend.now() + number if number else call_deadline(backend, DEFAULT), wait=number > 0)
+
+    state: bytes
+    round: int
+    position: int
+    item: KeyValue
+
+    def put(self, state: bytes) -> Put:
+        """Return the operation that changes the party's state."""
+        return Put(self.item.key, b"%s in round %d as %d" % (state, self.round, self.position), ignore_lease=True)
 
 
-class BarrierBase(Named):
-    """Shared by the classes of all barrier recipes."""
-
-    _timeout: Timeout = DEFAULT  # of calls that wait for others
-
-    def _limit(self, timeout: Timeout) -> WaitLimit:
-        return wait_limit(self._client._backend, self._timeout if isinstance(timeout, Default) else timeout)
-
-    def _timed_out(self) -> CallTimeout:
-        return CallTimeout(f"timed out waiting at {self.what} {self.name!r}", name=self.name)
+def parse_arrival(item: KeyValue) -> Arrival:
+    """Parse the key of a party."""
+    match = _ARRIVAL.fullmatch(item.value)
+    return Arrival(match[1], int(match[2]), int(match[3]), item) if match else Arrival(b"", 0, 0, item)
 
 
-class MeetingBase(BarrierBase):
-    """Shared by the barriers at which a number of parties meet."""
+class BarrierState:
+    """The round and all parties at one revision.
 
-    def __init__(
-        self, client: RecipeClient, name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Timeout = DEFAULT
-    ) -> None:
-        super().__init__(client, name)
-        if isinstance(parties, bool) or not isinstance(parties, int) or not 1 <= parties <= MAX_PARTIES:
-            raise UsageError(f"parties must be an integer from 1 to {MAX_PARTIES}, not {parties!r}")
+    Attributes:
+        waiting: The parties that are waiting in this round.
+        incomplete: Whether a party that arrived in this round is gone.
+    """
+
+    def __init__(self, keys: RangeResult, revision: int) -> None:
+        by_name = {item.key.rpartition(b"/")[2]: item for item in keys.items}
+        self.revision = revision
+        self.round = _parse_round(by_name[b"round"]) if b"round" in by_name else Round()
+        self.arrivals = {item.key: parse_arrival(item) for name, item in by_name.items() if looks_like_place(name)}
+        self.waiting = [arrival for arrival in self.arrivals.values() if arrival.state == WAITING]
+        self.incomplete = not self.round.broken and len(self.waiting) != self.round.arrived
+
+
+class StoredBarrier:
+    """The algorithm of a barrier. `AsyncBarrier` documents the errors."""
+
+    def __init__(self, backend: Backend, name: bytes, parties: int) -> None:
+        self._backend = backend
+        self._name = as_text(name)
         self._parties = parties
-        self._ttl = ttl_seconds(ttl)
-        self._timeout = timeout
-        self._limit(timeout)  # raises if it is invalid
+        self._root = own_range(b"cyclic-barriers", name)
+        self._round_key = self._root + b"/round"
+        self._all_keys = Get(self._root + b"/", prefix_end(self._root + b"/"))
+        self._deletions = WatchTarget(self._root + b"/", prefix_end(self._root + b"/"), puts=False)
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} parties={self._parties} ttl={self._ttl:g}>"
+    async def wait(self, ttl: float, limit: WaitLimit, action: Action | None = None) -> int:
+        """Wait for the other parties, and return the number that arrived earlier."""
+        session = await self._backend.session(ttl, deadline=limit.deadline)
+        retrier = Retrier(self._backend, limit.deadline, session)
+        ticket, call = self._backend.ticket(session, self._root), Waiter()
+        self._backend.hold(ticket, call)
+        try:
+            state = await self._create_key(ticket, retrier)
+            try:
+                return await self._wait(ticket, state, limit, action, retrier)
+            except (CallTimeout, WaitTimeout):
+                return await self._give_up(ticket)
+        finally:
+            await self._backend.withdraw(ticket)
 
-    @property
-    def parties(self) -> int:
-        """How many parties meet."""
-        return self._parties
+    async def _create_key(self, ticket: Ticket, retrier: Retrier) -> BarrierState:
+        create = Put(ticket.key, lease=ticket.session.lease)
+        request = Txn((missing(ticket.key),), (create, self._all_keys), (self._all_keys,))
+        return _state_after(await retrier.claim(ticket, request))
+
+    async def _wait(
+        self, ticket: Ticket, state: BarrierState, limit: WaitLimit, action: Action | None, retrier: Retrier
+    ) -> int:
+        own = self._own_arrival(state, ticket)
+        while own.state in (b"", WAITING):
+            if state.incomplete:
+                state = await self._break(state, retrier)
+            elif not own.state:
+                state = await self._arrive(own, state, limit, retrier, has_action=action is not None)
+            elif own.position == self._parties - 1:
+                if action is not None:
+                    ticket.session.check()
+                    await action()  # an exception deletes this party's key, which breaks the round
+                    action = None
+                    if retrier.deadline is not None:  # all parties have arrived, so a slow action is not a timeout
+                        retrier.deadline = max(retrier.deadline, self._backend.now() + CALL_SECONDS)
+                state = await self._end_round(state, PASSED, retrier)
+            elif isinstance(outcome := await self._wait_for_outcome(own, state, retrier), Arrival):
+                own = outcome
+                break
+            else:
+                state = await self.read(retrier)
+            own = self._own_arrival(state, ticket)
+        if own.state != PASSED:
+            raise self._broken(own.round)
+        return own.position
+
+    def _own_arrival(self, state: BarrierState, ticket: Ticket) -> Arrival:
+        if ticket.key in state.arrivals:
+            return state.arrivals[ticket.key]
+        ticket.session.check()
+        text = f"barrier {self._name!r}: the key of this party was deleted"
+        raise LeaseLost(text, cause="withdrawn", lease=ticket.session.lease)
+
+    async def _arrive(
+        self, own: Arrival, state: BarrierState, limit: WaitLimit, retrier: Retrier, *, has_action: bool
+    ) -> BarrierState:
+        """Join the current round, or wait for the next one if it is full."""
+        current = state.round
+        if current.broken:
+            raise self._broken(current.number)
+        if current.arrived and current.parties != self._parties:
+            raise UsageError(f"barrier {self._name!r} is in use with {current.parties} parties, got {self._parties}")
+        is_last = current.arrived == self._parties - 1
+        if not is_last:
+            limit.check_may_wait()
+        if current.arrived >= self._parties:
+            await retrier.watch([WatchTarget(self._round_key), self._deletions], state.revision + 1, lambda _: True)
+            return await self.read(retrier)
+        own = own._replace(round=current.number, position=current.arrived)
+        if is_last and not has_action:
+            return await self._end_round(state, PASSED, retrier, last=own)
+        counted = Round(current.number, current.arrived + 1, self._parties)
+        return await self._commit(state, counted, [own], WAITING, retrier)
+
+    async def _end_round(
+        self, state: BarrierState, outcome: bytes, retrier: Retrier, last: Arrival | None = None
+    ) -> BarrierState:
+        parties = [*state.waiting, last] if last else state.waiting
+        return await self._commit(state, Round(state.round.number + 1, 0, self._parties), parties, outcome, retrier)
+
+    async def _break(self, state: BarrierState, retrier: Retrier) -> BarrierState:
+        return await self._commit(state, Round(state.round.number, broken=True), state.waiting, BROKEN, retrier)
+
+    async def _commit(
+        self, state: BarrierState, new_round: Round, parties: list[Arrival], party_state: bytes, retrier: Retrier
+    ) -> BarrierState:
+        """Write the round and the state of `parties` if none of them has changed. Return the state in either case."""
+        same_round = Compare(self._round_key, Attribute.MOD, Relation.EQUAL, state.round.revision)
+        compares = (same_round, *(unchanged(party.item.key, party.item) for party in parties))
+        writes: tuple[Op, ...] = (Put(self._round_key, new_round.encode()), *(p.put(party_state) for p in parties))
+        return _state_after(await retrier.txn(Txn(compares, (*writes, self._all_keys), (self._all_keys,))))
+
+    async def _wait_for_outcome(self, own: Arrival, state: BarrierState, retrier: Retrier) -> Arrival | bool | None:
+        """Wait until the party's key holds the outcome. Any other result means that a party may be gone."""
+        previous = [WatchTarget(p.item.key, puts=False) for p in state.waiting if p.position == own.position - 1]
+        finished = {key for key, arrival in state.arrivals.items() if arrival.state in (PASSED, BROKEN)}
+
+        def outcome(event: WatchEvent) -> Arrival | bool:
+            if event.kind is EventKind.DELETE:
+                return event.item.key not in finished
+            arrival = parse_arrival(event.item)
+            return arrival.state != WAITING and arrival
+
+        targets = [WatchTarget(own.item.key), *(previous or [self._deletions])]
+        return await retrier.watch(targets, state.revision + 1, outcome)
+
+    def _broken(self, number: int) -> BarrierBroken:
+        return BarrierBroken(f"barrier {self._name!r} is broken", name=self._name, round=number)
+
+    async def _give_up(self, ticket: Ticket) -> int:
+        """Break the round after a timeout. If it has completed in the meantime, return the party's position."""
+        retrier = Retrier(self._backend, self._backend.now() + LEAVE_SECONDS, ticket.session)
+        try:
+            state = await self.read(retrier)
+            while (own := self._own_arrival(state, ticket)).state in (b"", WAITING):
+                if own.state:
+                    state = await self._break(state, retrier)
+                    continue
+                # Once the key is deleted, a delayed request can no longer count this party.
+                sent, delete = self._backend.now(), Delete(ticket.key)
+                response = await retrier.txn(Txn((unchanged(ticket.key, own.item),), (delete,), (self._all_keys,)))
+                if response.succeeded:
+                    self._backend.spent(ticket, sent=sent)
+                    break
+                state = _state_after(response)
+        except CallTimeout as error:
+            raise OutcomeUnknown(f"barrier {self._name!r}: the other parties may or may not have passed") from error
+        if own.state != PASSED:
+            raise BarrierTimeout(f"timed out waiting at barrier {self._name!r}", name=self._name, round=own.round)
+        return own.position
+
+    async def read(self, retrier: Retrier) -> BarrierState:
+        """Return the current state."""
+        keys = await retrier.read(self._all_keys)
+        return BarrierState(keys, keys.header.revision)
+
+    async def reset(self, retrier: Retrier, number: int | None) -> None:
+        """Break the current round and start the next. If `number` is given, do so only in that round."""
+        state = await self.read(retrier)
+        current = state.round.number if number is None else number
+        while state.round.number == current:
+            state = await self._end_round(state, BROKEN, retrier)
+
+    async def abort(self, retrier: Retrier) -> None:
+        """Break the barrier."""
+        state = await self.read(retrier)
+        while not state.round.broken:
+            state = await self._break(state, retrier)
 
 
-def would_wait() -> CallTimeout:
-    """The error of a call that must not wait for others."""
-    return CallTimeout("the call would have to wait, and its timeout is 0")
+def _state_after(response: TxnResult) -> BarrierState:
+    return BarrierState(response.range(len(response.results) - 1), response.header.revision)
 
 
-def places_below(prefix: bytes, items: Iterable[KeyValue]) -> list[KeyValue]:
-    """The participants' keys among `items`, without those of a barrier whose name begins with this one's."""
-    return [item for item in items if looks_like_place(item.key.removeprefix(prefix))]
+class AsyncBarrier(Named):
+    """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
 
-
-async def wait_for_key(
-    backend: Backend, key: bytes, condition: Callable[[KeyValue | None], bool], limit: WaitLimit
-) -> None:
-    """Return once a key fulfils the condition, even if only for a moment.
-
-    The key is watched from the revision at which it was read, so no change is missed.
-
-    Raises:
-        CallTimeout: If the limit was reached.
-        RequestRefused, HistoryLost, ClosedError: If a request fails for good.
-    """
-
-    def fulfils(event: WatchEvent) -> bool:
-        return condition(event.item if event.kind is EventKind.PUT else None)
-
-    retrier = Retrier(backend, limit.deadline)
-    while True:
-        seen = await retrier.read(Get(key))
-        if condition(seen.first):
-            return
-        if not limit.wait:
-            raise would_wait()
-        if await retrier.watch([WatchTarget(key)], seen.header.revision + 1, fulfils):
-            return
-
-
-# --- The algorithm
-
-
-async def set_state(backend: Backend, name: bytes, state: bytes, deadline: float | None) -> None:
-    """Close or open the barrier.
-
-    The comparison can fail although the state is not the wanted one: because of a change by somebody else, or of an
-    earlier request of this process that arrived late. The change is then made after it.
-
-    Raises:
-        CallTimeout: If there was no answer in time. The change may have been made.
-        RequestRefused, HistoryLost, ClosedError: If a request fails for good.
-    """
-    key, retrier = barrier_of(name), Retrier(backend, deadline)
-    found = (await retrier.read(Get(key))).first
-    while True:
-        answer = await retrier.txn(Txn((unchanged(key, found),), (Put(key, state),), (Get(key),)))
-        if answer.succeeded:
-            return
-        found = answer.range(0).first
-        if found is not None and found.value == state:
-            return  # An earlier attempt succeeded and its answer was lost.
-
-
-def is_open(item: KeyValue | None) -> bool:
-    """True if this stored state, or its absence, means open."""
-    return item is None or item.value != CLOSED
-
-
-# --- The barrier
-
-
-class AsyncBarrier(BarrierBase):
-    """A barrier that stops everybody while it is closed: ``await client.barrier("maintenance").wait()``.
-
-    A barrier that was never closed is open. It does not belong to a process: it stays closed until it is opened.
+    If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties get `BarrierBroken`.
+    Threads and tasks can share one barrier object; each call to `wait` counts as a party.
 
     Args:
-        name: Name of the barrier.
+        name: The name of the barrier.
+        parties: The number of parties, from 1 to 100. All clients must pass the same value.
+        action: Called by the last party of each round, before any party is released.
+        timeout: The default timeout of `wait`. None waits forever.
+        ttl: How long after the death of a waiting party the barrier breaks.
 
     Raises:
-        UsageError: If the name is empty.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> async with coord.aio.connect("memory://") as client:
-        ...     barrier = client.barrier("maintenance")
-        ...     await barrier.close()
-        ...     print(await barrier.closed())
-        ...     await barrier.open()
+        ...     barrier = client.barrier("step", 1)
         ...     await barrier.wait()
+        ...     await barrier.abort()
+        ...     await barrier.broken
+        0
         True
     """
 
     what = "barrier"
 
-    async def close(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Close the barrier, so that everybody who arrives from now on waits.
+    def __init__(
+        self,
+        client: RecipeClient,
+        name: str | bytes,
+        parties: int,
+        action: Callable[[], Awaitable[object] | object] | None = None,
+        timeout: Duration | None = None,
+        *,
+        ttl: Duration = 10,
+    ) -> None:
+        super().__init__(client, name)
+        self._parties = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
+        self._timeout = timeout_seconds(timeout, None)
+        self._ttl = ttl_seconds(ttl)
+        async_check_callback(action)
+        self._action = action
 
-        Raises:
-            CallTimeout: If there was no answer in time. The barrier may have been closed.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
-        """
-        await run_async(set_state(self._client._backend, self._key, CLOSED, self._deadline(timeout)))
+    @property
+    def parties(self) -> int:
+        """The number of parties required to pass the barrier."""
+        return self._parties
 
-    async def open(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Open the barrier, so that everybody continues.
+    @property
+    async def n_waiting(self) -> int:
+        """The number of parties currently waiting. This sends a request; await it in asyncio."""
+        return len((await run_async(self._stored.read(self._retrier(DEFAULT)))).waiting)
 
-        Raises:
-            CallTimeout: If there was no answer in time. The barrier may have been opened.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
-        """
-        await run_async(set_state(self._client._backend, self._key, OPEN, self._deadline(timeout)))
+    @property
+    async def broken(self) -> bool:
+        """Whether the barrier is broken. This sends a request; await it in asyncio."""
+        state = await run_async(self._stored.read(self._retrier(DEFAULT)))
+        return state.round.broken or state.incomplete
 
-    async def wait(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Wait until the barrier is open, even if only for a moment.
+    async def wait(self, timeout: Duration | None = None) -> int:
+        """Wait for all parties, and return this party's index, from 0 to ``parties - 1`` in order of arrival.
 
         Args:
-            timeout: Seconds to wait. There is no limit by default, and 0 does not wait.
+            timeout: Overrides the barrier's timeout. With 0, the party arrives only if it is the last one.
 
         Raises:
-            CallTimeout: If the barrier was not opened in time.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
+            BarrierBroken: If the barrier is broken, or breaks during the wait.
+            BarrierTimeout: If the other parties do not arrive in time. This breaks the barrier.
+            OutcomeUnknown, LeaseLost: If contact with the server was lost. The other parties may have passed.
+            CallTimeout: If the server is unreachable. This party was not counted.
+            UsageError: If the waiting parties use a different number of parties.
+            Exception: Whatever `action` raises. This breaks the barrier.
         """
-        try:
-            await run_async(wait_for_key(self._client._backend, barrier_of(self._key), is_open, self._limit(timeout)))
-        except CallTimeout as late:
-            raise self._timed_out() from late.__cause__
+        limit = wait_limit(self._client._backend, self._timeout if timeout is None else timeout)
+        return await run_async(self._stored.wait(self._ttl, limit, None if self._action is None else self._call_action))
 
-    async def closed(self, *, timeout: Timeout = DEFAULT) -> bool:
-        """True if the barrier is closed.
+    async def __aenter__(self) -> int:
+        return await self.wait()
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        pass
+
+    async def reset(self, error: BarrierBroken | None = None, *, timeout: Timeout = DEFAULT) -> None:
+        """Return the barrier to its empty state. Waiting parties get `BarrierBroken`.
+
+        Args:
+            error: The exception that `wait` raised. If given, the barrier is reset only if no other party has reset it
+                since, so every party can call ``reset(error)`` without breaking the next round.
+            timeout: How long to wait for the server.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            CallTimeout: If the server is unreachable. The barrier may have been reset.
         """
-        stored = await run_async(
-            self._client._backend.range(Get(barrier_of(self._key)), deadline=self._deadline(timeout))
-        )
-        return not is_open(stored.first)
+        await run_async(self._stored.reset(self._retrier(timeout), None if error is None else error.round))
+
+    async def abort(self, *, timeout: Timeout = DEFAULT) -> None:
+        """Break the barrier. Current and future calls to `wait` raise `BarrierBroken` until it is reset.
+
+        Raises:
+            CallTimeout: If the server is unreachable. The barrier may have been broken.
+        """
+        await run_async(self._stored.abort(self._retrier(timeout)))
+
+    @property
+    def _stored(self) -> StoredBarrier:
+        return StoredBarrier(self._client._backend, self._key, self._parties)
+
+    def _retrier(self, timeout: Timeout) -> Retrier:
+        return Retrier(self._client._backend, self._deadline(timeout))
+
+    @async_as_coroutine
+    async def _call_action(self) -> None:
+        if self._action is not None:
+            await async_call(self._action)

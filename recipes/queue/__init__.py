@@ -1,1 +1,1 @@
-"""A job queue with acknowledgements."""
+"""A job queue with acknowledgements, redelivery, priorities and delays."""

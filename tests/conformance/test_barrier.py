@@ -1,4 +1,4 @@
-"""The barrier over real connections, on every server, blocking and asyncio."""
+"""The barrier, on every server, blocking and asyncio."""
 
 from __future__ import annotations
 
@@ -7,37 +7,43 @@ import asyncio
 import pytest
 
 import coord
-from coord.errors import CallTimeout
 from tests.support.servers import ServerProcess
-from tests.support.waiting import PATIENCE, answered, in_thread
+from tests.support.waiting import PATIENCE, in_thread, until
 
 
-def test_everybody_is_let_through(client: coord.Client, other: coord.Client) -> None:
-    barrier = client.barrier("gate")
-    barrier.close()
-    joins = [in_thread(lambda who=who: who.barrier("gate").wait(timeout=PATIENCE)) for who in (client, other, other)]  # type: ignore[misc]  # mypy cannot infer a default's type
-    with pytest.raises(CallTimeout):
-        other.barrier("gate").wait(timeout=0.2)
-    assert other.barrier("gate").closed()
-    other.barrier("gate").open()
-    for join in joins:
+def test_the_barrier_is_reusable(client: coord.Client, other: coord.Client) -> None:
+    acted: list[int] = []
+    indexes: list[list[int]] = [[], [], []]
+
+    def work(who: coord.Client) -> None:
+        barrier = who.barrier("step", 3, timeout=PATIENCE, action=lambda: acted.append(len(acted)))
+        for turn in range(3):
+            index = barrier.wait()
+            indexes[turn].append(index)
+            assert len(acted) >= turn + 1
+
+    for join in [in_thread(lambda who=who: work(who)) for who in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
         join()
-    answered(lambda: barrier.wait(timeout=0))
-    assert not barrier.closed()
+    assert acted == [0, 1, 2]
+    assert [sorted(each) for each in indexes] == [[0, 1, 2]] * 3
+    assert [item.key for item in client.range("", prefix=True).items] == [b"coord/cyclic-barriers/step/round"]
 
 
-def test_tasks_are_let_through(server: ServerProcess, prefix: bytes) -> None:
+def test_a_cancelled_task_breaks_the_barrier(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
+    looker = client
+
     async def main() -> None:
         async with coord.aio.connect(server.endpoint, namespace=prefix) as client, asyncio.timeout(PATIENCE):
-            barrier = client.barrier("gate")
-            await barrier.close()
-            with pytest.raises(CallTimeout):
-                await barrier.wait(timeout=0)
-            async with asyncio.TaskGroup() as group:
-                for _ in range(5):
-                    group.create_task(barrier.wait())
-                await client.get("something")
-                await barrier.open()
-            assert not await barrier.closed()
+            barrier = client.barrier("step", 4)
+            assert sorted(await asyncio.gather(*(barrier.wait() for _ in range(4)))) == [0, 1, 2, 3]
+            first, second = (asyncio.create_task(barrier.wait()) for _ in range(2))
+            seen = looker.barrier("step", 4)
+            await asyncio.to_thread(until, lambda: seen.n_waiting == 2, "two wait")
+            first.cancel()
+            with pytest.raises(coord.BarrierBroken):
+                await second
+            assert await barrier.broken
+            keys = [item.key for item in (await client.range("", prefix=True)).items]
+            assert keys == [b"coord/cyclic-barriers/step/round"]
 
     asyncio.run(main())

@@ -1,8 +1,6 @@
-"""The counter over real connections, on every server, blocking and asyncio."""
+"""The counter, on every server."""
 
 from __future__ import annotations
-
-import asyncio
 
 import pytest
 
@@ -12,7 +10,7 @@ from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread
 
 
-def test_nobody_counts_in_vain(client: coord.Client, other: coord.Client) -> None:
+def test_concurrent_updates_are_not_lost(client: coord.Client, other: coord.Client) -> None:
     values: list[int] = []
 
     def work(who: coord.Client) -> None:
@@ -31,17 +29,9 @@ def test_nobody_counts_in_vain(client: coord.Client, other: coord.Client) -> Non
     assert client.counter("stock").get() == 5
 
 
-def test_the_receipts_go_with_the_client(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
+def test_receipts_are_deleted_when_the_client_closes(
+    server: ServerProcess, prefix: bytes, client: coord.Client
+) -> None:
     with coord.connect(server.endpoint, namespace=prefix) as gone:
         gone.counter("stock").add()
     assert [item.key for item in client.range("", prefix=True).items] == [b"coord/counters/stock"]
-
-
-def test_tasks(server: ServerProcess, prefix: bytes) -> None:
-    async def main() -> None:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client, asyncio.timeout(PATIENCE):
-            counter = client.counter("stock")
-            values = await asyncio.gather(*(counter.add() for _ in range(20)))
-            assert sorted(values) == list(range(1, 21))
-
-    asyncio.run(main())

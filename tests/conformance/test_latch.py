@@ -1,18 +1,15 @@
-"""The latch over real connections, on every server, blocking and asyncio."""
+"""The latch, on every server."""
 
 from __future__ import annotations
-
-import asyncio
 
 import pytest
 
 import coord
-from coord.errors import CallTimeout, UsageError
-from tests.support.servers import ServerProcess
+from coord.errors import WaitTimeout
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
-def test_everybody_counts_once(client: coord.Client, other: coord.Client) -> None:
+def test_each_call_counts_once(client: coord.Client, other: coord.Client) -> None:
     waiting = in_thread(lambda: other.latch("ready", 12).wait(timeout=PATIENCE))
     lefts: list[int] = []
 
@@ -24,29 +21,9 @@ def test_everybody_counts_once(client: coord.Client, other: coord.Client) -> Non
     for join in joins:
         join()
     assert sorted(lefts) == list(range(3, 12))
-    with pytest.raises(CallTimeout):
+    with pytest.raises(WaitTimeout):
         client.latch("ready", 12).wait(timeout=0.2)
     assert client.latch("ready", 12).count_down(3) == 0
     waiting()
     left = [b"coord/latches/ready/count", b"coord/latches/ready/done"]
     until(lambda: [item.key for item in client.range("", prefix=True).items] == left, "no call is left")
-
-
-def test_another_count(client: coord.Client, other: coord.Client) -> None:
-    client.latch("ready", 3).count_down()
-    with pytest.raises(UsageError) as caught:
-        other.latch("ready", 4).wait()
-    assert caught.value.stored == 3
-
-
-def test_tasks_count_down(server: ServerProcess, prefix: bytes) -> None:
-    async def main() -> None:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client, asyncio.timeout(PATIENCE):
-            latch = client.latch("ready", 5)
-            async with asyncio.TaskGroup() as group:
-                group.create_task(latch.wait())
-                for _ in range(5):
-                    group.create_task(latch.count_down())
-            assert await latch.count() == 0
-
-    asyncio.run(main())

@@ -1,18 +1,16 @@
-"""The rate limit over real connections, on every server, blocking and asyncio."""
+"""The rate limit, on every server."""
 
 from __future__ import annotations
 
-import asyncio
 import time
 
 import pytest
 
 import coord
-from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread
 
 
-def test_all_together_keep_to_the_rate(client: coord.Client, other: coord.Client) -> None:
+def test_clients_share_one_rate(client: coord.Client, other: coord.Client) -> None:
     began = time.monotonic()
 
     def work(who: coord.Client) -> None:
@@ -30,18 +28,7 @@ def test_all_together_keep_to_the_rate(client: coord.Client, other: coord.Client
         True,
         False,
     ]
-    with pytest.raises(coord.CallTimeout) as caught:
+    with pytest.raises(coord.WaitTimeout) as caught:
         mails.acquire(timeout=1)
     assert 0 < caught.value.retry_after <= 1800
     assert len(client.range("", prefix=True).items) == 2, "one key for each name"
-
-
-def test_tasks(server: ServerProcess, prefix: bytes) -> None:
-    async def main() -> None:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client, asyncio.timeout(PATIENCE):
-            calls = client.rate_limit("calls", 50, burst=5)
-            began = time.monotonic()
-            await asyncio.gather(*(calls.acquire() for _ in range(15)))
-            assert time.monotonic() - began >= 10 / 50
-
-    asyncio.run(main())

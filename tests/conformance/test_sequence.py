@@ -1,15 +1,12 @@
-"""The sequence over real connections, on every server, blocking and asyncio."""
+"""The sequence, on every server."""
 
 from __future__ import annotations
 
-import asyncio
-
 import coord
-from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread
 
 
-def test_no_id_is_given_twice(client: coord.Client, other: coord.Client) -> None:
+def test_ids_are_unique(client: coord.Client, other: coord.Client) -> None:
     found: list[list[int]] = []
     shared = client.sequence("orders", block=7)
 
@@ -23,13 +20,3 @@ def test_no_id_is_given_twice(client: coord.Client, other: coord.Client) -> None
     assert all(ids == sorted(ids) for ids in found)
     assert len({each for ids in found for each in ids}) == 100
     assert [item.key for item in client.range("", prefix=True).items] == [b"coord/sequences/orders"]
-
-
-def test_tasks(server: ServerProcess, prefix: bytes) -> None:
-    async def main() -> None:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client, asyncio.timeout(PATIENCE):
-            orders = client.sequence("orders", block=8)
-            ids = await asyncio.gather(*(orders.next() for _ in range(20)))
-            assert sorted(ids) == list(range(1, 21))
-
-    asyncio.run(main())

@@ -1,4 +1,4 @@
-"""Topics over real connections, on every server, blocking and asyncio."""
+"""Topics, on every server."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ def test_every_subscriber_gets_everything_in_one_order(client: coord.Client, oth
         revisions = sorted(itertools.chain.from_iterable(join() for join in writers))
         heard = [live.receive(timeout=PATIENCE) for _ in range(40)]
     assert [message.revision for message in heard] == revisions
-    replayed = other.topic("news").subscribe(from_revision=0)
+    replayed = other.topic("news").subscribe(from_revision=0).open()
     assert [replayed.receive(timeout=PATIENCE) for _ in range(40)] == heard
-    resumed = other.topic("news").subscribe(from_revision=heard[20].revision)
+    resumed = other.topic("news").subscribe(from_revision=heard[20].revision).open()
     assert resumed.receive(timeout=PATIENCE) == heard[20]
     for each in "ab":
         assert [message.text for message in heard if message.text[0] == each] == [f"{each}{n}" for n in range(20)]
 
 
-def test_who_falls_behind_is_told(client: coord.Client, other: coord.Client) -> None:
+def test_a_slow_subscriber_is_notified_of_the_gap(client: coord.Client, other: coord.Client) -> None:
     topic = client.topic("news", keep=3)
     revisions = [topic.publish(str(number)) for number in range(10)]
-    behind = other.topic("news").subscribe(from_revision=revisions[1])
+    behind = other.topic("news").subscribe(from_revision=revisions[1]).open()
     with pytest.raises(coord.MessagesMissed) as missed:
         next(behind)
     assert missed.value.from_revision == revisions[1]
@@ -47,7 +47,7 @@ def test_who_falls_behind_is_told(client: coord.Client, other: coord.Client) -> 
     assert len(client.range("coord/topics/news/messages/", prefix=True).items) <= 4
 
 
-def test_it_outlives_compaction_and_a_restart(fresh_server: Callable[..., ServerProcess]) -> None:
+def test_a_subscription_survives_compaction_and_a_restart(fresh_server: Callable[..., ServerProcess]) -> None:
     server = fresh_server()
     with coord.connect(server.endpoint, timeout=PATIENCE) as client, coord.connect(server.endpoint) as other:
         topic = client.topic("news")
@@ -59,7 +59,7 @@ def test_it_outlives_compaction_and_a_restart(fresh_server: Callable[..., Server
             client.compact(client.put("elsewhere", "x").revision)
             topic.publish("c")
             assert [live.receive(timeout=PATIENCE).text for _ in range(2)] == ["b", "c"]
-        replayed = other.topic("news").subscribe(from_revision=0)
+        replayed = other.topic("news").subscribe(from_revision=0).open()
         assert [replayed.receive(timeout=PATIENCE).text for _ in range(3)] == ["a", "b", "c"]
 
 
@@ -74,7 +74,7 @@ def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
             topic = client.topic("news", keep=2, keep_for=3600)
             revisions = [await topic.publish(str(number)) for number in range(8)]
             assert [(await live.receive()).revision for _ in revisions] == revisions
-            with pytest.raises(coord.CallTimeout):
+            with pytest.raises(coord.WaitTimeout):
                 await live.receive(timeout=0)
             waiting = asyncio.create_task(live.receive())
             await asyncio.sleep(0)
@@ -83,7 +83,7 @@ def test_on_asyncio(server: ServerProcess, prefix: bytes) -> None:
                 await waiting
             await topic.publish("after")
             async for message in live:
-                assert message.text == "after", "a cancelled wait takes nothing away"
+                assert message.text == "after", "a cancelled wait loses no message"
                 break
 
     asyncio.run(main())

@@ -1,23 +1,19 @@
-"""Sequences: order of ids, blocks, lost answers. No network."""
+"""Sequences: ordering and blocks."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import os
-from typing import Any
 
 import pytest
 
-import coord
-from coord.errors import CallTimeout, OutcomeUnknown, UsageError
-from coord.ops import Put, Txn
 from coord.recipes._blocking.sequence import Sequence
 from coord.recipes.sequence import AsyncSequence
 from tests.support.direct_backend import Place
 
 
-def test_ids_of_several_clients_grow() -> None:
+def test_ids_of_several_clients_increase() -> None:
     place = Place()
     one, two = Sequence(place.client(), "orders"), Sequence(place.client(), "orders")
     assert one.last() == 0
@@ -26,7 +22,6 @@ def test_ids_of_several_clients_grow() -> None:
     assert two.next() == 8
     assert one.last() == 8
     assert list(itertools.islice(two, 2)) == [9, 10]
-    assert repr(one) == "<Sequence 'orders' block=1>"
 
 
 def test_a_block_takes_one_request() -> None:
@@ -47,53 +42,12 @@ def test_start() -> None:
     assert Sequence(place.client(), "orders", start=100).next() == -4
 
 
-@pytest.mark.parametrize("done", [True, False])
-def test_a_lost_answer_may_leave_a_gap(done: bool) -> None:
-    place = Place()
-    client = place.client()
-    plain, lost = client._commit, [False]
-
-    async def commit(request: Txn, *, deadline: float | None) -> Any:
-        if not lost[0]:
-            lost[0] = True
-            if done:
-                place.server.txn(request)
-            raise OutcomeUnknown("lost")
-        return await plain(request, deadline=deadline)
-
-    client._commit = commit  # type: ignore[method-assign]  # an answer is lost
-    assert Sequence(client, "orders", block=10).next() == (11 if done else 1)
-
-
 def test_a_forked_child_reserves_its_own_block(monkeypatch: pytest.MonkeyPatch) -> None:
     place = Place()
     parent = Sequence(place.client(), "orders", block=10)
     assert parent.next() == 1
     monkeypatch.setattr(os, "getpid", lambda: -1)
     assert parent.next() == 11
-
-
-def test_timeout() -> None:
-    client = Place().client()
-    client.troubles = [CallTimeout("late")] * 200
-    with pytest.raises(CallTimeout):
-        Sequence(client, "orders").next(timeout=1)
-
-
-def test_wrong_arguments() -> None:
-    place = Place()
-    client = place.client()
-    wrongs: list[Any] = [{"block": 0}, {"block": True}, {"block": 10**7}, {"start": 1.5}]
-    for wrong in wrongs:
-        with pytest.raises(UsageError):
-            Sequence(client, "orders", **wrong)
-    with pytest.raises(UsageError, match="empty"):
-        Sequence(client, "")
-    with pytest.raises(UsageError, match="n is from 1"):
-        Sequence(client, "orders").take(0)
-    place.server.txn(Txn(then=(Put(b"coord/sequences/orders", b"x"),)))
-    with pytest.raises(UsageError, match="does not hold a number"):
-        Sequence(client, "orders").last()
 
 
 def test_asyncio() -> None:
@@ -110,8 +64,3 @@ def test_asyncio() -> None:
 
     asyncio.run(main())
     assert asyncio.run(orders.next()) == 18  # another loop reserves a block of its own
-
-
-def test_of_the_default_client() -> None:
-    with coord.connect("memory://") as client, coord.use_as_default(client):
-        assert coord.sequence("orders", start=7).next() == 7

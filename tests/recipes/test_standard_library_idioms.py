@@ -6,6 +6,7 @@ Only the constructor differs between the two.
 from __future__ import annotations
 
 import asyncio
+import queue
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -103,3 +104,134 @@ def test_asyncio_lock_and_semaphore(library: str, constructor: str) -> None:
 
     asyncio.run(main())
     assert events == ["enter", "exit"] * 5
+
+
+def data_constructors(client: Any) -> SimpleNamespace:
+    return SimpleNamespace(
+        Queue=partial(client.queue, "queue"),
+        Barrier=partial(client.barrier, "barrier"),
+        Event=partial(client.event, "event"),
+    )
+
+
+@pytest.fixture(params=["threading", "coord"])
+def make(request: pytest.FixtureRequest) -> Iterator[Any]:
+    standard = SimpleNamespace(Queue=queue.Queue, Barrier=threading.Barrier, Event=threading.Event)
+    with coord.connect("memory://") as client:
+        yield standard if request.param == "threading" else data_constructors(client)
+
+
+def test_queue_worker(make: Any) -> None:
+    q = make.Queue()
+    finished = []
+
+    def worker() -> None:
+        while True:
+            item = q.get()
+            if item is None:
+                q.task_done()
+                break
+            finished.append(item)
+            q.task_done()
+
+    thread = threading.Thread(target=worker, daemon=True)
+    thread.start()
+    for item in range(30):
+        q.put(item)
+    q.join()
+    assert finished == list(range(30))
+    q.put(None)
+    thread.join()
+
+
+def test_queue_without_blocking(make: Any) -> None:
+    q = make.Queue(maxsize=1)
+    q.put_nowait("a")
+    assert (q.qsize(), q.empty(), q.full()) == (1, False, True)
+    with pytest.raises(queue.Full):
+        q.put("b", True, 0.01)
+    assert q.get_nowait() == "a"
+    q.task_done()
+    with pytest.raises(queue.Empty):
+        q.get(True, 0.01)
+    with pytest.raises(ValueError, match="called too many times"):
+        q.task_done()
+
+
+def test_barrier_and_event(make: Any) -> None:
+    log = []
+    b = make.Barrier(2, lambda: log.append("action"), timeout=30)
+    done = make.Event()
+
+    def party() -> None:
+        i = b.wait()
+        if i == 0:
+            log.append("passed the barrier")
+            done.set()
+
+    assert not done.wait(0.01)
+    thread = threading.Thread(target=party)
+    thread.start()
+    party()
+    assert done.wait()
+    thread.join()
+    assert log == ["action", "passed the barrier"]
+    done.clear()
+    assert not done.is_set()
+    with pytest.raises(threading.BrokenBarrierError):
+        b.wait(0.2)
+    assert b.broken
+    b.reset()
+    assert (b.parties, b.n_waiting, b.broken) == (2, 0, False)
+
+
+@pytest.mark.parametrize("library", ["asyncio", "coord"])
+def test_asyncio_queue_workers(library: str) -> None:
+    slept = []
+
+    async def worker(queue: Any) -> None:
+        while True:
+            sleep_for = await queue.get()
+            await asyncio.sleep(sleep_for)
+            queue.task_done()
+            slept.append(sleep_for)
+
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            make: Any = asyncio if library == "asyncio" else data_constructors(client)
+            queue = make.Queue()
+            for n in range(20):
+                queue.put_nowait(n / 10_000)
+            tasks = [asyncio.create_task(worker(queue)) for _ in range(3)]
+            await queue.join()
+            assert sorted(slept) == [n / 10_000 for n in range(20)]
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("library", ["asyncio", "coord"])
+def test_asyncio_barrier_and_event(library: str) -> None:
+    async def main() -> None:
+        async with coord.aio.connect("memory://") as client:
+            make: Any = asyncio if library == "asyncio" else data_constructors(client)
+            event = make.Event()
+            waiter_task = asyncio.create_task(event.wait())
+            event.set()
+            assert await waiter_task
+            event.set()
+            event.clear()
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(event.wait(), 0.1)
+
+            b = make.Barrier(3)
+            others = [asyncio.create_task(b.wait()) for _ in range(2)]
+            async with b as position:
+                assert {position, *await asyncio.gather(*others)} == {0, 1, 2}
+            await b.abort()
+            with pytest.raises(asyncio.BrokenBarrierError):
+                await b.wait()
+
+    asyncio.run(main())

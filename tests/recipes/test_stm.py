@@ -1,4 +1,4 @@
-"""Transactions: reads, commits, conflicts, lost answers. No network."""
+"""Transactions: reads, commits, conflicts, and lost responses."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from typing import Any
 
 import pytest
 
-from coord.errors import CallTimeout, OutcomeUnknown, RequestRefused, TxnConflict, Unavailable, UsageError
-from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
+from coord.errors import CallTimeout, OutcomeUnknown, TxnConflict, Unavailable, UsageError
+from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
 from coord.recipes._blocking._methods import Recipes
 from coord.recipes._blocking.stm import Transaction
 from coord.recipes._methods import AsyncRecipes
 from coord.recipes.stm import AsyncTransaction
+from tests.recipes.faults import lose_responses
 from tests.support.direct_backend import DirectBackend, Place
 
 
@@ -117,11 +118,11 @@ def test_conflicts_in_all_runs_raise() -> None:
     place = Place()
     client = Client(place, 1)
     with pytest.raises(TxnConflict) as caught:
-        client.stm(disturbing(place, 100), attempts=3)
+        client.stm(disturbing(place, 100), max_attempts=3)
     assert (caught.value.attempts, caught.value.keys, caught.value.retryable) == (3, (b"n",), True)
     began = place.clock.now()
     with pytest.raises(TxnConflict):
-        client.stm(disturbing(place, 1000), attempts=1000, timeout=2)
+        client.stm(disturbing(place, 1000), max_attempts=1000, timeout=2)
     assert place.clock.now() <= began + 2
 
 
@@ -175,46 +176,31 @@ def test_an_error_of_the_function_ends_the_transaction() -> None:
     with pytest.raises(ZeroDivisionError):
         client.stm(fails)
     assert value(place, b"a") is None
-    with pytest.raises(UsageError, match="has ended"):
+    with pytest.raises(UsageError, match="has already returned"):
         kept[0].put("a")
-    with pytest.raises(UsageError, match="has ended"):
+    with pytest.raises(UsageError, match="has already returned"):
         kept[0].get("a")
 
 
-def lose(client: DirectBackend, times: int, done: bool) -> None:
-    """Lose the answers to the next commits. `done` decides whether the commits are made."""
-    plain, left = client._commit, [times]
-
-    async def commit(request: Txn, *, deadline: float | None) -> Any:
-        if left[0] and request.writes:
-            left[0] -= 1
-            if done:
-                await plain(request, deadline=deadline)
-            raise OutcomeUnknown("lost")
-        return await plain(request, deadline=deadline)
-
-    client._commit = commit  # type: ignore[method-assign]  # loses the answer
-
-
-def test_a_commit_without_answer_is_sent_again_if_the_result_can_be_verified() -> None:
+def test_a_commit_with_a_lost_response_is_retried_if_the_result_can_be_verified() -> None:
     place = Place()
     client = Client(place, 1)
     place.server.put(b"n", b"1")
-    lose(client, 1, done=False)
+    lose_responses(client, False)
     assert client.stm(add) == 2
     assert value(place, b"n") == b"2"
-    lose(client, 1, done=True)
+    lose_responses(client, True)
     with pytest.raises(OutcomeUnknown):
         client.stm(add)
     assert value(place, b"n") == b"3", "it was committed once"
 
 
-def test_after_a_lost_answer_and_a_conflict_it_runs_again() -> None:
+def test_after_a_lost_response_and_a_conflict_it_runs_again() -> None:
     place = Place()
     client = Client(place, 1)
     place.server.put(b"n", b"1")
     place.server.put(b"m", b"1")
-    lose(client, 1, done=False)
+    lose_responses(client, False)
     ran: list[int] = []
 
     def work(txn: Transaction) -> None:
@@ -228,16 +214,16 @@ def test_after_a_lost_answer_and_a_conflict_it_runs_again() -> None:
     assert (len(ran), value(place, b"n")) == (2, b"2")
 
 
-def test_a_commit_that_only_creates_keys_is_not_sent_again() -> None:
+def test_a_commit_that_only_creates_keys_is_not_retried() -> None:
     place = Place()
     client = Client(place, 1)
-    lose(client, 1, done=False)
+    lose_responses(client, False)
     with pytest.raises(OutcomeUnknown):
         client.stm(add)
     assert value(place, b"n") is None
 
 
-def test_an_unavailable_server_is_asked_until_the_deadline() -> None:
+def test_an_unavailable_server_is_retried_until_the_deadline() -> None:
     place = Place()
     client = Client(place, 1)
     client.troubles.append(Unavailable("down"))
@@ -247,23 +233,6 @@ def test_an_unavailable_server_is_asked_until_the_deadline() -> None:
     with pytest.raises(CallTimeout):
         client.stm(lambda txn: txn.put("a", "2"), timeout=2)
     assert value(place, b"a") == b"1"
-
-
-def put_many(txn: Transaction) -> None:
-    for number in range(200):
-        txn.put(f"k{number}")
-
-
-def test_too_many_keys() -> None:
-    place = Place()
-    client = Client(place, 1)
-    client.troubles.append(RequestRefused("etcdserver: too many operations in txn request"))
-    with pytest.raises(UsageError, match="200 keys are more than the server accepts") as caught:
-        client.stm(put_many)
-    assert caught.value.size == 200
-    client.troubles.append(RequestRefused("something else"))
-    with pytest.raises(RequestRefused):
-        client.stm(lambda txn: txn.put("k"))
 
 
 def test_after_a_compaction_it_runs_again() -> None:
@@ -285,9 +254,15 @@ def test_after_a_compaction_it_runs_again() -> None:
     assert len(ran) == 2
 
 
-def test_wrong_arguments() -> None:
+def test_invalid_arguments() -> None:
     client = Client(Place(), 1)
-    for wrong in ({"attempts": 0}, {"attempts": True}, {"isolation": "none"}, {"prefetch": "abc"}, {"timeout": -1}):
+    for wrong in (
+        {"max_attempts": 0},
+        {"max_attempts": True},
+        {"isolation": "none"},
+        {"prefetch": "abc"},
+        {"timeout": -1},
+    ):
         with pytest.raises(UsageError):
             client.stm(add, **wrong)
     with pytest.raises(UsageError):
@@ -296,27 +271,8 @@ def test_wrong_arguments() -> None:
         client.stm(lambda txn: txn.delete(""))
 
 
-def test_asyncio() -> None:
-    async def main() -> None:
-        place = Place()
-        client = AsyncClient(place, 1)
-
-        async def work(txn: AsyncTransaction) -> str:
-            item = await txn.get("n")
-            txn.put("n", "1" if item is None else item.text + "1")
-            txn.delete("m")
-            return repr(txn)
-
-        assert await client.stm(work) == "<AsyncTransaction reads=1 writes=2>"
-        await client.stm(work, prefetch=["n"])
-        assert value(place, b"n") == b"11"
-        assert client.requests[-1].then == (Put(b"n", b"11"), Delete(b"m"))
-
-    asyncio.run(main())
-
-
 def test_concurrent_first_reads_use_one_revision() -> None:
-    """Each of them used to read its own newest revision, which no comparison noticed if nothing was written."""
+    """A read-only transaction has no commit that could detect reads at different revisions."""
     place = Place()
 
     class Interleaved(AsyncClient):

@@ -3,77 +3,134 @@
 
 from __future__ import annotations
 
-from coord._core.coroutines import run_blocking
-from coord._core.durations import Timeout
+from collections.abc import Callable
+
+from coord._core.callables import call, check_callback
+from coord._core.coroutines import as_coroutine, run_blocking
+from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_seconds
 from coord._core.model import DEFAULT
-from coord.errors import CallTimeout
-from coord.ops import Get
-from coord.recipes._base.keys import barrier_of
-from coord.recipes.barriers.barrier import CLOSED, OPEN, BarrierBase, is_open, set_state, wait_for_key
+from coord._core.validation import check_int
+from coord.errors import BarrierBroken
+from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.waiting import wait_limit
+from coord.recipes.barriers.barrier import MAX_PARTIES, StoredBarrier
 
 
-class Barrier(BarrierBase):
-    """A barrier that stops everybody while it is closed: ``client.barrier("maintenance").wait()``.
+class Barrier(Named):
+    """A reusable barrier for N parties, with the interface of `threading.Barrier` and `asyncio.Barrier`.
 
-    A barrier that was never closed is open. It does not belong to a process: it stays closed until it is opened.
+    If a waiting party dies, times out or is cancelled, the barrier breaks and the other parties get `BarrierBroken`.
+    Threads and tasks can share one barrier object; each call to `wait` counts as a party.
 
     Args:
-        name: Name of the barrier.
+        name: The name of the barrier.
+        parties: The number of parties, from 1 to 100. All clients must pass the same value.
+        action: Called by the last party of each round, before any party is released.
+        timeout: The default timeout of `wait`. None waits forever.
+        ttl: How long after the death of a waiting party the barrier breaks.
 
     Raises:
-        UsageError: If the name is empty.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
-        ...     barrier = client.barrier("maintenance")
-        ...     barrier.close()
-        ...     print(barrier.closed())
-        ...     barrier.open()
+        ...     barrier = client.barrier("step", 1)
         ...     barrier.wait()
+        ...     barrier.abort()
+        ...     barrier.broken
+        0
         True
     """
 
     what = "barrier"
 
-    def close(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Close the barrier, so that everybody who arrives from now on waits.
+    def __init__(
+        self,
+        client: RecipeClient,
+        name: str | bytes,
+        parties: int,
+        action: Callable[[], object] | None = None,
+        timeout: Duration | None = None,
+        *,
+        ttl: Duration = 10,
+    ) -> None:
+        super().__init__(client, name)
+        self._parties = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
+        self._timeout = timeout_seconds(timeout, None)
+        self._ttl = ttl_seconds(ttl)
+        check_callback(action)
+        self._action = action
 
-        Raises:
-            CallTimeout: If there was no answer in time. The barrier may have been closed.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
-        """
-        run_blocking(set_state(self._client._backend, self._key, CLOSED, self._deadline(timeout)))
+    @property
+    def parties(self) -> int:
+        """The number of parties required to pass the barrier."""
+        return self._parties
 
-    def open(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Open the barrier, so that everybody continues.
+    @property
+    def n_waiting(self) -> int:
+        """The number of parties currently waiting. This sends a request; it in asyncio."""
+        return len((run_blocking(self._stored.read(self._retrier(DEFAULT)))).waiting)
 
-        Raises:
-            CallTimeout: If there was no answer in time. The barrier may have been opened.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
-        """
-        run_blocking(set_state(self._client._backend, self._key, OPEN, self._deadline(timeout)))
+    @property
+    def broken(self) -> bool:
+        """Whether the barrier is broken. This sends a request; it in asyncio."""
+        state = run_blocking(self._stored.read(self._retrier(DEFAULT)))
+        return state.round.broken or state.incomplete
 
-    def wait(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Wait until the barrier is open, even if only for a moment.
+    def wait(self, timeout: Duration | None = None) -> int:
+        """Wait for all parties, and return this party's index, from 0 to ``parties - 1`` in order of arrival.
 
         Args:
-            timeout: Seconds to wait. There is no limit by default, and 0 does not wait.
+            timeout: Overrides the barrier's timeout. With 0, the party arrives only if it is the last one.
 
         Raises:
-            CallTimeout: If the barrier was not opened in time.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
+            BarrierBroken: If the barrier is broken, or breaks during the wait.
+            BarrierTimeout: If the other parties do not arrive in time. This breaks the barrier.
+            OutcomeUnknown, LeaseLost: If contact with the server was lost. The other parties may have passed.
+            CallTimeout: If the server is unreachable. This party was not counted.
+            UsageError: If the waiting parties use a different number of parties.
+            Exception: Whatever `action` raises. This breaks the barrier.
         """
-        try:
-            run_blocking(wait_for_key(self._client._backend, barrier_of(self._key), is_open, self._limit(timeout)))
-        except CallTimeout as late:
-            raise self._timed_out() from late.__cause__
+        limit = wait_limit(self._client._backend, self._timeout if timeout is None else timeout)
+        return run_blocking(self._stored.wait(self._ttl, limit, None if self._action is None else self._call_action))
 
-    def closed(self, *, timeout: Timeout = DEFAULT) -> bool:
-        """True if the barrier is closed.
+    def __enter__(self) -> int:
+        return self.wait()
+
+    def __exit__(self, *exc_info: object) -> None:
+        pass
+
+    def reset(self, error: BarrierBroken | None = None, *, timeout: Timeout = DEFAULT) -> None:
+        """Return the barrier to its empty state. Waiting parties get `BarrierBroken`.
+
+        Args:
+            error: The exception that `wait` raised. If given, the barrier is reset only if no other party has reset it
+                since, so every party can call ``reset(error)`` without breaking the next round.
+            timeout: How long to wait for the server.
 
         Raises:
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            CallTimeout: If the server is unreachable. The barrier may have been reset.
         """
-        stored = run_blocking(self._client._backend.range(Get(barrier_of(self._key)), deadline=self._deadline(timeout)))
-        return not is_open(stored.first)
+        run_blocking(self._stored.reset(self._retrier(timeout), None if error is None else error.round))
+
+    def abort(self, *, timeout: Timeout = DEFAULT) -> None:
+        """Break the barrier. Current and future calls to `wait` raise `BarrierBroken` until it is reset.
+
+        Raises:
+            CallTimeout: If the server is unreachable. The barrier may have been broken.
+        """
+        run_blocking(self._stored.abort(self._retrier(timeout)))
+
+    @property
+    def _stored(self) -> StoredBarrier:
+        return StoredBarrier(self._client._backend, self._key, self._parties)
+
+    def _retrier(self, timeout: Timeout) -> Retrier:
+        return Retrier(self._client._backend, self._deadline(timeout))
+
+    @as_coroutine
+    def _call_action(self) -> None:
+        if self._action is not None:
+            call(self._action)

@@ -4,109 +4,116 @@
 from __future__ import annotations
 
 import threading
-from types import TracebackType
 from typing import Self
 
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout
-from coord._core.model import DEFAULT
-from coord.errors import CallTimeout, NotOwner, UsageError
-from coord.recipes._base.client import RecipeClient
-from coord.recipes.barriers.barrier import MeetingBase
-from coord.recipes.barriers.double_barrier import Member, StoredDoubleBarrier
+from coord._core.durations import Duration, timeout_seconds, ttl_seconds
+from coord._core.validation import check_int
+from coord.errors import NotOwner, UsageError, WaitTimeout
+from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.waiting import WaitLimit, wait_limit
+from coord.recipes.barriers.barrier import MAX_PARTIES
+from coord.recipes.barriers.double_barrier import Participant, StoredDoubleBarrier
 
 
-class DoubleBarrier(MeetingBase):
-    """A number of members begin together and end together: ``with client.double_barrier("round", 3): ...``.
+class DoubleBarrier(Named):
+    """Makes N parties enter and leave a block together: ``with client.double_barrier("round", 3): ...``.
 
-    Entering the block waits until there are enough members. Leaving it waits until all members of the group have left
-    or died. If an exception ends the block, it does not wait. Each member needs an object of its own.
+    Entering waits until the group is complete. Leaving waits until the rest of the group has left or died, unless the
+    block raises an exception. Each party needs its own object.
 
     Args:
-        name: Name of the barrier.
-        parties: Number of members that begin together, from 1 to 100. All members use the same number.
-        ttl: Seconds after which a member that died does not delay the others any more.
-        timeout: Seconds that entering and leaving may wait. There is no limit by default, and 0 does not wait.
+        name: The name of the barrier.
+        parties: The size of a group, from 1 to 100. All clients must pass the same value.
+        ttl: How long a dead party can delay the others.
+        timeout: The default timeout of `enter` and `leave`. None waits forever, and 0 does not wait.
 
     Raises:
-        UsageError: If the name is empty, or the number or a duration is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
         >>> with coord.connect("memory://") as client:
-        ...     with client.double_barrier("round", 1) as member:
-        ...         member.parties
+        ...     with client.double_barrier("round", 1) as barrier:
+        ...         barrier.parties
         1
     """
 
     what = "double barrier"
 
     def __init__(
-        self, client: RecipeClient, name: str | bytes, parties: int, *, ttl: Duration = 10, timeout: Timeout = DEFAULT
+        self,
+        client: RecipeClient,
+        name: str | bytes,
+        parties: int,
+        *,
+        ttl: Duration = 10,
+        timeout: Duration | None = None,
     ) -> None:
-        super().__init__(client, name, parties, ttl=ttl, timeout=timeout)
-        self._member: Member | None = None
-        self._entering = threading.Lock()  # held while a thread or task enters; nobody waits for it
+        super().__init__(client, name)
+        self._parties = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
+        self._ttl = ttl_seconds(ttl)
+        self._timeout = timeout_seconds(timeout, None)
+        self._party: Participant | None = None
+        self._entering = threading.Lock()  # only ever acquired without blocking
 
     @property
-    def _stored(self) -> StoredDoubleBarrier:
-        # The backend may change: the default asyncio client has one for each event loop.
-        return StoredDoubleBarrier(self._client._backend, self._key, self._parties)
+    def parties(self) -> int:
+        """The size of a group."""
+        return self._parties
 
-    def enter(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Wait until there are enough members, and begin together with them.
-
-        Args:
-            timeout: Seconds to wait, by default as given to the constructor.
+    def enter(self, timeout: Duration | None = None) -> None:
+        """Wait until the group is complete.
 
         Raises:
-            UsageError: If this object was entered already, or others wait for another number of members.
-            CallTimeout: If there were not enough members in time. This member does not count any more.
-            LeaseLost: If the lease was lost while waiting.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
+            WaitTimeout: If the group is not complete in time. This party no longer counts.
+            UsageError: If this object has already been entered, or waiting parties use a different group size.
+            LeaseLost: If the lease is lost during the wait.
+            CallTimeout: If the server is unreachable.
         """
-        busy = not self._entering.acquire(blocking=False)
+        acquired = self._entering.acquire(blocking=False)
         try:
-            if busy or self._member is not None:
-                raise UsageError(f"{self!r} was entered already; each member needs an object of its own")
-            self._member = run_blocking(self._stored.enter(self._ttl, self._limit(timeout)))
-        except CallTimeout as late:
-            raise self._timed_out() from late.__cause__
+            if not acquired or self._party is not None:
+                raise UsageError(f"{self!r} has already been entered; each party needs its own object")
+            limit = self._limit(timeout)
+            entering = self._stored.enter(self._ttl, limit)
+            self._party = run_blocking(limit.run(self._client._backend, entering, self._timed_out))
         finally:
-            if not busy:
+            if acquired:
                 self._entering.release()
 
-    def leave(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Leave, and wait until all members of the group have left or died.
-
-        Args:
-            timeout: Seconds to wait, by default as given to the constructor.
+    def leave(self, timeout: Duration | None = None) -> None:
+        """Leave, and wait until the rest of the group has left or died.
 
         Raises:
-            NotOwner: If this object was not entered.
-            LeaseLost: If the lease was lost before, so that others may have left without waiting for this member.
-            CallTimeout: If the others did not leave in time. This member has left.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
+            WaitTimeout: If the others do not leave in time. This party has left.
+            NotOwner: If this object has not been entered.
+            LeaseLost: If the lease was lost, so the others may have left without waiting for this party.
+            CallTimeout: If the server is unreachable.
         """
         limit = self._limit(timeout)
-        member, self._member = self._member, None
-        if member is None:
-            raise NotOwner(f"{self!r} was not entered")
-        try:
-            run_blocking(self._stored.leave(member, limit))
-        except CallTimeout as late:
-            raise self._timed_out() from late.__cause__
+        party, self._party = self._party, None
+        if party is None:
+            raise NotOwner(f"{self!r} has not been entered")
+        run_blocking(limit.run(self._client._backend, self._stored.leave(party, limit), self._timed_out))
 
     def __enter__(self) -> Self:
         self.enter()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is None:
             self.leave()
-            return
-        member, self._member = self._member, None
-        if member is not None:
-            run_blocking(self._client._backend.withdraw(member.ticket))
+        elif (party := self._party) is not None:
+            self._party = None
+            run_blocking(self._client._backend.withdraw(party.ticket))
+
+    @property
+    def _stored(self) -> StoredDoubleBarrier:
+        return StoredDoubleBarrier(self._client._backend, self._key, self._parties)
+
+    def _limit(self, timeout: Duration | None) -> WaitLimit:
+        return wait_limit(self._client._backend, self._timeout if timeout is None else timeout)
+
+    def _timed_out(self) -> WaitTimeout:
+        return WaitTimeout(f"timed out waiting at double barrier {self.name!r}", name=self.name)

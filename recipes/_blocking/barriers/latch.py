@@ -3,26 +3,27 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Timeout
+from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
-from coord.errors import CallTimeout
-from coord.recipes._base.client import RecipeClient
-from coord.recipes.barriers.barrier import BarrierBase
-from coord.recipes.barriers.latch import StoredLatch, _checked
+from coord._core.validation import check_int
+from coord.errors import WaitTimeout
+from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.waiting import wait_limit
+from coord.recipes.barriers.latch import MAX_COUNT, StoredLatch
 
 
-class Latch(BarrierBase):
-    """Releases all waiters once it was counted down to zero: ``client.latch("ready", 3).count_down()``.
-
-    The first count-down stores the initial count. A latch can be used once.
+class Latch(Named):
+    """A single-use latch that releases all waiters when its count reaches zero.
 
     Args:
-        name: Name of the latch.
-        count: The initial count, the same for all users of the latch.
+        name: The name of the latch.
+        count: The initial count. All clients must pass the same value.
 
     Raises:
-        UsageError: If the name is empty or the count is invalid.
+        UsageError: If the name is empty or the count is less than 1.
 
     Example:
         >>> import coord
@@ -39,50 +40,39 @@ class Latch(BarrierBase):
 
     def __init__(self, client: RecipeClient, name: str | bytes, count: int) -> None:
         super().__init__(client, name)
-        self._initial = _checked(count, "count")
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} of {self._initial}>"
+        self._initial = check_int(count, "count", minimum=1, maximum=MAX_COUNT)
 
     @property
     def _stored(self) -> StoredLatch:
-        # The backend may change: the default asyncio client has one for each event loop.
         return StoredLatch(self._client._backend, self._key, self._initial)
 
     def count_down(self, n: int = 1, *, timeout: Timeout = DEFAULT) -> int:
-        """Count down by `n`, but not below 0, and return the new count.
-
-        Each call is counted exactly once, even if requests have to be repeated.
+        """Decrease the count by `n`, stopping at 0, and return the new count. Each call is counted exactly once.
 
         Raises:
-            UsageError: If `n` is not a positive integer, or the latch has another initial count.
-            CallTimeout: If it was not counted down in time.
-            OutcomeUnknown: If it is unknown whether it was counted down.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
+            UsageError: If `n` is less than 1, or the latch has a different initial count.
+            CallTimeout: If the server is unreachable. The call was not counted.
+            OutcomeUnknown: If the call may have been counted.
         """
-        return run_blocking(self._stored.count_down(_checked(n, "n"), self._deadline(timeout)))
+        return run_blocking(self._stored.count_down(check_int(n, "n", minimum=1), self._deadline(timeout)))
 
-    def wait(self, *, timeout: Timeout = DEFAULT) -> None:
+    def wait(self, timeout: Duration | None = None) -> None:
         """Wait until the count is 0.
 
-        Args:
-            timeout: Seconds to wait. There is no limit by default, and 0 does not wait.
-
         Raises:
-            UsageError: If the latch has another initial count.
-            CallTimeout: If the count was not 0 in time.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
+            WaitTimeout: If the count is still positive after `timeout`.
+            UsageError: If the latch has a different initial count.
+            CallTimeout: If the server is unreachable.
         """
-        try:
-            run_blocking(self._stored.wait_for_zero(self._limit(timeout)))
-        except CallTimeout as late:
-            raise self._timed_out() from late.__cause__
+        limit = wait_limit(self._client._backend, timeout)
+        expired = partial(WaitTimeout, f"timed out waiting for latch {self.name!r}", name=self.name)
+        run_blocking(limit.run(self._client._backend, self._stored.wait_for_zero(limit), expired))
 
     def count(self, *, timeout: Timeout = DEFAULT) -> int:
-        """The current count.
+        """Return the current count.
 
         Raises:
-            UsageError: If the latch has another initial count.
-            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
+            UsageError: If the latch has a different initial count.
+            CallTimeout, Unavailable: If the server is unreachable.
         """
-        return run_blocking(self._stored.count(self._deadline(timeout)))
+        return run_blocking(self._stored.get(self._deadline(timeout)))

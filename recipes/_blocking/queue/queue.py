@@ -5,127 +5,104 @@ from __future__ import annotations
 
 import json
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from typing import Any
 
-from coord._core.backend import Backend
 from coord._core.callables import check_callback
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
-from coord._core.keys import to_bytes
-from coord._core.model import DEFAULT, Default
-from coord.errors import QueueEmpty, UsageError
-from coord.ops import Attribute, Compare, Delete, Get, Op, Put, Relation, Txn
-from coord.recipes._base.client import RecipeClient, call_deadline, client_deadline
-from coord.recipes._base.guard import Guard
+from coord._core.model import DEFAULT
+from coord._core.validation import check_int
+from coord.errors import QueueEmpty, QueueFull, UsageError, WaitTimeout
+from coord.recipes._base.client import PerBackend, RecipeClient, client_deadline
+from coord.recipes._base.eager import OrderedCalls, start_call
+from coord.recipes._base.keys import quoted
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier, retry_forever
 from coord.recipes._base.wait_queue import AcquireOptions
-from coord.recipes.queue.operations import (
-    DEDUP_SECONDS,
-    ClaimedJob,
-    Consumer,
-    JobCompletion,
-    NewJob,
-    Producer,
-    delete_job_ops,
-)
-from coord.recipes.queue.queue import DeadJob, Depth, JobBase, TakeMethods, _check_count, _due_time
-from coord.recipes.queue.storage import (
-    DEFAULT_PRIORITY,
-    GATE_CLOSED,
-    GATE_OPEN,
-    LOWEST_PRIORITY,
-    Content,
-    GateCondition,
-    GatedQueueHead,
-    QueueEntry,
-    QueueHead,
-    QueueKeys,
-    all_of,
-    parse_content,
-    parse_entry,
-)
+from coord.recipes._base.waiting import wait_limit
+from coord.recipes._blocking.queue.job import Job
+from coord.recipes.barriers.event import write_state
+from coord.recipes.queue.consumer import Consumer
+from coord.recipes.queue.dead import DeadJob, list_dead, remove_dead
+from coord.recipes.queue.delivery import Delivery
+from coord.recipes.queue.depth import QueueDepth, read_depth, wait_for_depth
+from coord.recipes.queue.gate import CLOSED, OPEN, PAUSED, QueueGate
+from coord.recipes.queue.head import QueueHead
+from coord.recipes.queue.producer import NewJob, Producer
+from coord.recipes.queue.queue import _due_time
+from coord.recipes.queue.requeue import Requeuer
+from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys, encode_item
 
 
-class Job(JobBase, Guard):
-    """A job that this consumer has: ``with queue.take() as job: work(job.value)``.
+class Queue(Delivery[Job]):
+    """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
 
-    Leaving the block acknowledges the job; an exception gives it back to the queue. A shutdown (`SystemExit`,
-    `KeyboardInterrupt`, cancellation) does not count as a try. A job that is garbage-collected before it was
-    acknowledged is given back, too, with a `RuntimeWarning`.
+    Each job is enqueued once and processed at least once, by one consumer at a time. It is redelivered unless its
+    consumer acknowledges it, either with `task_done` after `get`, or by leaving ``with queue.take() as job:``.
+    Threads and tasks can share one queue object.
 
-    Like the guard of a lock, a job has `check`, `remaining`, `lost` and `txn`, to make sure that no other consumer has
-    it.
+    Args:
+        name: The name of the queue.
+        maxsize: Maximum number of queued jobs; `put` blocks while the queue is full. 0 or less means no limit.
+        visibility_timeout: How long a consumer may hold a job without calling ``job.extend()``. None means no limit.
+        max_attempts: Number of deliveries after which a job is dead. None means no limit.
+        dedup_window: How long the `dedup_key` of a job is remembered.
+        gate: Deliver no jobs until this condition holds or `resume` is called. All consumers must use the same gate.
+        ttl: How long after a consumer's death its jobs are redelivered. Processing a job may take longer than this.
+        on_lost: Called with a job that this consumer has lost.
+
+    Raises:
+        UsageError: If an argument is invalid, or if the gate waits for more jobs than `maxsize` allows.
+
+    Example:
+        >>> import coord
+        >>> with coord.connect("memory://") as client:
+        ...     mail = client.queue("mail")
+        ...     _ = mail.put({"to": "alice"})
+        ...     with mail.take() as job:
+        ...         job.item
+        {'to': 'alice'}
     """
-
-    __slots__ = ("_completion",)
-
-    def __init__(
-        self, backend: Backend, name: str, completion: JobCompletion, on_lost: Callable[[Any], object] | None
-    ) -> None:
-        self._completion = completion
-        super().__init__(backend, name, completion.claimed.place, on_lost)
-
-    def ack(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Acknowledge the job: it is done and leaves the queue.
-
-        Raises:
-            JobLost: If the job was lost before. Another consumer may do it again.
-            NotOwner: If the job was acknowledged or given back before.
-            OutcomeUnknown: If no answer came in time. Call it again to find out.
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
-        """
-        run_blocking(self._ack(timeout))
-
-    def nack(self, *, delay: Duration = 0, reason: str = "given back", timeout: Timeout = DEFAULT) -> None:
-        """Give the job back to its old place in the queue, or to the dead jobs if this was its last try.
-
-        Args:
-            delay: Seconds before which it is not taken again.
-            reason: Why it could not be done; shown by `dead`.
-            timeout: Seconds to wait for the server.
-
-        Raises:
-            JobLost, NotOwner, OutcomeUnknown, CallTimeout, RequestRefused, HistoryLost, ClosedError: See `ack`.
-        """
-        run_blocking(self._nack(delay, reason, timeout))
-
-
-class QueueMethods(TakeMethods):
-    """What all kinds of queues have: everything except `put`."""
 
     def __init__(
         self,
         client: RecipeClient,
         name: str,
+        maxsize: int = 0,
         *,
+        visibility_timeout: Duration | None = None,
+        max_attempts: int | None = None,
+        dedup_window: Duration = 300,
+        gate: QueueGate | None = None,
         ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        tries: int | None = None,
-        hold: Duration | None = None,
-        capacity: int | None = None,
-        window: Duration = DEDUP_SECONDS,
         on_lost: Callable[[Job], object] | None = None,
     ) -> None:
-        self._keys = QueueKeys(name)
-        self._head = QueueHead(self._keys)
+        super().__init__()
         self._client = client
         self._ttl = ttl_seconds(ttl)
-        self._timeout = timeout
-        if not isinstance(timeout, Default) and timeout is not None:
-            seconds(timeout, "timeout")
-        self._tries = _check_count("tries", tries)
-        self._capacity = _check_count("capacity", capacity)
-        self._window = seconds(window, "window")
-        self._hold = None if hold is None else seconds(hold, "hold")
-        if self._hold == 0:
-            raise UsageError("hold must be more than 0 seconds, or None for no limit")
-        check_callback(on_lost)  # now, not when a job has been taken
+        self._maxsize = maxsize = max(0, check_int(maxsize, "maxsize"))
+        self._visibility = None if visibility_timeout is None else seconds(visibility_timeout, "visibility_timeout")
+        if self._visibility == 0:
+            raise UsageError("visibility_timeout must be greater than 0, or None for no limit")
+        if max_attempts is not None:
+            check_int(max_attempts, "max_attempts", minimum=1)
+        if gate is not None and not isinstance(gate, QueueGate):
+            raise UsageError(f"gate must be a QueueGate, got {type(gate).__name__}")
+        if gate is not None and gate.task is None and 0 < maxsize < (gate.count or 0):
+            raise UsageError(f"the gate would never open: it waits for {gate.count} jobs, but maxsize is {maxsize}")
+        check_callback(on_lost)
         self._on_lost = on_lost
-        self._known_programs: tuple[Backend, Consumer, Producer] | None = None
+        window = seconds(dedup_window, "dedup_window")
+        self._keys = keys = QueueKeys(name)
+        self._head = head = QueueHead(keys, gate)
+        self._requeuer = requeuer = Requeuer(head, max_attempts, time.time)
+        self._consumer = PerBackend(client, lambda backend: Consumer(backend, head, requeuer))
+        self._producer = PerBackend(client, lambda backend: Producer(backend, keys, time.time, maxsize, window))
+        self._background_puts = OrderedCalls()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
@@ -135,24 +112,102 @@ class QueueMethods(TakeMethods):
         """The name of the queue."""
         return self._keys.queue
 
-    def try_take(self) -> Job | None:
-        """Take the first job if there is one, otherwise return None at once.
+    @property
+    def maxsize(self) -> int:
+        """The maximum number of queued jobs; 0 if there is no limit."""
+        return self._maxsize
+
+    def put(
+        self,
+        item: object,
+        block: bool = True,
+        timeout: Timeout = DEFAULT,
+        *,
+        priority: int = DEFAULT_PRIORITY,
+        delay: Duration | datetime = 0,
+        dedup_key: str | None = None,
+        task: str | None = None,
+    ) -> str:
+        """Enqueue an item and return the id of its job.
+
+        Args:
+            item: A str, bytes, or any JSON-serializable value.
+            block: Whether to wait for free space in a full queue.
+            timeout: How long to wait. The default is no limit for a bounded queue, and the client's timeout otherwise.
+            priority: From 0 (delivered first) to 255 (delivered last).
+            delay: Do not deliver the job before this duration has passed, or before this timezone-aware datetime.
+            dedup_key: If a job was put with the same key within `dedup_window`, return its id and enqueue nothing.
+            task: A name for the job that a `QueueGate` can wait for.
 
         Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            QueueFull: If no space became available in time.
+            CallTimeout: If the server is unreachable. The job was not enqueued.
+            OutcomeUnknown: If the response was lost. The job may have been enqueued.
+            UsageError: If an argument is invalid.
         """
-        try:
-            return self.take(timeout=0)
-        except QueueEmpty:
-            return None
+        job = self._new_job(item, priority, delay, dedup_key, task)
+        self._background_puts.flush()
+        return self._put(job, timeout if block else 0)
 
-    __contains__ = None  # `in` would fall back to iterating, and consume the items
+    def put_nowait(self, item: object) -> str:
+        """Enqueue an item if there is free space; see `put`.
+
+        In asyncio the request is sent in the background, in call order. Awaiting the result is optional, but it is the
+        only way to catch `QueueFull` and other errors.
+        """
+        return self._background_puts.start(partial(self._put, self._new_job(item, DEFAULT_PRIORITY, 0, None, None), 0))
+
+    def get(self, block: bool = True, timeout: Duration | None = None) -> Any:
+        """Take the next job and return its item. Call `task_done` from the same thread or task to acknowledge it.
+
+        The job is redelivered if that thread or task ends first, or if the process dies.
+
+        Args:
+            block: Whether to wait for a job.
+            timeout: How long to wait. None waits forever.
+
+        Raises:
+            QueueEmpty: If no job became available in time.
+            CallTimeout: If the server is unreachable.
+        """
+        # The caller is determined here, because `asyncio.wait_for` may run the coroutine in another task.
+        return self._get(self._unfinished(), timeout if block else 0)
+
+    def get_nowait(self) -> Any:
+        """Equivalent to ``get(block=False)``."""
+        return self.get(block=False)
+
+    def task_done(self) -> None:
+        """Acknowledge the oldest job that the current thread or task has received from `get`.
+
+        In asyncio the request is sent in the background, and awaiting the result is optional.
+
+        Raises:
+            UsageError: If the caller has no unacknowledged job.
+            JobLost: If the job was lost. Another consumer may process it again.
+            CallTimeout, OutcomeUnknown: If the server is unreachable. The job may be redelivered.
+        """
+        if not (jobs := self._unfinished()):
+            raise UsageError("task_done() called too many times, or from a different thread or task than get()")
+        return start_call(partial(self._acknowledge, jobs.popleft()))
+
+    def join(self, timeout: Duration | None = None) -> None:
+        """Wait until all jobs, from any producer, have been acknowledged or are dead.
+
+        Raises:
+            WaitTimeout: If unfinished jobs remain after `timeout`.
+            CallTimeout: If the server is unreachable.
+        """
+        self._background_puts.flush()
+        backend = self._client._backend
+        limit = wait_limit(backend, timeout)
+        drained = wait_for_depth(self._keys, lambda depth: depth.total, Retrier(backend, limit.deadline), limit)
+        run_blocking(limit.run(backend, drained, self._error(WaitTimeout, "has unfinished jobs")))
+
+    __contains__ = None  # otherwise `in` would iterate and consume jobs
 
     def __iter__(self) -> Iterator[Job]:
-        """Take one job after the other, forever. Use each ``with job:``, or acknowledge it.
-
-        The iteration continues through server failures. After `HistoryLost` it waits one TTL.
-        """
+        """Yield jobs forever, continuing through server outages. Acknowledge each one with ``with job:``."""
 
         @as_coroutine
         def take() -> Job:
@@ -161,361 +216,120 @@ class QueueMethods(TakeMethods):
         while True:
             yield run_blocking(retry_forever(self._client._backend, repr(self), take, ttl=self._ttl))
 
-    def depth(self, *, timeout: Timeout = DEFAULT) -> Depth:
-        """How many jobs are ready, taken, delayed and dead, all at one revision.
+    def qsize(self) -> int:
+        """Return the number of ready and delayed jobs."""
+        return (self.depth()).queued
+
+    def empty(self) -> bool:
+        """Return whether `qsize` is 0."""
+        return not self.qsize()
+
+    def full(self) -> bool:
+        """Return whether `qsize` has reached `maxsize`."""
+        return self._maxsize > 0 and self.qsize() >= self._maxsize
+
+    def depth(self, *, timeout: Timeout = DEFAULT) -> QueueDepth:
+        """Return the number of jobs in each state.
 
         Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout: If the server is unreachable.
         """
-        keys = self._keys
-        counts = [
-            Get(*all_of(each), count_only=True) for each in (keys.ready, keys.taken_jobs, keys.delayed, keys.dead)
-        ]
-        result = run_blocking(self._retrier(timeout).txn(Txn(then=tuple(counts))))
-        return Depth(*(result.range(position).count for position in range(len(counts))))
+        self._background_puts.flush()
+        return (run_blocking(read_depth(self._keys, self._retrier(timeout))))[0]
+
+    def pause(self, *, auto_resume: bool = False, timeout: Timeout = DEFAULT) -> None:
+        """Stop delivering jobs to all consumers. Producers and jobs in progress are not affected.
+
+        Args:
+            auto_resume: Resume as soon as the consumers' `gate` condition holds, which may be immediately.
+            timeout: How long to wait for the server.
+
+        Raises:
+            CallTimeout: If the server is unreachable. The queue may have been paused.
+        """
+        run_blocking(write_state(self._keys.gate, CLOSED if auto_resume else PAUSED, self._retrier(timeout)))
+
+    def resume(self, *, timeout: Timeout = DEFAULT) -> None:
+        """Resume delivery after `pause`, or open the gate regardless of its condition.
+
+        Raises:
+            CallTimeout: If the server is unreachable. The queue may have been resumed.
+        """
+        run_blocking(write_state(self._keys.gate, OPEN, self._retrier(timeout)))
+
+    @property
+    def paused(self) -> bool:
+        """Whether delivery is stopped by `pause` or by a closed gate. This sends a request; it in asyncio."""
+        page = run_blocking(self._head.read(self._retrier(DEFAULT)))
+        return not (page.gate_open or page.gate_can_open)
 
     def dead(self, *, timeout: Timeout = DEFAULT) -> list[DeadJob]:
-        """The jobs that were taken too often, in the order of the queue.
+        """Return the jobs that have used all their attempts, in queue order.
 
         Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout: If the server is unreachable.
         """
-        retrier = self._retrier(timeout)
-        items = (run_blocking(retrier.read(Get(*all_of(self._keys.dead))))).items
-        entries = [parsed for item in items if (parsed := parse_entry(item.value)) is not None]
-        dead = []
-        for entry, fields in sorted(entries, key=lambda parsed: parsed[0].sort_key):
-            stored = (run_blocking(retrier.read(Get(self._keys.job_key(entry.job))))).first
-            if stored is not None:
-                content = parse_content(stored.value)
-                reason = str(fields.get("reason", ""))
-                dead.append(DeadJob(entry.job, content.value, entry.tries, reason, content.put_at))
-        return dead
+        return run_blocking(list_dead(self._keys, self._retrier(timeout)))
 
-    def revive(self, job: str, *, timeout: Timeout = DEFAULT) -> bool:
-        """Return a dead job to its old place, as if it had never been taken. Returns False if it is not dead.
+    def revive(self, job_id: str, *, timeout: Timeout = DEFAULT) -> bool:
+        """Requeue a dead job and reset its attempts. Return False if there is no such dead job.
 
         Raises:
-            OutcomeUnknown, CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
+        return run_blocking(remove_dead(self._requeuer, job_id, self._retrier(timeout), revive=True))
 
-        def put_back(entry: QueueEntry) -> tuple[Op, ...]:
-            untried = replace(entry, tries=0)
-            return (Put(self._keys.ready_key(untried), untried.encode_ready()), Put(self._keys.returned))
-
-        return self._remove_dead(job, put_back, self._retrier(timeout))
-
-    def discard(self, job: str, *, timeout: Timeout = DEFAULT) -> bool:
-        """Delete a dead job. Returns False if it is not dead.
+    def discard(self, job_id: str, *, timeout: Timeout = DEFAULT) -> bool:
+        """Delete a dead job. Return False if there is no such dead job.
 
         Raises:
-            OutcomeUnknown, CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        retrier = self._retrier(timeout)
-        stored = (run_blocking(retrier.read(Get(self._keys.job_key(job))))).first
-        content = Content(b"", {}) if stored is None else parse_content(stored.value)
-        return self._remove_dead(job, lambda _entry: delete_job_ops(self._keys, job, content), retrier)
+        return run_blocking(remove_dead(self._requeuer, job_id, self._retrier(timeout), revive=False))
 
-    def _remove_dead(self, job: str, further_ops: Callable[[QueueEntry], tuple[Op, ...]], retrier: Retrier) -> bool:
-        key = self._keys.dead_key(job)
-        item = (run_blocking(retrier.read(Get(key)))).first
-        parsed = None if item is None else parse_entry(item.value)
-        if item is None or parsed is None:
-            return False
-        unchanged = Compare(key, Attribute.MOD, Relation.EQUAL, item.mod_revision)
-        result, repeated = run_blocking(retrier.resolve(Txn((unchanged,), (Delete(key), *further_ops(parsed[0])))))
-        return result.succeeded or repeated
+    def _new_job(
+        self, item: object, priority: int, delay: Duration | datetime, dedup_key: str | None, task: str | None
+    ) -> NewJob:
+        value, kind = encode_item(item)
+        metadata = json.loads(describe_caller(self._client)) | {"type": kind, "key": dedup_key, "named": task}
+        return NewJob(
+            Content(value, {name: field for name, field in metadata.items() if field is not None}),
+            check_int(priority, "priority", minimum=0, maximum=255),
+            _due_time(delay),
+            None if dedup_key is None else quoted("dedup_key", dedup_key),
+            None if task is None else self._keys.task_key(task),
+        )
 
-    def _programs(self) -> tuple[Backend, Consumer, Producer]:
-        # The backend of a client may change: the default asyncio client has one for each event loop.
-        backend = self._client._backend
-        known = self._known_programs
-        if known is None or known[0] is not backend:
-            consumer = Consumer(backend, self._head, self._tries, time.time)
-            producer = Producer(backend, self._keys, time.time, capacity=self._capacity, window=self._window)
-            known = self._known_programs = (backend, consumer, producer)
-        return known
+    def _put(self, job: NewJob, timeout: Timeout) -> str:
+        if not self._maxsize:
+            deadline = client_deadline(self._client, DEFAULT if timeout == 0 else timeout)
+            return run_blocking(self._producer().put(job, AcquireOptions(self._ttl, deadline)))
+        limit = wait_limit(self._client._backend, timeout)
+        put = self._producer().put(job, AcquireOptions(self._ttl, *limit))
+        return run_blocking(limit.run(self._client._backend, put, self._error(QueueFull, "is full")))
 
-    def _put(
-        self,
-        value: str | bytes,
-        timeout: Timeout,
-        *,
-        key: str | None = None,
-        task: str | None = None,
-        priority: int = DEFAULT_PRIORITY,
-        due: float | None = None,
-    ) -> str:
-        if key is not None:
-            self._keys.dedup_key(key)  # raises if it is invalid
-        if task is not None:
-            self._keys.task_key(task)  # raises if it is invalid
-        metadata: dict[str, Any] = json.loads(describe_caller(self._client))
-        metadata.update({name: given for name, given in (("key", key), ("named", task)) if given is not None})
-        job = NewJob(Content(to_bytes(value), metadata), priority, due, key, task)
-        if self._capacity is None:
-            options = AcquireOptions(self._ttl, client_deadline(self._client, timeout))
-        else:
-            options = self._options(None if isinstance(timeout, Default) else timeout)
-        return run_blocking(self._programs()[2].put(job, options))
-
-    def _take(self, timeout: Timeout) -> Job:
-        backend, consumer, _ = self._programs()
-
-        def make_job(claimed: ClaimedJob) -> Job:
-            completion = JobCompletion(backend, consumer.maintenance, claimed, time.time, self._hold)
-            return Job(backend, self.name, completion, self._on_lost)
-
-        options = self._options(self._timeout if isinstance(timeout, Default) else timeout)
-        job = run_blocking(consumer.take(options, make_job))
+    def _take(self, timeout: Duration | None) -> Job:
+        self._background_puts.flush()
+        make_job = partial(Job, visibility_timeout=self._visibility, on_lost=self._on_lost)
+        limit = wait_limit(self._client._backend, timeout)
+        take = self._consumer().take(AcquireOptions(self._ttl, *limit), make_job)
+        job = run_blocking(limit.run(self._client._backend, take, self._error(QueueEmpty, "has no job available")))
         job.extend()
         return job
 
-    def _options(self, timeout: Timeout) -> AcquireOptions:
-        """How long to wait for a job, or for room. With 0 the requests themselves may still take a call's time."""
-        if isinstance(timeout, Default) or timeout is None:
-            return AcquireOptions(self._ttl, None)
-        backend, limit = self._client._backend, seconds(timeout, "timeout")
-        return AcquireOptions(
-            self._ttl, backend.now() + limit if limit else call_deadline(backend, DEFAULT), wait=limit > 0
-        )
+    def _get(self, unfinished: deque[Job], timeout: Duration | None) -> Any:
+        job = self._take(timeout)
+        item = job.item
+        unfinished.append(job)
+        return item
+
+    @staticmethod
+    def _acknowledge(job: Job) -> None:
+        with job:  # unlike ack(), this also gives up the job if the request fails
+            pass
+
+    def _error(self, kind: type[WaitTimeout], text: str) -> Callable[[], WaitTimeout]:
+        return partial(kind, f"queue {self.name!r} {text}", name=self.name)
 
     def _retrier(self, timeout: Timeout) -> Retrier:
         return Retrier(self._client._backend, client_deadline(self._client, timeout))
-
-
-class Queue(QueueMethods):
-    """A queue of jobs, first in, first out: ``with client.queue("mail").take() as job: ...``.
-
-    Each job is put once and done at least once. One consumer has it at a time. It leaves the queue when the block of
-    that consumer ends; if the consumer dies or raises an exception, another one gets the job.
-
-    Several threads or tasks may share the object.
-
-    Args:
-        name: Name of the queue. All clients that use this name share the queue.
-        ttl: Seconds after which the jobs of a consumer that died are given to others. The work itself may take longer.
-        timeout: Seconds for which `take` waits. By default, and with None, it waits for ever; 0 does not wait.
-        tries: How often a job may be taken before it counts as dead; None for no limit.
-        hold: Seconds for which a consumer may have a job without calling `extend`; None for as long as it lives.
-        capacity: Maximum number of jobs, not counting dead ones; `put` waits for room. None for no limit.
-        window: Seconds for which the `key` of a put is remembered.
-        on_lost: Called with a job that was lost: on the event loop in asyncio, otherwise on a thread of its own.
-
-    Raises:
-        UsageError: If the name is empty or an argument is invalid.
-
-    Example:
-        >>> import coord
-        >>> with coord.connect("memory://") as client:
-        ...     mail = client.queue("mail")
-        ...     _ = mail.put("hello")
-        ...     with mail.take() as job:
-        ...         job.text
-        'hello'
-    """
-
-    def put(self, value: str | bytes, *, key: str | None = None, timeout: Timeout = DEFAULT) -> str:
-        """Put a job at the end of the queue. Returns its id once it is stored.
-
-        Args:
-            value: What consumers get.
-            key: Prevents duplicates. If a job was put with the same key within the queue's `window`, nothing is put and
-                the id of that job is returned, even if it has been done.
-            timeout: Seconds to wait, by default those of the client. A queue with a `capacity` waits for room, by
-                default for ever; producers that wait put their jobs in the order in which they asked.
-
-        Raises:
-            QueueFull: If there was no room in time.
-            OutcomeUnknown: If no answer came in time. The job may have been put.
-            CallTimeout: If the job was not put in time.
-            RequestRefused, HistoryLost, ClosedError.
-        """
-        return self._put(value, timeout, key=key)
-
-
-class PriorityQueue(QueueMethods):
-    """A queue whose most important jobs are taken first: ``client.priority_queue("mail").put("x", priority=5)``.
-
-    Jobs of the same priority are first in, first out. An unimportant job waits as long as more important ones come.
-    Otherwise it works like `Queue`, and consumers may use a plain queue of the same name.
-
-    Args:
-        name: Name of the queue.
-        ttl, timeout, tries, hold, capacity, window, on_lost: See `Queue`.
-
-    Raises:
-        UsageError: If the name is empty or an argument is invalid.
-    """
-
-    def put(
-        self,
-        value: str | bytes,
-        *,
-        key: str | None = None,
-        priority: int = DEFAULT_PRIORITY,
-        timeout: Timeout = DEFAULT,
-    ) -> str:
-        """Put a job. Returns its id once it is stored.
-
-        Args:
-            value: What consumers get.
-            key: Prevents duplicates, see `Queue.put`.
-            priority: From 0 (taken first) to 255 (taken last).
-            timeout: Seconds to wait, see `Queue.put`.
-
-        Raises:
-            UsageError: If the priority is invalid.
-            QueueFull, OutcomeUnknown, CallTimeout, RequestRefused, HistoryLost, ClosedError: See `Queue.put`.
-        """
-        if isinstance(priority, bool) or not isinstance(priority, int) or not 0 <= priority <= LOWEST_PRIORITY:
-            raise UsageError(
-                f"priority must be a whole number from 0 (first) to {LOWEST_PRIORITY} (last), not {priority!r}"
-            )
-        return self._put(value, timeout, key=key, priority=priority)
-
-
-class DelayQueue(QueueMethods):
-    """A queue whose jobs can wait until they are due: ``client.delay_queue("mail").put("x", delay=60)``.
-
-    A job joins the end of the queue when it is due. Producers compute that time with their wall clock, and consumers
-    compare it with theirs, so a job is early or late by the difference of the clocks. Otherwise it works like
-    `Queue`, and consumers may use a plain queue of the same name.
-
-    Args:
-        name: Name of the queue.
-        ttl, timeout, tries, hold, capacity, window, on_lost: See `Queue`.
-
-    Raises:
-        UsageError: If the name is empty or an argument is invalid.
-    """
-
-    def put(
-        self,
-        value: str | bytes,
-        *,
-        key: str | None = None,
-        delay: Duration = 0,
-        at: datetime | None = None,
-        timeout: Timeout = DEFAULT,
-    ) -> str:
-        """Put a job that is due later. Returns its id once it is stored.
-
-        Args:
-            value: What consumers get.
-            key: Prevents duplicates, see `Queue.put`.
-            delay: Seconds after which the job is due.
-            at: When the job is due, as a datetime with a time zone; instead of `delay`.
-            timeout: Seconds to wait, see `Queue.put`.
-
-        Raises:
-            UsageError: If the delay is invalid, the datetime has no time zone, or both are given.
-            QueueFull, OutcomeUnknown, CallTimeout, RequestRefused, HistoryLost, ClosedError: See `Queue.put`.
-        """
-        return self._put(value, timeout, key=key, due=_due_time(delay, at))
-
-
-class GatedQueue(QueueMethods):
-    """A queue whose jobs can only be taken once its gate is open: ``client.gated_queue("mail", count=10)``.
-
-    The gate opens when `count` jobs are ready, when a job was put with the name `task`, or when somebody calls `go`. It
-    stays open until somebody calls `halt`. Without `count` and `task`, only `go` opens it.
-
-    Otherwise it works like `Queue`. All consumers must use a gated queue with the same `count` and `task`, because
-    a plain queue of the same name ignores the gate.
-
-    Args:
-        name: Name of the queue.
-        count: How many jobs must be ready for the gate to open; None if the number does not matter.
-        task: Name of the task that opens the gate when it is put; None for no such task.
-        ttl, timeout, tries, hold, capacity, window, on_lost: See `Queue`.
-
-    Raises:
-        UsageError: If the name is empty or an argument is invalid, or if the gate could never open because `capacity`
-            is smaller than `count` and there is no `task`.
-    """
-
-    def __init__(
-        self,
-        client: RecipeClient,
-        name: str,
-        *,
-        count: int | None = None,
-        task: str | None = None,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        tries: int | None = None,
-        hold: Duration | None = None,
-        capacity: int | None = None,
-        window: Duration = DEDUP_SECONDS,
-        on_lost: Callable[[Job], object] | None = None,
-    ) -> None:
-        super().__init__(
-            client,
-            name,
-            ttl=ttl,
-            timeout=timeout,
-            tries=tries,
-            hold=hold,
-            capacity=capacity,
-            window=window,
-            on_lost=on_lost,
-        )
-        self._head = GatedQueueHead(self._keys, GateCondition(_check_count("count", count), task))
-        if task is None and count is not None and capacity is not None and capacity < count:
-            raise UsageError(
-                f"the gate waits for {count} jobs, and the queue has room for {capacity}: "
-                "it would never open. Give a capacity of at least count, or a task"
-            )
-
-    def put(
-        self, value: str | bytes, *, task: str | None = None, key: str | None = None, timeout: Timeout = DEFAULT
-    ) -> str:
-        """Put a job. Returns its id once it is stored.
-
-        Args:
-            value: What consumers get.
-            task: Name of the task, which may open the gate.
-            key: Prevents duplicates, see `Queue.put`.
-            timeout: Seconds to wait, see `Queue.put`.
-
-        Raises:
-            QueueFull, OutcomeUnknown, CallTimeout, RequestRefused, HistoryLost, ClosedError: See `Queue.put`.
-        """
-        return self._put(value, timeout, key=key, task=task)
-
-    def go(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Open the gate.
-
-        Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
-        """
-        self._set_gate(GATE_OPEN, timeout)
-
-    def halt(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Close the gate. It opens again at once if `count` jobs are ready, or the job named `task` is not done.
-
-        Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
-        """
-        self._set_gate(GATE_CLOSED, timeout)
-
-    def is_open(self, *, timeout: Timeout = DEFAULT) -> bool:
-        """True if jobs can be taken.
-
-        Raises:
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
-        """
-        found = (run_blocking(self._retrier(timeout).read(Get(self._keys.gate)))).first
-        return found is not None and found.value == GATE_OPEN
-
-    def _set_gate(self, state: bytes, timeout: Timeout) -> None:
-        retrier, gate = self._retrier(timeout), self._keys.gate
-        done = False
-        while not done:
-            found = (run_blocking(retrier.read(Get(gate)))).first
-            revision = 0 if found is None else found.mod_revision
-            # The key is written even if the gate has that state already. This changes its revision, so an older request
-            # that arrives late fails instead of moving the gate again.
-            unchanged = Compare(gate, Attribute.MOD, Relation.EQUAL, revision)
-            done = (run_blocking(retrier.txn(Txn((unchanged,), (Put(gate, state),))))).succeeded

@@ -89,7 +89,7 @@ def test_all_loops_continue_one_ttl_after_the_server_lost_its_data() -> None:
         stack.callback(stopping.set)
         until(lambda: all(times.values()), "all loops work")
         with coord.connect(server.endpoint) as setup:
-            until(lambda: not len(setup.queue("jobs")), "the job is acknowledged")
+            until(lambda: not setup.queue("jobs").depth().total, "the job is acknowledged")
         server.kill()
         server.lose_data()
         server.start(wait=False)

@@ -128,32 +128,27 @@ async def jobs(stage: Stage) -> None:
     await _all_of(stage, stage.iter(stage.client.queue("x")))
 
 
-@waits()
-async def take_by_priority(stage: Stage) -> None:
-    await stage.enter(stage.client.priority_queue("x").take())
-
-
-@waits(lambda other: other.delay_queue("x").put("later", delay=3600))
+@waits(lambda other: other.queue("x").put("later", delay=3600))
 async def take_delayed(stage: Stage) -> None:
-    await stage.enter(stage.client.delay_queue("x").take())
+    await stage.enter(stage.client.queue("x").take())
 
 
-@waits(lambda other: other.gated_queue("x", count=2).put("alone"))
+@waits(lambda other: other.queue("x", gate=coord.QueueGate(2)).put("alone"))
 async def take_behind_a_gate(stage: Stage) -> None:
-    await stage.enter(stage.client.gated_queue("x", count=2).take())
+    await stage.enter(stage.client.queue("x", gate=coord.QueueGate(2)).take())
 
 
-@waits(lambda other: other.queue("x", capacity=1).put("first"))
+@waits(lambda other: other.queue("x", maxsize=1).put("first"))
 async def put_into_a_full_queue(stage: Stage) -> None:
-    await stage.do(stage.client.queue("x", capacity=1).put("second", timeout=None))
+    await stage.do(stage.client.queue("x", maxsize=1).put("second", timeout=None))
 
 
 # --- barriers
 
 
-@waits(lambda other: other.barrier("x").close())
-async def barrier(stage: Stage) -> None:
-    await stage.do(stage.client.barrier("x").wait())
+@waits()
+async def event(stage: Stage) -> None:
+    await stage.do(stage.client.event("x").wait())
 
 
 @waits()
@@ -180,8 +175,8 @@ async def double_barrier_leave(stage: Stage) -> None:
 
 
 @waits()
-async def cyclic_barrier(stage: Stage) -> None:
-    await stage.do(stage.client.cyclic_barrier("x", 2).wait())
+async def barrier(stage: Stage) -> None:
+    await stage.do(stage.client.barrier("x", 2).wait())
 
 
 # --- what is followed
@@ -220,7 +215,7 @@ async def monitor(stage: Stage) -> None:
 
 @waits(lambda other: other.topic("x").publish("old"))
 async def subscribe(stage: Stage) -> None:
-    await _all_of(stage, stage.iter(stage.client.topic("x").subscribe()))
+    await _all_of(stage, stage.iter(await stage.do(stage.client.topic("x").subscribe().open())))
 
 
 @waits()

@@ -1,131 +1,81 @@
-"""The barrier on a backend without network, blocking and asyncio."""
+"""The barrier, on the in-process backend. The simulation covers concurrency and most faults."""
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
-from coord.errors import CallTimeout, OutcomeUnknown, UsageError
-from coord.ops import Delete, Get, Put, Txn
-from coord.recipes._blocking.barriers.barrier import Barrier
-from coord.recipes.barriers.barrier import AsyncBarrier
-from tests.support.direct_backend import Place, Stuck
+from coord import Barrier
+from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
+from coord.ops import Delete, Txn
+from tests.support.direct_backend import Place
 
-KEY = b"coord/barriers/gate"
+STEP = b"coord/cyclic-barriers/step/"
 
 
-def test_closed_and_open() -> None:
+def place_with_a_waiting_party() -> Place:
     place = Place()
-    barrier, other = Barrier(place.client(), "gate"), Barrier(place.client(), "gate")
-    assert not barrier.closed()
-    barrier.wait(timeout=0)
-    barrier.close()
-    assert other.closed()
-    with pytest.raises(CallTimeout, match="barrier 'gate'") as caught:
-        other.wait(timeout=0)
-    assert caught.value.name == "gate"
-    other.open()
-    assert not barrier.closed()
-    barrier.wait()
-    assert repr(barrier) == "<Barrier 'gate'>"
+    place.server.put(STEP + b"1-1", b"waits in round 1 as 0")
+    place.server.put(STEP + b"round", b"round 1: 1 of 2")
+    return place
 
 
-def test_a_waiter_returns_after_one_request() -> None:
-    place = Place()
-    operator, client = Barrier(place.client(), "gate"), place.client()
-    operator.close()
-    client.while_waiting.append(operator.close)
-    client.while_waiting.append(operator.open)
-    Barrier(client, "gate").wait()
-    assert client.requests == [Get(KEY)]
-
-
-def test_a_deleted_barrier_is_open() -> None:
-    place = Place()
+def test_a_missing_party_breaks_the_barrier_until_it_is_reset() -> None:
+    place = place_with_a_waiting_party()
     client = place.client()
-    Barrier(client, "gate").close()
-    client.while_waiting.append(lambda: place.server.txn(Txn(then=(Delete(KEY),))))
-    Barrier(client, "gate").wait()
+    barrier, other = Barrier(client, "step", 2), Barrier(place.client(), "step", 2)
+    assert (barrier.n_waiting, barrier.broken) == (1, False)
+    place.server.txn(Txn(then=(Delete(STEP + b"1-1"),)))
+    assert (barrier.n_waiting, barrier.broken) == (0, True)
+    with pytest.raises(BarrierBroken) as caught:
+        barrier.wait()
+    barrier.reset(caught.value)
+    client.while_waiting += [lambda: other.reset(caught.value), other.wait]
+    assert barrier.wait() == 0, "the second reset does not break the new round"
+    assert place.server.keys(STEP) == [STEP + b"round"]
 
 
-def test_a_waiter_returns_if_the_barrier_was_open_for_a_moment() -> None:
+@pytest.mark.parametrize(("method", "stays_broken"), [("abort", True), ("reset", False)])
+def test_abort_and_reset_release_waiting_parties(method: str, stays_broken: bool) -> None:
     place = Place()
-    operator, client = Barrier(place.client(), "gate"), place.client()
-    operator.close()
-
-    def blink() -> None:
-        operator.open()
-        operator.close()
-
-    client.while_waiting.append(blink)
-    Barrier(client, "gate").wait()
+    client, other = place.client(), Barrier(place.client(), "step", 2)
+    client.while_waiting.append(getattr(other, method))
+    with pytest.raises(BarrierBroken):
+        Barrier(client, "step", 2).wait()
+    assert other.broken is stays_broken
 
 
-def test_timeouts() -> None:
-    place = Place()
-    client = place.client()
-    barrier = Barrier(client, "gate")
-    barrier.close()
-    began = place.clock.now()
-    with pytest.raises(CallTimeout):
-        barrier.wait(timeout=3)
-    assert place.clock.now() == began + 3
-    with pytest.raises(Stuck):
-        barrier.wait(timeout=None)
-    with pytest.raises(UsageError):
-        barrier.wait(timeout=-1)
-    with pytest.raises(UsageError):
-        Barrier(client, "")
+def test_a_timeout_breaks_the_barrier_unless_it_is_zero() -> None:
+    barrier = Barrier(Place().client(), "step", 2, timeout=4)
+    with pytest.raises(WaitTimeout):
+        barrier.wait(0)
+    assert not barrier.broken
+    with pytest.raises(WaitTimeout) as caught:
+        barrier.wait()
+    assert isinstance(caught.value, BarrierBroken)
+    assert barrier.broken
 
 
-@pytest.mark.parametrize("happened", [True, False])
-def test_a_change_without_an_answer_is_repeated(happened: bool) -> None:
-    place = Place()
-    client = place.client()
-    barrier = Barrier(client, "gate")
-    plain = client._commit
-    lost = [OutcomeUnknown("lost")]
-
-    async def commit(request: Txn, *, deadline: float | None) -> object:
-        if lost:
-            if happened:
-                place.server.txn(request)
-            raise lost.pop()
-        return await plain(request, deadline=deadline)
-
-    client._commit = commit  # type: ignore[method-assign]  # one answer is lost
-    barrier.close()
-    assert barrier.closed()
-    assert place.server.range(Get(KEY)).items[0].version == 1
+def test_a_timeout_without_a_server_has_an_unknown_outcome() -> None:
+    client = Place().client()
+    client.while_waiting.append(lambda: client.troubles.extend([CallTimeout("cut off")] * 40))
+    with pytest.raises(OutcomeUnknown):
+        Barrier(client, "step", 2).wait(4)
 
 
-def test_a_late_request_does_not_undo_a_newer_one() -> None:
-    place = Place()
-    client = place.client()
-    barrier = Barrier(client, "gate")
-    barrier.close()
-    late = client.requests[-1]
-    assert late.then == (Put(KEY, b"closed"),)
-    barrier.open()
-    place.server.txn(late)
-    assert not barrier.closed()
+def test_a_failing_action_breaks_the_barrier() -> None:
+    barrier = Barrier(place_with_a_waiting_party().client(), "step", 2, lambda: 1 // 0)
+    with pytest.raises(ZeroDivisionError):
+        barrier.wait()
+    assert barrier.broken
 
 
-def test_asyncio() -> None:
-    async def main() -> None:
-        place = Place()
-        operator, client = AsyncBarrier(place.client(), "gate"), place.client()
-        barrier = AsyncBarrier(client, "gate")
-        await operator.close()
-        assert await barrier.closed()
-        with pytest.raises(CallTimeout):
-            await barrier.wait(timeout=0)
-        blocking = Barrier(place.client(), "gate")
-        client.while_waiting.append(blocking.open)
-        await barrier.wait()
-        await operator.close()
-        await operator.open()
-        assert not await barrier.closed()
+def test_a_different_number_of_parties_is_rejected() -> None:
+    with pytest.raises(UsageError, match="2 parties, got 3"):
+        Barrier(place_with_a_waiting_party().client(), "step", 3).wait()
 
-    asyncio.run(main())
+
+def test_a_party_whose_key_is_deleted_gets_lease_lost() -> None:
+    client = Place().client()
+    client.while_waiting.append(lambda: client.place.server.txn(Txn(then=(Delete(STEP, STEP + b"~"),))))
+    with pytest.raises(LeaseLost, match="was deleted"):
+        Barrier(client, "step", 2).wait()

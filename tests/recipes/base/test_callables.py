@@ -43,7 +43,7 @@ async def work(*_: object) -> None:
         lambda client: client.config("x", on_change=work).__enter__(),
         lambda client: client.partitioner("x", 2, on_release=work).__enter__(),
         lambda client: client.monitor("x", on_event=work),
-        lambda client: client.cyclic_barrier("x", 2, action=work),
+        lambda client: client.barrier("x", 2, action=work),
     ],
 )
 def test_a_coroutine_function_is_refused_before_anything_is_recorded(give: Callable[[coord.Client], Any]) -> None:

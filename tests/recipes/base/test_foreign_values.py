@@ -19,7 +19,7 @@ from coord.recipes.jobs import progress as part
 from coord.recipes.jobs import progress as status
 from coord.recipes.jobs.runs import parse_run
 from coord.recipes.membership.party import parse_member
-from coord.recipes.queue import operations as putting
+from coord.recipes.queue import producer as putting
 from coord.recipes.queue import storage as names
 from coord.recipes.registry.instance import parse_instance
 from tests.support.direct_backend import Place

@@ -116,11 +116,11 @@ def semaphore(client: coord.Client, name: str) -> Use:
             pass
 
 
-def barrier(client: coord.Client, name: str) -> Use:
-    client.barrier(name).close()
+def event(client: coord.Client, name: str) -> Use:
+    client.event(name).set()
     yield
-    assert client.barrier(name).closed()
-    client.barrier(name).open()
+    assert client.event(name).is_set()
+    client.event(name).clear()
 
 
 def latch(client: coord.Client, name: str) -> Use:
@@ -134,10 +134,10 @@ def double_barrier(client: coord.Client, name: str) -> Use:
         yield
 
 
-def cyclic_barrier(client: coord.Client, name: str) -> Use:
-    assert client.cyclic_barrier(name, 1).wait() == 0
+def barrier(client: coord.Client, name: str) -> Use:
+    assert client.barrier(name, 1).wait() == 0
     yield
-    assert client.cyclic_barrier(name, 1).wait() == 0
+    assert client.barrier(name, 1).wait() == 0
 
 
 def once(client: coord.Client, name: str) -> Use:
@@ -230,10 +230,10 @@ RECIPES: tuple[Recipe, ...] = (
     election,
     rwlock,
     semaphore,
-    barrier,
+    event,
     latch,
     double_barrier,
-    cyclic_barrier,
+    barrier,
     once,
     every,
     counter,

@@ -21,6 +21,7 @@ from coord.recipes import cache, election
 from coord.recipes import counter as number
 from coord.recipes import rate_limit as bucket
 from coord.recipes._base import contended as taking
+from coord.recipes._base import receipts
 from coord.recipes._base import view as live
 from coord.recipes._blocking.counter import Counter
 from coord.recipes._blocking.election import Election
@@ -28,7 +29,7 @@ from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
 from coord.recipes._blocking.queue.queue import Queue
 from coord.recipes._blocking.rate_limit import RateLimit
-from coord.recipes.queue import operations as putting
+from coord.recipes.queue import producer as putting
 from tests.client.interrupts import HANG_SECONDS, Interrupt, Work, everywhere
 from tests.support.direct_backend import DirectBackend, Place
 
@@ -132,8 +133,8 @@ def test_producers_share_a_queue(other: ThreadPoolExecutor) -> None:
         mails.append(Queue(client, "mail"))
         return lambda: mails[-1].put("hello")
 
-    for times in at_each_switch_halfway(other, (putting,), make):
-        assert len(mails[-1]) == times
+    for times in at_each_switch_halfway(other, (putting, receipts), make):
+        assert mails[-1].qsize() == times
 
 
 def test_a_counter_counts_each_call(other: ThreadPoolExecutor) -> None:
@@ -144,7 +145,7 @@ def test_a_counter_counts_each_call(other: ThreadPoolExecutor) -> None:
         counters.append(Counter(client, "visits"))
         return lambda: counters[-1].add(1)
 
-    for times in at_each_switch_halfway(other, (number,), make):
+    for times in at_each_switch_halfway(other, (number, receipts), make):
         assert counters[-1].get() == times
 
 

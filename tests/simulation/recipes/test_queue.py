@@ -6,11 +6,10 @@ from typing import Any
 
 import pytest
 
-from coord.recipes.queue.storage import GateCondition
+from coord.recipes.queue.gate import QueueGate
 from tests.simulation.recipes import proof
 from tests.simulation.recipes.mutants.queue import MUTANTS
 from tests.simulation.recipes.scenarios.queue import QueueScenario, Shape, build
-from tests.simulation.recipes.simulator import runner
 from tests.simulation.recipes.simulator.choices import FirstChoices
 
 SEEDS = 4000
@@ -24,7 +23,7 @@ def test_sampled_schedules_keep_every_promise() -> None:
 
 SHAPES = {
     "a key, room for one, and a gate": Shape(
-        producers=(1,), consumers=(1,), keys=("a",), capacity=1, gate=GateCondition(count=1), work=0.0, retrier=1.0
+        producers=(1,), consumers=(1,), keys=("a",), capacity=1, gate=QueueGate(count=1), work=0.0, retrier=1.0
     ),
     "two consumers": Shape(producers=(1,), consumers=(2,), work=0.0, retrier=1.0),
 }
@@ -43,17 +42,6 @@ def test_the_bug_is_found(found: proof.Mutant) -> None:
 @pytest.mark.parametrize("found", MUTANTS, ids=ids)
 def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
     proof.is_clean(found, 30)
-
-
-def test_the_command_runs_it(capsys: pytest.CaptureFixture[str]) -> None:
-    assert runner.main(["queue", "--schedules", "3"]) == 0
-    assert "queue: 3 runs, 3 distinct schedules" in capsys.readouterr().out
-
-
-def test_jobs_of_one_producer_are_taken_in_their_order() -> None:
-    made = QueueScenario(FirstChoices(), Shape(producers=(8,), consumers=(1, 1, 1), work=0.0))
-    made.run()
-    assert [made.model.jobs[name].value for name in made.model.deliveries] == [b"0/%d" % n for n in range(8)]
 
 
 def requests(consumers: int, *, pause: float, first: int, last: int) -> float:

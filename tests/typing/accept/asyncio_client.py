@@ -33,10 +33,10 @@ async def work() -> None:
     async for event in aio.monitor("workers").changes():
         assert_type(event.members, tuple[PartyMember, ...])
     async with aio.queue("mail").take() as job:
-        assert_type(job.tries, int)
+        assert_type(job.attempts, int)
     taken = await aio.queue("mail").take(timeout=0)
     await taken.ack()
-    async for each in aio.delay_queue("mail"):
+    async for each in aio.queue("mail"):
         await each.nack()
     async with aio.lock("/my-lock"):
         pass
@@ -44,7 +44,7 @@ async def work() -> None:
         assert_type(await cached.get("app/a"), coord.KeyValue | None)
         async for change in cached.changes():
             assert_type(change.key, bytes)
-    assert_type(await aio.cyclic_barrier("step", 1).wait(timeout=1), int)
+    assert_type(await aio.barrier("step", 1).wait(timeout=1), int)
     election = aio.election("cron")
     async with election.lead("me") as leader:
         assert_type(leader.term, int)

@@ -25,8 +25,8 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
         assert_type(held.remaining(), float)
     with client.locks("a", "b", timeout=1) as both:
         assert_type(both.fences["a"], int)
-    client.barrier("gate").wait(timeout=1)
-    assert_type(client.barrier("gate").closed(), bool)
+    assert_type(client.event("gate").wait(1), bool)
+    assert_type(client.barrier("step", 2).broken, bool)
     assert_type(client.latch("ready", 3).count_down(), int)
     with client.rlock("stock", owner="job-7") as held:
         assert_type(held.depth, int)
@@ -38,7 +38,7 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
     assert_type(work(7), str)
     with client.double_barrier("round", 1, ttl=5, timeout=1) as member:
         assert_type(member.parties, int)
-    meeting = client.cyclic_barrier("step", 1, action=lambda: None)
+    meeting = client.barrier("step", 1, action=lambda: None)
     try:
         assert_type(meeting.wait(timeout=1), int)
     except coord.BarrierBroken as broken:
@@ -96,18 +96,16 @@ with coord.connect("memory://", namespace="/app", timeout=2.0) as client:
         share.report(1, "row")
     for status in client.progress("import").changes():
         assert_type(status.percent, float | None)
-    mail = client.queue("mail", tries=3, hold=60)
+    mail = client.queue("mail", max_attempts=3, visibility_timeout=60)
     assert_type(mail.put("x"), str)
     with mail.take(timeout=5) as job:
         assert_type(job.value, bytes)
         job.extend()
     for each in mail:
         each.nack(delay=3)
-    assert_type(len(mail), int)
-    client.priority_queue("mail").put(b"x", priority=5)
-    client.delay_queue("mail").put("x", delay=5)
-    client.queue("mail", capacity=5, window=60).put("x", key="k")
-    client.gated_queue("mail", count=3, task="start").go()
+    assert_type(mail.qsize(), int)
+    assert_type(mail.put_nowait(7), str)
+    client.queue("mail", 5, gate=coord.QueueGate(3)).put(b"x", priority=5, delay="5s", dedup_key="k")
 
 try:
     with coord.lock("/my-lock"):

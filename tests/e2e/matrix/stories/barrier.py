@@ -1,53 +1,74 @@
-"""Waiting at a barrier that the test opens."""
+"""Two that meet."""
 
 import signal
 
-from tests.e2e.matrix.story import Cast, Stage, Story
+import coord
+from tests.e2e.matrix.story import TTL, Cast, Stage, Story
 from tests.e2e.support.actors import Actor
+from tests.support.waiting import until
 
 
-async def wait(stage: Stage) -> None:
-    """Wait until it is open."""
-    stage.say("waiting")
-    await stage.do(stage.client.barrier(stage.name).wait())
-    stage.say("passed")
+async def party(stage: Stage) -> None:
+    """Meet another one; when it is broken say so, and reset it."""
+    barrier = stage.client.barrier(stage.name, 2, ttl=TTL)
+    try:
+        stage.say(f"met {await stage.do(barrier.wait())}")
+    except coord.BarrierBroken as broken:
+        stage.say("broken")
+        await stage.do(barrier.reset(broken))
+
+
+async def trio(stage: Stage) -> None:
+    """One of three of whom one will not stay."""
+    barrier = stage.client.barrier(stage.name, 3, ttl=TTL)
+    try:
+        await stage.do(barrier.wait())
+    except coord.BarrierBroken as broken:
+        await stage.do(barrier.reset(broken))
+        stage.say("broken")
 
 
 class Barrier(Story):
-    """The test closes it, one or two wait."""
+    """Two meet; one of three breaks it for the others."""
 
-    roles = {"wait": wait}
+    roles = {"party": party, "trio": trio}
 
-    def _waits(self, cast: Cast) -> Actor:
-        cast.client.barrier(cast.name).close()
-        waiter = cast.starts("wait")
-        waiter.wait_for("waiting")
-        assert waiter.said("passed") is None
-        return waiter
+    def _waits(self, cast: Cast, role: str, waiting: int = 1) -> Actor:
+        """One more that has come: its key alone is there before it is counted, and breaks nothing when it goes."""
+        actor = cast.starts(role)
+        barrier = cast.client.barrier(cast.name, 2)
+        until(lambda: barrier.n_waiting == waiting, f"{waiting} wait")
+        return actor
 
-    def _is_let_through(self, cast: Cast, waiter: Actor) -> None:
-        cast.client.barrier(cast.name).open()
-        waiter.wait_for("passed")
-        assert waiter.end() == 0, waiter.text
-        assert len(cast.keys()) == 1
+    def _meet(self, cast: Cast, first: Actor) -> None:
+        second = cast.starts("party")
+        for index, each in enumerate((first, second)):
+            each.wait_for(f"met {index}")
+            assert each.end() == 0, each.text
+        cast.until_keys(1)
 
     def holder_killed(self, cast: Cast) -> None:
-        """Nobody holds it: one of those who wait is killed, and the other goes on."""
-        first, second = self._waits(cast), self._waits(cast)
+        """One that waits is killed: the other is told, and resets it for those who come next."""
+        first, second = self._waits(cast, "trio"), self._waits(cast, "trio", 2)
         first.kill()
-        self._is_let_through(cast, second)
+        self._is_told(cast, second)
+
+    def _is_told(self, cast: Cast, other: Actor) -> None:
+        other.wait_for("broken")
+        assert other.end() == 0, other.text
+        cast.until_keys(1)
+        self._meet(cast, self._waits(cast, "party"))
 
     def server_restarted(self, cast: Cast) -> None:
-        waiter = self._waits(cast)
+        first = self._waits(cast, "party")
         cast.restarts_server()
-        assert waiter.said("passed") is None, "a restart opens nothing"
-        self._is_let_through(cast, waiter)
+        self._meet(cast, first)
 
     def cancelled(self, cast: Cast) -> None:
-        first, second = self._waits(cast), self._waits(cast)
-        first.signal(signal.SIGINT)
-        assert first.end() != 0, first.text
-        self._is_let_through(cast, second)
+        first, second = self._waits(cast, "trio"), self._waits(cast, "trio", 2)
+        second.signal(signal.SIGINT)
+        assert second.end() != 0, second.text
+        self._is_told(cast, first)
 
 
 STORY = Barrier()

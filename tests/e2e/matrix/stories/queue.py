@@ -9,7 +9,7 @@ from tests.e2e.support.actors import Actor
 
 async def have(stage: Stage) -> None:
     job = await stage.do(stage.client.queue(stage.name, ttl=2 * TTL).take())
-    stage.say(f"have {job.text} {job.tries}")
+    stage.say(f"have {job.text} {job.attempts}")
     await stage.told()
     await stage.do(job.ack())
 

@@ -17,7 +17,7 @@ async def publish(stage: Stage) -> None:
 
 async def read(stage: Stage) -> None:
     """Tell every message, from the oldest on, until interrupted."""
-    messages = stage.client.topic(stage.name).subscribe(from_revision=0)
+    messages = await stage.do(stage.client.topic(stage.name).subscribe(from_revision=0).open())
     stage.say("reading")
     while True:
         stage.say(f"read {(await stage.do(messages.receive())).text}")

@@ -9,11 +9,17 @@ from dataclasses import replace
 from typing import Any
 
 from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, missing
+from coord.recipes._base.receipts import Receipt
 from coord.recipes._base.retry import Retrier
-from coord.recipes.queue import storage as _queue_keys
-from coord.recipes.queue.operations import Consumer, JobCompletion, Producer, PutCounter, QueueMaintenance
-from coord.recipes.queue.queue import JobBase
-from coord.recipes.queue.storage import GateCondition, GatedQueueHead, HeadPage, QueueEntry, QueueHead, ReadyJob
+from coord.recipes.queue import head
+from coord.recipes.queue.claim import Claim
+from coord.recipes.queue.consumer import Consumer
+from coord.recipes.queue.gate import QueueGate
+from coord.recipes.queue.head import HeadPage, QueueHead, ReadyJob
+from coord.recipes.queue.job import JobBase
+from coord.recipes.queue.producer import Producer
+from coord.recipes.queue.requeue import Requeuer
+from coord.recipes.queue.storage import QueueEntry
 from tests.simulation.recipes.proof import Mutants, Patch, swap
 from tests.simulation.recipes.scenarios.queue import QueueScenario, Shape
 from tests.simulation.recipes.simulator import sweep
@@ -48,13 +54,13 @@ def mutant(name: str, story: str, shows: str, *shapes: Shape, faults: Faults = A
     "done: True",
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = _queue_keys._take_one
+    plain = head._take_one
 
     def take(keys: Any, key: bytes, lease: int, job: ReadyJob, otherwise: Any) -> Txn:
         made = plain(keys, key, lease, job, otherwise)
         return made._replace(then=(*made.then, Delete(keys.job_key(job.entry.job))))
 
-    swap(stack, _queue_keys, "_take_one", take)
+    swap(stack, head, "_take_one", take)
 
 
 @mutant(
@@ -64,12 +70,12 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(consumers=(1, 1, 1), work=1.0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = _queue_keys._take_one
+    plain = head._take_one
 
     def take(*args: Any) -> Txn:
         return plain(*args)._replace(compares=())
 
-    swap(stack, _queue_keys, "_take_one", take)
+    swap(stack, head, "_take_one", take)
 
 
 @mutant(
@@ -97,7 +103,7 @@ def _(stack: contextlib.ExitStack) -> None:
 def _(stack: contextlib.ExitStack) -> None:
     async def take(self: Consumer, session: Any, terms: Any, own: Any) -> Any:
         backend: Any = self._backend
-        ticket = backend.ticket(session, self.keys.claims)
+        ticket = backend.ticket(session, self._keys.claims)
         backend.keeper.ledger._remove(ticket)
         retrier = Retrier(backend, terms.deadline, session)
         claimed = await self._take_available(ticket, self._last_page, retrier)
@@ -119,12 +125,12 @@ def _(stack: contextlib.ExitStack) -> None:
     Shape(producers=(4, 4), consumers=(1,), staleness=20, page=1, work=1.0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = _queue_keys._first_jobs
+    plain = head._first_jobs
 
     def first_jobs(keys: Any, ready: Any) -> Any:
         return plain(keys, replace(ready, more=False))
 
-    swap(stack, _queue_keys, "_first_jobs", first_jobs)
+    swap(stack, head, "_first_jobs", first_jobs)
 
 
 @mutant(
@@ -176,22 +182,6 @@ def _(stack: contextlib.ExitStack) -> None:
     swap(stack, QueueHead, "take_txn", taking)
 
 
-@mutant(
-    "the answer within",
-    "the fence is read from the answer to the nested transaction, which tells no revision unless it is the first",
-    "is told",
-    Shape(producers=(4,), consumers=(1, 1, 1), work=0.0),
-)
-def _(stack: contextlib.ExitStack) -> None:
-    plain = QueueHead.parse_taken
-
-    def taken(self: QueueHead, page: HeadPage, result: Any) -> Any:
-        found = plain(self, page, result)
-        return found and replace(found, fence=found.fence if result.results[0].succeeded else 0)
-
-    swap(stack, QueueHead, "parse_taken", taken)
-
-
 # --- waiting
 
 
@@ -205,7 +195,7 @@ def _(stack: contextlib.ExitStack) -> None:
     plain = Consumer._wait_for_change
 
     async def news(self: Consumer, page: HeadPage, *rest: Any) -> Any:
-        return await plain(self, replace(page, revision=-1), *rest)
+        return await plain(self, page._replace(revision=-1), *rest)
 
     swap(stack, Consumer, "_wait_for_change", news)
 
@@ -227,13 +217,13 @@ def _(stack: contextlib.ExitStack) -> None:
     LATER,
 )
 def _(stack: contextlib.ExitStack) -> None:
-    swap(stack, Consumer, "_wait_until", lambda self, first_due, deadline: deadline)
+    swap(stack, Consumer, "_wake_at", lambda self, first_due, deadline: deadline)
 
 
 @mutant("too early", "delayed jobs are given out before their time", "not due by anybody's clock", LATER)
 def _(stack: contextlib.ExitStack) -> None:
-    plain = Consumer._wall_milliseconds
-    swap(stack, Consumer, "_wall_milliseconds", lambda self: plain(self) + 3000)
+    plain = Requeuer._now
+    swap(stack, Requeuer, "_now", lambda self: plain(self) + 3000)
 
 
 # --- settling
@@ -255,13 +245,12 @@ def at_every_step(fault: str, client: int, shape: Shape, lateness: int = 0) -> C
     at_every_step("revoke", 1, Shape(producers=(1,), consumers=(1, 1), work=2.0)),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    async def settle(self: JobCompletion, what: str, ops: Any, deadline: float | None, *, is_done: Any) -> bool:
-        claimed: Any = self.claimed
-        then = (Delete(claimed.place.ticket.key), Delete(self._keys.taken_key(claimed.entry.job)), *ops)
-        await Retrier(self._backend, deadline).txn(Txn(then=then))
+    async def settle(self: Claim, ops: Any, deadline: float | None, *, deletes: bool = False) -> bool:
+        then = (Delete(self.place.ticket.key), Delete(self.requeuer.keys.taken_key(self.entry.job)), *ops)
+        await Retrier(self.backend, deadline).txn(Txn(then=then))
         return True
 
-    swap(stack, JobCompletion, "_complete", settle)
+    swap(stack, Claim, "_settle", settle)
 
 
 @mutant(
@@ -271,11 +260,11 @@ def _(stack: contextlib.ExitStack) -> None:
     BACK,
 )
 def _(stack: contextlib.ExitStack) -> None:
-    def back(self: QueueMaintenance, entry: QueueEntry, reason: str) -> Put:
+    def back(self: Requeuer, entry: QueueEntry, reason: str) -> Put:
         fresh = replace(entry, order=0, slot_revision=entry.order)
-        return Put(self.keys.ready_key(fresh), fresh.encode_ready())
+        return self.keys.put_ready(fresh)
 
-    swap(stack, QueueMaintenance, "return_op", back)
+    swap(stack, Requeuer, "requeue_op", back)
 
 
 @mutant(
@@ -285,14 +274,14 @@ def _(stack: contextlib.ExitStack) -> None:
     DEAD,
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = QueueMaintenance.return_op
+    plain = Requeuer.requeue_op
 
-    def back(self: QueueMaintenance, entry: QueueEntry, reason: str) -> Put:
+    def back(self: Requeuer, entry: QueueEntry, reason: str) -> Put:
         late = copy(self)
-        late.max_tries = self.max_tries and self.max_tries + 1
+        late.max_attempts = self.max_attempts and self.max_attempts + 1
         return plain(late, entry, reason)
 
-    swap(stack, QueueMaintenance, "return_op", back)
+    swap(stack, Requeuer, "requeue_op", back)
 
 
 @mutant(
@@ -303,8 +292,8 @@ def _(stack: contextlib.ExitStack) -> None:
 )
 def _(stack: contextlib.ExitStack) -> None:
     def extend(self: JobBase, hold: Any = None) -> None:
-        if self._completion.hold is not None:
-            self._backend.limit(self._ownership.ticket, self._backend.now() + self._completion.hold, lambda: None)
+        if self._visibility_timeout is not None:
+            self._backend.limit(self._ownership.ticket, self._backend.now() + self._visibility_timeout, lambda: None)
 
     swap(stack, JobBase, "extend", extend)
 
@@ -320,7 +309,7 @@ def _(stack: contextlib.ExitStack) -> None:
 )
 def _(stack: contextlib.ExitStack) -> None:
     there = property(lambda self: Compare(self.ticket.key, Attribute.CREATE, Relation.GREATER, 0))
-    swap(stack, PutCounter, "unchanged", there)
+    swap(stack, Receipt, "unchanged", there)
 
 
 @MUTANTS.enter(
@@ -330,8 +319,8 @@ def _(stack: contextlib.ExitStack) -> None:
     at_every_step("lost answer", 0, Shape(producers=(2,), consumers=(1,), work=0.0)),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    there = property(lambda self: missing(b"coord/queues/q/jobs/" + self.next_id.encode()))
-    swap(stack, PutCounter, "unchanged", there)
+    there = property(lambda self: missing(self.ticket.key.replace(b"/puts/", b"/jobs/") + b"-%x" % (self.count + 1)))
+    swap(stack, Receipt, "unchanged", there)
 
 
 # --- keys, room, gates
@@ -365,7 +354,9 @@ def _(stack: contextlib.ExitStack) -> None:
     async def forget(self: Producer, fades: Any, retrier: Any) -> None:
         await plain(self, fades, retrier)
         if fades:
-            await retrier.txn(Txn(then=tuple(Delete(self._keys.dedup_key_of(fade.key)) for fade in fades[:1])))
+            await retrier.txn(
+                Txn(then=tuple(Delete(self._keys.dedup_keys + fade.key.rpartition(b"-")[2]) for fade in fades[:1]))
+            )
 
     swap(stack, Producer, "_delete_expired", forget)
 
@@ -373,24 +364,24 @@ def _(stack: contextlib.ExitStack) -> None:
 @mutant("counts and puts", "producers that count at the same time all put", "there is room for", ROOM)
 def _(stack: contextlib.ExitStack) -> None:
     async def put(self: Producer, session: Any, job: Any, terms: Any) -> str:
-        await self._wait_for_room(Retrier(self._backend, terms.deadline, session), terms)
+        await self._wait_for_space(Retrier(self._backend, terms.deadline, session), terms)
         return await self._put(session, job, terms, ())
 
-    swap(stack, Producer, "_put_when_room", put)
+    swap(stack, Producer, "_put_bounded", put)
 
 
 @MUTANTS.enter(
     "the turn is not compared",
     "a put that comes late adds a job after its producer gave up, and another put one in its place",
     "there is room for",
-    at_every_step("cancel", 0, Shape(producers=(1, 1), consumers=(1,), capacity=1, work=12.0), lateness=3),
+    at_every_step("cancel", 0, Shape(producers=(1, 1), consumers=(), capacity=1), lateness=3),
 )
 def _(stack: contextlib.ExitStack) -> None:
     plain = Producer._request
 
-    def request(self: Producer, counter: Any, job: Any, _conditions: Any, expired: Any) -> Txn:
+    def request(self: Producer, counter: Any, job: Any, entry: Any, _compares: Any, expired: Any) -> Txn:
         kept.append(counter)  # as a cycle would: its key then outlives the turn
-        return plain(self, counter, job, (), expired)
+        return plain(self, counter, job, entry, (), expired)
 
     kept: list[Any] = []
     stack.callback(kept.clear)
@@ -401,10 +392,10 @@ def _(stack: contextlib.ExitStack) -> None:
     "through a closed gate",
     "who saw the gate open takes a job after it was closed",
     "while the gate was closed",
-    Shape(producers=(6,), consumers=(1,), gate=GateCondition(), controls=2, work=1.1),
+    Shape(producers=(6,), consumers=(1,), gate=QueueGate(), controls=2, work=1.1),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    swap(stack, GatedQueueHead, "conditions", lambda self: ())
+    swap(stack, QueueHead, "gate_unchanged", lambda self, page: missing(b"none"))
 
 
 @MUTANTS.enter(
@@ -414,14 +405,12 @@ def _(stack: contextlib.ExitStack) -> None:
     at_every_step(
         "late request",
         2,
-        Shape(producers=(2,), consumers=(1,), gate=GateCondition(count=2), controls=2, work=0.0, pause=1.0),
+        Shape(producers=(2,), consumers=(1,), gate=QueueGate(count=2), controls=2, work=0.0, pause=1.0),
         lateness=3,
     ),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = GatedQueueHead.open_gate_txn
+    async def open_gate(self: QueueHead, page: HeadPage, retrier: Retrier) -> HeadPage:
+        return await self.write((), (Put(self.keys.gate, b"open"),), retrier)
 
-    def opening(self: GatedQueueHead, page: HeadPage) -> Txn:
-        return plain(self, page)._replace(compares=())
-
-    swap(stack, GatedQueueHead, "open_gate_txn", opening)
+    swap(stack, QueueHead, "open_gate", open_gate)

@@ -1,31 +1,38 @@
-"""Simulates a barrier: one client closes and opens it, others wait.
+"""Simulates a barrier: parties meet, break the barrier, reset it, and meet again.
 
 The checks:
 
-1. Nobody passes unless the barrier was open at some time during the wait.
-2. After a change was acknowledged, no late request changes the state before the next change begins.
-3. Nobody waits while the barrier is open, and no waiter misses that it was open.
-4. Every program ends, and only one key is stored.
+1. Each round is met by the right number of parties, all of them alive, each with another position. A party whose call
+   reported that it left, or whose key was deleted, is never met.
+2. A round that lost a waiting party is never met, and is broken for all of its parties at once.
+3. The result of each call is what happened to its party.
+4. The action runs once in each round, while all parties wait.
+5. Nobody waits in a round that lost a party or has all of them.
+6. Every program ends, and no party's key is left.
 """
 
 from __future__ import annotations
 
 import random
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+from coord._client.leases.ledger import CONFIRM_FIRST
+from coord._core.backend import Ticket
 from coord._core.model import WatchEvent
-from coord.errors import CallTimeout
+from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown
 from coord.ops import Get
-from coord.recipes._base.keys import barrier_of
-from coord.recipes.barriers import barrier
-from coord.recipes.barriers.barrier import CLOSED, OPEN, WaitLimit, is_open, wait_for_key
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.waiting import WaitLimit
+from coord.recipes.barriers.barrier import Arrival, BarrierState, StoredBarrier, parse_arrival
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 NAME = b"B"
-KEY = barrier_of(NAME)
+PLACES = b"coord/cyclic-barriers/B/"
+EVERYTHING = Get(PLACES, PLACES[:-1] + b"0")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,106 +40,177 @@ class Shape:
     """How large a scenario is.
 
     Attributes:
-        waiters: Number of waiting programs of each client.
-        cycles: How many times the barrier is closed and opened.
-        hold: Seconds after each change.
-        patience: Seconds that a change may take.
-        limit: Seconds that a waiter waits.
+        members: Number of programs of each client.
+        parties: How many parties meet.
+        cycles: How many times each program waits.
+        hold: Seconds that the action takes, None for no action.
+        limit: Seconds that a party waits.
     """
 
-    waiters: tuple[int, ...] = (1, 1)
+    members: tuple[int, ...] = (1, 1)
+    parties: int = 2
     cycles: int = 2
-    hold: float = 2.0
-    patience: float = 6.0
+    hold: float | None = None
     limit: float = 30.0
 
 
+class KnownParty(StoredBarrier):
+    """A party whose key the scenario knows."""
+
+    ticket: Ticket | None = None
+
+    async def _create_key(self, ticket: Ticket, retrier: Retrier) -> BarrierState:
+        self.ticket = ticket
+        return await super()._create_key(ticket, retrier)
+
+    @property
+    def key(self) -> bytes:
+        """The party's key, or empty."""
+        return self.ticket.key if self.ticket is not None else b""
+
+
 class BarrierScenario(Scenario):
-    """One run; `entered` has the revision of each successful wait."""
+    """One run; `entered` has the parties that met."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
-        self._state = OPEN
-        self._opened = 0.0  # when it was last open
-        self._sure: bytes | None = None  # the required state, while no change is under way
-        world = self.world
-        world.server.listeners.append(self._note)
-        world.idle_checks.append(self._nobody_waits_in_vain)
-        client = world.add_client()
-        client.start(self._operate(client))
-        for programs in shape.waiters:
-            client = world.add_client()
+        self._arrivals: dict[bytes, Arrival] = {}
+        self._met: dict[bytes, Arrival] = {}
+        self._rounds: dict[bytes, int] = {}  # the round of each party, also of those that are gone
+        self._told: set[bytes] = set()  # parties whose calls reported that they did not meet
+        self._lost: set[int] = set()  # rounds that lost a waiting party
+        self._acted: set[int] = set()
+        self._acting = 0
+        self._broken = ""
+        self.world.server.listeners.append(self._note)
+        self.world.idle_checks.append(self._nobody_waits_in_vain)
+        for programs in shape.members:
+            client = self.world.add_client()
             for _ in range(programs):
-                client.start(self._wait(client))
+                client.start(self._party(client))
 
-    # --- what programs do
+    async def _party(self, client: SimClient) -> None:
+        backend, shape = client.backend, self.shape
+        for _ in range(shape.cycles):
+            party = KnownParty(backend, NAME, shape.parties)
 
-    async def _operate(self, client: SimClient) -> None:
-        backend = client.backend
-        for state in (CLOSED, OPEN) * self.shape.cycles:
-            self._sure = None
+            act = None if shape.hold is None else partial(self._act, client, party)
             try:
-                await barrier.set_state(backend, NAME, state, backend.now() + self.shape.patience)
-            except CallTimeout:
+                index = await party.wait(self.world.ttl, WaitLimit(backend.now() + shape.limit), act)
+            except TimeoutError:
+                self._did_not_meet(party)
                 self.timeouts += 1
-                continue
-            self._sure = state
-            await backend.sleep(until=backend.now() + self.shape.hold)
+            except BarrierBroken as broken:
+                self._did_not_meet(party)
+                try:
+                    await party.reset(Retrier(backend, backend.now() + shape.limit), broken.round)
+                except CallTimeout:
+                    self.timeouts += 1
+            except (LeaseLost, OutcomeUnknown):
+                self.timeouts += 1
+            else:
+                arrival = self._met.get(party.key)
+                if arrival is None or arrival.position != index:
+                    raise Violation(f"{party.key!r} returned {index}, and is {arrival}")
+                self.entered.append(arrival)
 
-    async def _wait(self, client: SimClient) -> None:
-        backend = client.backend
-        for _ in range(self.shape.cycles):
-            began = backend.now()
-            try:
-                await wait_for_key(backend, KEY, is_open, WaitLimit(began + self.shape.limit))
-            except CallTimeout:
-                self.timeouts += 1
-                continue
-            if not self._is_open and self._opened < began:
-                raise Violation(f"passed a barrier that was closed from {self._opened} on, waiting since {began}")
-            self.entered.append(self.world.server.machine.revision)
-            await backend.sleep(until=backend.now() + self.shape.hold)
+    def _did_not_meet(self, party: KnownParty) -> None:
+        if party.key in self._met:
+            raise Violation(f"{party.key!r} was met and did not say so")
+        self._told.add(party.key)
+
+    async def _act(self, client: SimClient, party: KnownParty) -> None:
+        number = self._rounds.get(party.key)
+        if number is None:
+            raise Violation("somebody acts who has not come")
+        if number in self._acted:
+            raise Violation(f"round {number} has two actions")
+        self._acted.add(number)
+        self._acting += 1
+        try:
+            await client.backend.sleep(until=client.backend.now() + (self.shape.hold or 0.0))
+        finally:
+            self._acting -= 1
 
     # --- what must be true
 
-    @property
-    def _is_open(self) -> bool:
-        return is_open(self.world.server.range(Get(KEY)).first)
-
     def _note(self, _revision: int, events: list[WatchEvent]) -> None:
+        met: list[Arrival] = []
         for event in events:
-            if event.item.key == KEY:
-                before, self._state = self._state, event.item.value
-                if OPEN in (before, self._state):
-                    self._opened = self.world.clock.now()
+            key, before = event.item.key, self._arrivals.pop(event.item.key, None)
+            if key == PLACES + b"round":
+                continue
+            if not event.item.version:
+                if before is not None and before.state == b"waits":
+                    self._lost.add(before.round)
+                continue
+            arrival = self._arrivals[key] = parse_arrival(event.item)
+            self._rounds[key] = arrival.round
+            if arrival.state == b"met":
+                met.append(arrival)
+                self._check_met(arrival, before)
+        if met and sorted(arrival.position for arrival in met) != list(range(self.shape.parties)):
+            self._broken = f"{met} met"
+        told = {arrival.round for arrival in self._arrivals.values() if arrival.state == b"broken"}
+        waits = {arrival.round for arrival in self._arrivals.values() if arrival.state == b"waits"}
+        if told & waits:
+            self._broken = f"rounds {told & waits} are broken for some"
+
+    def _check_met(self, arrival: Arrival, before: Arrival | None) -> None:
+        key = arrival.item.key
+        self._met[key] = arrival
+        if before is None or before.state not in (b"", b"waits"):
+            self._broken = f"{key!r} was met though it was {before}"
+        if key in self._told or self._had_left(key):
+            self._broken = f"{key!r} was met though it had left"
+        if arrival.round in self._lost:
+            self._broken = f"round {arrival.round} was met though it lost somebody"
+
+    def _had_left(self, key: bytes) -> bool:
+        """True if the deletion of the key was acknowledged."""
+        client = self.world.clients[(int(key.removeprefix(PLACES).split(b"-")[0], 16) >> 32) - 1]
+        tickets = {ticket.key: ticket for ticket in client.keeper.tickets}
+        if client.crashed or client.closing or client.keeper.live(self.world.ttl) is None:
+            return False
+        return key not in tickets or tickets[key].confirm_pause > CONFIRM_FIRST
 
     def check(self) -> None:
-        """An acknowledged change is in effect."""
-        if self._sure is not None and self._is_open != (self._sure == OPEN):
-            raise Violation(f"it was made {self._sure!r} and is not")
+        """No event has broken a rule."""
+        if self._broken:
+            raise Violation(self._broken)
 
     def _nobody_waits_in_vain(self) -> None:
-        for client in self.world.clients:
-            if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
-                continue
-            if client.backend.hub.watchers and self._is_open:
-                raise Violation(f"client {client.index} waits though the barrier is open")
+        now = self.world.clock.now()
+        if any(client.stopped or client.closing or now < client.cut_until for client in self.world.clients):
+            return
+        watched = {
+            watcher.spec.key for client in self.world.clients for watcher in client.backend.hub.watchers.values()
+        }
+        state = BarrierState(self.world.server.range(EVERYTHING), 0)
+        waiting = {arrival.item.key for arrival in state.waiting}
+        if not waiting or not watched.issuperset(waiting) or self._acting:
+            return
+        if state.incomplete:
+            raise Violation(f"{waiting} wait though somebody is gone")
+        if len(waiting) >= self.shape.parties:
+            raise Violation(f"{waiting} wait though they are enough")
 
     @property
     def left_behind(self) -> list[bytes]:
-        """All keys but that of the barrier."""
-        return [key for key in self.world.server.keys(KEY) if key != KEY]
+        """The parties' keys."""
+        return [item.key for item in self.world.server.range(EVERYTHING).items if item.key != PLACES + b"round"]
 
 
 def build(seed: int, **changes: Any) -> BarrierScenario:
     """The barrier under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
-        waiters=chance.choice(((1, 1), (1,), (2, 1), (1, 1, 1))),
+        members=chance.choice(((1, 1), (2,), (2, 1), (1, 1, 1), (2, 2))),
+        parties=chance.choice((2, 2, 2, 3)),
         cycles=chance.choice((1, 2, 3)),
-        hold=chance.choice((0.0, 0.5, 2.0, 8.0)),
-        patience=chance.choice((1.0, 6.0, 20.0)),
-        limit=chance.choice((1.0, 30.0, 30.0, 60.0)),
+        hold=chance.choice((None, None, 0.0, 3.0, 12.0)),
+        limit=chance.choice((3.0, 30.0, 30.0)),
     )
-    return BarrierScenario(RandomChoices(seed), shape, budget=chance.randrange(6), **changes)
+    faults = Faults(revoke=chance.choice((0, 0, 2)))
+    return BarrierScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)

@@ -14,12 +14,13 @@ from typing import Any
 
 from coord._core.model import WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown
-from coord.recipes.counter import SharedNumber, counter_key, receipts_prefix
+from coord.recipes.counter import SharedNumber
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimCancelled, SimClient, Violation
 
-NAME = b"N"
+KEY = b"coord/counters/N"
+RECEIPTS = KEY + b"/by"
 START = 7
 
 
@@ -55,7 +56,7 @@ class CounterScenario(Scenario):
         self.world.server.listeners.append(self._hear)
         for programs in shape.programs:
             client = self.world.add_client()
-            number = SharedNumber(client.backend, NAME, START)
+            number = SharedNumber(client.backend, KEY, RECEIPTS, START)
             for _ in range(programs):
                 client.start(self._count(client, number))
 
@@ -108,7 +109,7 @@ class CounterScenario(Scenario):
 
     def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
-            if event.item.key != counter_key(NAME):
+            if event.item.key != KEY:
                 continue
             before, self._value = self._value, int(event.item.value)
             by = self._value - before
@@ -126,7 +127,7 @@ class CounterScenario(Scenario):
     @property
     def left_behind(self) -> list[bytes]:
         """Receipts."""
-        return self.world.server.keys(receipts_prefix(NAME))
+        return self.world.server.keys(RECEIPTS)
 
 
 def build(seed: int, **changes: Any) -> CounterScenario:

@@ -18,15 +18,14 @@ from coord._client.leases.ledger import CONFIRM_FIRST
 from coord._core.model import WatchEvent
 from coord.errors import CallTimeout, LeaseLost
 from coord.ops import Get
-from coord.recipes._base.keys import double_of
-from coord.recipes.barriers.barrier import WaitLimit
+from coord.recipes._base.waiting import WaitLimit
 from coord.recipes.barriers.double_barrier import StoredDoubleBarrier
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
 NAME = b"B"
-PLACES = double_of(NAME) + b"/"
+PLACES = b"coord/double-barriers/B/"
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,8 +16,7 @@ from typing import Any
 
 from coord.errors import CallTimeout, OutcomeUnknown
 from coord.ops import Get
-from coord.recipes._base.keys import latch_calls_of, latch_count_of
-from coord.recipes.barriers.barrier import WaitLimit
+from coord.recipes._base.waiting import WaitLimit
 from coord.recipes.barriers.latch import StoredLatch
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
@@ -97,7 +96,7 @@ class LatchScenario(Scenario):
 
     @property
     def _left(self) -> int:
-        number = self.world.server.range(Get(latch_count_of(NAME))).first
+        number = self.world.server.range(Get(b"coord/latches/B/count")).first
         return self.shape.count if number is None else int(number.value.partition(b" ")[0])
 
     def check(self) -> None:
@@ -116,7 +115,7 @@ class LatchScenario(Scenario):
     @property
     def left_behind(self) -> list[bytes]:
         """Keys of calls."""
-        return self.world.server.keys(latch_calls_of(NAME))
+        return self.world.server.keys(b"coord/latches/B/calls")
 
 
 def build(seed: int, **changes: Any) -> LatchScenario:

@@ -11,17 +11,21 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
-from coord._core.backend import Backend
 from coord._core.model import EventKind, WatchEvent
-from coord.errors import CallTimeout, ClosedError, CoordError, JobLost, NotOwner, OutcomeUnknown, QueueEmpty, QueueFull
+from coord.errors import CallTimeout, ClosedError, CoordError, JobLost, NotOwner, OutcomeUnknown
 from coord.recipes._base.wait_queue import AcquireOptions
-from coord.recipes.queue.operations import ClaimedJob, Consumer, JobCompletion, NewJob, Producer
-from coord.recipes.queue.queue import AsyncGatedQueue, JobBase
-from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, GateCondition, GatedQueueHead, QueueHead, QueueKeys
+from coord.recipes.queue.consumer import Consumer
+from coord.recipes.queue.gate import QueueGate
+from coord.recipes.queue.head import QueueHead
+from coord.recipes.queue.job import JobBase
+from coord.recipes.queue.producer import NewJob, Producer
+from coord.recipes.queue.queue import AsyncQueue
+from coord.recipes.queue.requeue import Requeuer
+from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys
 from tests.simulation.recipes.scenarios.queue_model import MIDNIGHT, QueueModel, Rules
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.kept import SimOwner
@@ -29,8 +33,6 @@ from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, Program, SimCancelled, SimClient, Violation
 
 QUEUE: Final = "q"
-
-MakeConsumer = Callable[[Backend, QueueHead, int | None, Callable[[], float]], Consumer]
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,23 +77,13 @@ class Shape:
     keys: tuple[str, ...] = ("",)
     window: float = 8.0
     capacity: int | None = None
-    gate: GateCondition | None = None
+    gate: QueueGate | None = None
     controls: int = 0
     staleness: int = 0
     page: int = QueueHead.page_size
-    chain: int = QueueHead.attempts
+    chain: int = QueueHead.candidates
     batch: int = QueueHead.batch_size
     skew: float = 0.0
-
-
-class SimJob(JobBase):
-    """A job without threads."""
-
-    __slots__ = ("_completion",)
-
-    def __init__(self, backend: Backend, completion: JobCompletion) -> None:
-        self._completion = completion
-        super().__init__(backend, QUEUE, completion.claimed.place, None)
 
 
 class QueueScenario(Scenario):
@@ -107,19 +99,17 @@ class QueueScenario(Scenario):
         *,
         faults: Faults | None = None,
         budget: int = 0,
-        make_consumer: MakeConsumer = Consumer,
     ) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self.keys = QueueKeys(QUEUE)
         rules = Rules(shape.tries, shape.capacity, shape.skew, shape.gate)
         self.model = QueueModel(self.keys.root, rules, self.world.clock.now)
-        self.held: list[SimJob] = []  # given out and not settled
+        self.held: list[JobBase] = []  # given out and not settled
         self.acking: set[str] = set()  # jobs that somebody who had them acknowledged, or that were discarded
         self.stored: dict[bytes, str] = {}  # what put said is there
-        self._make_consumer = make_consumer
-        self._head = QueueHead(self.keys) if shape.gate is None else GatedQueueHead(self.keys, shape.gate)
-        self._head.page_size, self._head.attempts, self._head.batch_size = shape.page, shape.chain, shape.batch
+        self._head = QueueHead(self.keys, shape.gate)
+        self._head.page_size, self._head.candidates, self._head.batch_size = shape.page, shape.chain, shape.batch
         self._skews: dict[int, float] = {}
         self.world.server.listeners.append(self._commit)
         self.world.idle_checks.append(self._nobody_waits_in_vain)
@@ -151,9 +141,7 @@ class QueueScenario(Scenario):
     async def _produce(self, client: SimClient, number: int, count: int) -> None:
         backend, choose = client.backend, self.world.choices.number
         shape = self.shape
-        producer = Producer(
-            backend, self.keys, lambda: self._wall(client), capacity=shape.capacity, window=shape.window
-        )
+        producer = Producer(backend, self.keys, lambda: self._wall(client), shape.capacity or 0, shape.window)
         try:
             for position in range(count):
                 if self.shape.pause:
@@ -171,11 +159,17 @@ class QueueScenario(Scenario):
                 self._grow_old(producer)
                 try:
                     put = await producer.put(
-                        NewJob(Content(value, facts), priority, due, key, task),
+                        NewJob(
+                            Content(value, facts),
+                            priority,
+                            due,
+                            key.encode() if key else None,
+                            self.keys.task_key(task) if task else None,
+                        ),
                         AcquireOptions(self.world.ttl, backend.now() + 30.0),
                     )
                     self._was_put(value, key, put)
-                except (CallTimeout, OutcomeUnknown, QueueFull):
+                except (TimeoutError, OutcomeUnknown):
                     self.timeouts += 1
         except (SimCancelled, ClosedError) as end:
             ended = type(end)
@@ -187,8 +181,10 @@ class QueueScenario(Scenario):
 
     def _grow_old(self, producer: Producer) -> None:
         """An old revision is as right as a new one, and makes slots that lie far in front of their order."""
-        for counter in producer._idle_counters:
-            counter.revision -= self.world.choices.number(1 + min(counter.revision - 1, self.shape.staleness))
+        session, revision, seen_at = producer._recent
+        if session is not None:
+            age = self.world.choices.number(1 + min(revision - 1, self.shape.staleness))
+            producer._recent = (session, revision - age, seen_at)
 
     def _was_put(self, value: bytes, key: str | None, job: str) -> None:
         if job not in self.model.jobs:
@@ -199,9 +195,9 @@ class QueueScenario(Scenario):
             raise Violation(f"{value!r} was put under {key!r} as {job}, which is {self.model.jobs[job]}")
 
     async def _control(self, client: SimClient) -> None:
-        backend, queue = client.backend, AsyncGatedQueue(SimOwner(client), QUEUE)
+        backend, queue = client.backend, AsyncQueue(SimOwner(client), QUEUE)
         for _ in range(self.shape.controls):
-            for opens, move in ((False, queue.halt), (True, queue.go)):
+            for opens, move in ((False, partial(queue.pause, auto_resume=True)), (True, queue.resume)):
                 self.model.told = self.model.told or opens
                 try:
                     await move(timeout=30.0)
@@ -211,7 +207,7 @@ class QueueScenario(Scenario):
                 await backend.sleep(until=backend.now() + 3.0)
 
     async def _operate(self, client: SimClient) -> None:
-        backend, queue = client.backend, AsyncGatedQueue(SimOwner(client), QUEUE)
+        backend, queue = client.backend, AsyncQueue(SimOwner(client), QUEUE)
         for _ in range(self.shape.revivals):
             await backend.sleep(until=backend.now() + 4.0)
             try:
@@ -226,14 +222,14 @@ class QueueScenario(Scenario):
 
     async def _consume(self, client: SimClient) -> None:
         backend = client.backend
-        consumer = self._make_consumer(backend, self._head, self.shape.tries, lambda: self._wall(client))
+        consumer = Consumer(backend, self._head, Requeuer(self._head, self.shape.tries, lambda: self._wall(client)))
         while self._more_may_come():
             try:
                 job = await consumer.take(
                     AcquireOptions(self.world.ttl, backend.now() + self.shape.retrier),
-                    lambda claimed: self._own(client, consumer, claimed),
+                    lambda claim: JobBase(claim, self.shape.hold),
                 )
-            except (QueueEmpty, CallTimeout):
+            except TimeoutError:
                 self.timeouts += 1
                 continue
             self._given(job)
@@ -262,15 +258,7 @@ class QueueScenario(Scenario):
         """The gate is open, or is about to be opened."""
         return self.model.open or self.model.met
 
-    def _own(self, client: SimClient, consumer: Consumer, claimed: ClaimedJob) -> SimJob:
-        return SimJob(
-            client.backend,
-            JobCompletion(
-                client.backend, consumer.maintenance, claimed, lambda: self._wall(client), hold=self.shape.hold
-            ),
-        )
-
-    async def _settle(self, job: SimJob) -> None:
+    async def _settle(self, job: JobBase) -> None:
         mood = self.shape.moods[self.world.choices.number(len(self.shape.moods))]
         if mood == "ack":
             self.acking.add(job.id)
@@ -284,14 +272,14 @@ class QueueScenario(Scenario):
             self.held.remove(job)  # who gives it back has it no longer, whenever the answer comes
             await job._nack(3.0 if mood == "later" else 0, "no luck", 20.0)
 
-    def _was_lost(self, job: SimJob, lost: CoordError) -> None:
+    def _was_lost(self, job: JobBase, lost: CoordError) -> None:
         there = self.world.server.create_revision(job.key)
         if there and _proven_until(job) > self.world.clock.now() and job.lease not in self.world.revoked:
             raise Violation(f"{job!r} is there, and its consumer is told: {lost}")
 
     # --- what must be true
 
-    def _given(self, job: SimJob) -> None:
+    def _given(self, job: JobBase) -> None:
         job.extend()
         self.entered.append(job.id)
         if self.model.jobs[job.id].value != job.value:
@@ -325,7 +313,7 @@ class QueueScenario(Scenario):
                 continue
             if any(_wakes_soon(program, world.clock.now()) for program in client.programs):
                 continue
-            if any(watcher.spec.key == self.keys.ready for watcher in client.backend.hub.watchers.values()):
+            if any(watcher.spec.key == self.keys.gate for watcher in client.backend.hub.watchers.values()):
                 late = [name for name in self.model.standing("later") if self._overdue(client, name)]
                 ready, orphans = self.model.standing("ready") if self._goes_on else [], self.model.orphans
                 if ready or orphans or late:
@@ -355,7 +343,7 @@ class QueueScenario(Scenario):
     def left_behind(self) -> list[bytes]:
         """Keys of those who took, waited and put; there must be none once a run has settled."""
         server, keys = self.world.server, self.keys
-        places = (keys.claims, keys.consumer_queue, keys.put_counters, keys.producer_queue)
+        places = (keys.claims, keys.consumer_queue, keys.receipts, keys.producer_queue)
         return [key for place in places for key in server.keys(place + b"/")]
 
 
@@ -364,11 +352,11 @@ def _wakes_soon(program: Program, now: float) -> bool:
     return program.waiter is not None and program.waiter.until is not None and program.waiter.until < now + 0.01
 
 
-def _proven_until(job: SimJob) -> float:
+def _proven_until(job: JobBase) -> float:
     """Until when the consumer believes that it has the job; asked without changing anything."""
     session: Any = job._ownership.ticket.session
     proven: float = session.proven_until
-    return min(proven, job._completion.hold_until)
+    return min(proven, job._expires_at)
 
 
 def build(seed: int, **changes: Any) -> QueueScenario:
@@ -387,10 +375,10 @@ def build(seed: int, **changes: Any) -> QueueScenario:
         priorities=chance.choice(((DEFAULT_PRIORITY,), (DEFAULT_PRIORITY,), (1, DEFAULT_PRIORITY, 255))),
         keys=chance.choice((("",), ("",), ("", "a", "b"))),
         capacity=chance.choice((None, None, 1, 3)),
-        gate=chance.choice((None, None, GateCondition(count=2), GateCondition(task="start"), GateCondition())),
+        gate=chance.choice((None, None, QueueGate(count=2), QueueGate(task="start"), QueueGate())),
         staleness=chance.choice((0, 0, 3, 20)),
         page=chance.choice((QueueHead.page_size, 2, 1)),
-        chain=chance.choice((QueueHead.attempts, 2, 1)),
+        chain=chance.choice((QueueHead.candidates, 2, 1)),
         batch=chance.choice((QueueHead.batch_size, 2, 1)),
         skew=chance.choice((0.0, 4.0)),
     )

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from coord._core.model import EventKind, WatchEvent
-from coord.recipes.queue.storage import GateCondition
+from coord.recipes.queue.gate import QueueGate
 from tests.simulation.recipes.simulator.world import Violation
 
 MIDNIGHT: Final = 1_700_000_000.0
@@ -31,7 +31,7 @@ class Rules:
 
     Attributes:
         tries: after how many a job is dead, None for never.
-        capacity: how many jobs there may be, the dead not counted; None for no limit.
+        capacity: Maximum number of jobs that were never delivered; None for no limit.
         skew: seconds by which wall clocks differ.
         gate: what the gate waits for, None for no gate.
     """
@@ -39,7 +39,7 @@ class Rules:
     tries: int | None = None
     capacity: int | None = None
     skew: float = 0.0
-    gate: GateCondition | None = None
+    gate: QueueGate | None = None
 
 
 @dataclass(slots=True)
@@ -131,7 +131,7 @@ class QueueModel:
         return enough or (gate.task is not None and gate.task in self.tasks)
 
     def _has_room(self) -> None:
-        alive = sum(not job.done and "dead" not in job.places for job in self.jobs.values())
+        alive = sum(not job.done and name not in self.deliveries for name, job in self.jobs.items())
         if self.rules.capacity is not None and alive > self.rules.capacity:
             raise Violation(f"{alive} jobs where there is room for {self.rules.capacity}")
 

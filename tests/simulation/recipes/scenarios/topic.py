@@ -18,7 +18,7 @@ from typing import Any, Final
 from coord._core.backend import Backend
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import CoordError, MessagesMissed, OutcomeUnknown
-from coord.recipes.topic import Message, Publisher, Reader, TopicKeys
+from coord.recipes.topic import Publisher, Reader, TopicKeys, TopicMessage
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.scenario import Scenario
 from tests.simulation.recipes.simulator.world import Faults, Program, SimClient, Violation
@@ -55,7 +55,7 @@ class Reading:
     client: SimClient
     reader: Reader
     start: int
-    got: list[Message]
+    got: list[TopicMessage]
     gaps: list[tuple[int, int]]
 
 

@@ -60,7 +60,7 @@ class Totals:
 SCENARIOS: Final = (
     "barrier",
     "double_barrier",
-    "cyclic_barrier",
+    "event",
     "cache",
     "stm",
     "partitioner",

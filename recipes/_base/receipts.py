@@ -1,0 +1,82 @@
+"""Receipts make a write safe to retry after a lost response.
+
+A receipt is a key on the client's lease that counts the writes made with it. Each write compares and increments the
+receipt in the same transaction. A duplicate request therefore fails, and the receipt shows that the original was
+applied.
+"""
+
+from __future__ import annotations
+
+from coord._core.backend import Session, Ticket
+from coord._core.model import KeyValue, RangeResult
+from coord.ops import Attribute, Compare, Get, Put, Relation, Txn, missing
+from coord.recipes._base.retry import Retrier
+
+
+class Receipt:
+    """A receipt, used by one call at a time. Its key is deleted when this object is garbage-collected.
+
+    Attributes:
+        count: Number of writes that are known to have been applied.
+        stored: Current value of the key: the count, optionally followed by a space and the last result.
+    """
+
+    def __init__(self, ticket: Ticket, stored: bytes) -> None:
+        self.ticket = ticket
+        self.count = 0
+        self.stored = stored
+
+    @property
+    def unchanged(self) -> Compare:
+        """A condition that holds until the next write is applied."""
+        return Compare(self.ticket.key, Attribute.VALUE, Relation.EQUAL, self.stored)
+
+    def increment(self, result: bytes = b"") -> Put:
+        """Return the operation that records the next write and its result."""
+        return Put(self.ticket.key, (b"%d %s" % (self.count + 1, result)).rstrip(), ignore_lease=True)
+
+    def confirm(self, result: bytes = b"") -> None:
+        """Record locally that the next write has been applied."""
+        self.stored = self.increment(result).value
+        self.count += 1
+
+    def shows_applied(self, found: KeyValue | None) -> bool:
+        """Return whether the stored receipt shows that the next write has been applied."""
+        return found is not None and found.value.partition(b" ")[0] == b"%d" % (self.count + 1)
+
+    def shows_not_applied(self, found: KeyValue | None) -> bool:
+        """Return whether the stored receipt still exists and is unchanged."""
+        return found is not None and found.value == self.stored
+
+
+class ReceiptPool:
+    """Reusable receipts below one prefix. Thread-safe.
+
+    Attributes:
+        idle: Receipts that are not in use. Return one only if no request that uses it can still be applied.
+    """
+
+    def __init__(self, prefix: bytes, initial: bytes) -> None:
+        self._prefix = prefix
+        self._initial = initial
+        self.idle: list[Receipt] = []
+
+    async def acquire(self, session: Session, retrier: Retrier, read: Get) -> tuple[Receipt, RangeResult | None]:
+        """Return an idle receipt and None, or a new one and the result of `read`, which is sent with its creation."""
+        while True:
+            try:
+                receipt = self.idle.pop()
+            except IndexError:  # not `while self.idle`: another thread may pop the last one after the check
+                break
+            if receipt.ticket.session is session:
+                return receipt, None
+        ticket = retrier.backend.ticket(session, self._prefix)
+        try:
+            create = Put(ticket.key, self._initial, session.lease)
+            response = await retrier.claim(ticket, Txn((missing(ticket.key),), (read, create), (read,)))
+            receipt = Receipt(ticket, self._initial)
+            retrier.backend.hold(ticket, receipt)
+            return receipt, response.range(0)
+        except BaseException:
+            await retrier.backend.withdraw(ticket)
+            raise

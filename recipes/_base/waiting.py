@@ -1,0 +1,46 @@
+"""Timeouts of calls that wait for other clients without acquiring anything."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple, TypeVar
+
+from coord._core.backend import Backend
+from coord._core.durations import Timeout
+from coord.errors import CallTimeout, WaitTimeout
+from coord.recipes._base.retry import timeout_error
+from coord.recipes._base.wait_queue import acquire_options
+
+T = TypeVar("T")
+
+
+class WaitLimit(NamedTuple):
+    """How long a call waits for other clients.
+
+    Attributes:
+        deadline: When to give up, or None to wait forever.
+        wait: False for a non-blocking call. Its deadline applies only to requests.
+    """
+
+    deadline: float | None
+    wait: bool = True
+
+    def check_may_wait(self) -> None:
+        """Raise `WaitTimeout` if the call is non-blocking."""
+        if not self.wait:
+            raise WaitTimeout("the call would block")
+
+    async def run(self, backend: Backend, waiting: Awaitable[T], expired: Callable[[], WaitTimeout]) -> T:
+        """Await `waiting`. If it times out, raise ``expired()``, or `CallTimeout` if the server is unreachable."""
+        try:
+            return await waiting
+        except WaitTimeout:
+            raise expired() from None
+        except CallTimeout as late:
+            raise await timeout_error(backend, late, expired(), wait=self.wait) from late.__cause__
+
+
+def wait_limit(backend: Backend, timeout: Timeout) -> WaitLimit:
+    """Convert a `timeout` argument. None and DEFAULT wait forever, and 0 does not wait."""
+    _, deadline, wait = acquire_options(backend, 0, timeout)
+    return WaitLimit(deadline, wait)

@@ -1,0 +1,138 @@
+"""An event, stored in the key ``coord/events/<name>`` as "set" or "clear". A missing key means clear.
+
+The key is never deleted. If it were, a delayed request could recreate it and undo a newer change, as happens with
+etcd's own barrier recipe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from coord._core.backend import Backend, WatchTarget
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout
+from coord._core.model import DEFAULT, KeyValue
+from coord.errors import WaitTimeout
+from coord.ops import Get, Put, Txn, unchanged
+from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.eager import AsyncOrderedCalls
+from coord.recipes._base.keys import own_range
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.waiting import WaitLimit, wait_limit
+
+SET: Final = b"set"
+CLEAR: Final = b"clear"
+
+
+async def write_state(key: bytes, state: bytes, retrier: Retrier) -> None:
+    """Write a key in such a way that no delayed request can overwrite it.
+
+    Every write compares the revision that it read, and is made even if the value does not change. It thereby
+    invalidates all requests that were sent before it.
+
+    Raises:
+        CallTimeout: If the deadline passes. The key may have been written.
+    """
+    found = (await retrier.read(Get(key))).first
+    while True:
+        response = await retrier.txn(Txn((unchanged(key, found),), (Put(key, state),), (Get(key),)))
+        found = None if response.succeeded else response.range(0).first
+        if response.succeeded or (found is not None and found.value == state):
+            return
+
+
+async def wait_for_key(backend: Backend, key: bytes, condition: Callable[[KeyValue], bool], limit: WaitLimit) -> None:
+    """Wait until a key exists and satisfies `condition`, however briefly.
+
+    Raises:
+        WaitTimeout, CallTimeout: If the limit is reached.
+    """
+    retrier, target = Retrier(backend, limit.deadline), WatchTarget(key, deletes=False)
+    while True:
+        seen = await retrier.read(Get(key))
+        if seen.first is not None and condition(seen.first):
+            return
+        limit.check_may_wait()
+        if await retrier.watch([target], seen.header.revision + 1, lambda event: condition(event.item)):
+            return
+
+
+def is_set(item: KeyValue) -> bool:
+    """Return whether the key of an event says that it is set."""
+    return item.value == SET
+
+
+class AsyncEvent(Named):
+    """A flag that processes can wait for, with the interface of `threading.Event` and `asyncio.Event`.
+
+    An event is initially clear. It has no owner, so it keeps its state when the process that changed it exits.
+
+    In asyncio, `set` and `clear` send their request in the background, in call order. Awaiting them is optional, but it
+    is the only way to catch errors.
+
+    Args:
+        name: The name of the event.
+
+    Raises:
+        UsageError: If the name is empty.
+
+    Example:
+        >>> import coord
+        >>> async with coord.aio.connect("memory://") as client:
+        ...     migrated = client.event("migrated")
+        ...     await migrated.set()
+        ...     await migrated.wait(timeout=30)
+        True
+    """
+
+    what = "event"
+
+    def __init__(self, client: RecipeClient, name: str | bytes) -> None:
+        super().__init__(client, name)
+        self._state_key = own_range(b"events", self._key)
+        self._writes = AsyncOrderedCalls()
+
+    def set(self, *, timeout: Timeout = DEFAULT) -> Awaitable[None]:
+        """Set the flag and wake all waiters.
+
+        Raises:
+            CallTimeout: If the server is unreachable. The flag may have been set.
+        """
+        return self._writes.start(partial(self._write, SET, timeout))
+
+    def clear(self, *, timeout: Timeout = DEFAULT) -> Awaitable[None]:
+        """Clear the flag, so that later calls to `wait` block.
+
+        Raises:
+            CallTimeout: If the server is unreachable. The flag may have been cleared.
+        """
+        return self._writes.start(partial(self._write, CLEAR, timeout))
+
+    async def is_set(self) -> bool:
+        """Return whether the flag is set.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return await self.wait(0)
+
+    async def wait(self, timeout: Duration | None = None) -> bool:
+        """Wait until the flag is set, however briefly. Return False if `timeout` expires first.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        await self._writes.flush()
+        backend = self._client._backend
+        limit = wait_limit(backend, timeout)
+        expired = partial(WaitTimeout, f"timed out waiting for event {self.name!r}")
+        try:
+            await run_async(limit.run(backend, wait_for_key(backend, self._state_key, is_set, limit), expired))
+        except WaitTimeout:
+            return False
+        return True
+
+    async def _write(self, state: bytes, timeout: Timeout) -> None:
+        await run_async(write_state(self._state_key, state, Retrier(self._client._backend, self._deadline(timeout))))

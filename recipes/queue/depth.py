@@ -1,0 +1,72 @@
+"""Counts the jobs of a queue, and waits for the count to drop."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from coord._core.backend import WatchTarget
+from coord.ops import Get, Txn
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.waiting import WaitLimit
+from coord.recipes.queue.storage import QueueKeys, all_of
+
+
+@dataclass(frozen=True, slots=True)
+class QueueDepth:
+    """The number of jobs in each state.
+
+    Attributes:
+        ready: Jobs that are waiting for a consumer, including those whose consumer has died.
+        taken: Jobs in progress.
+        delayed: Jobs that are not due yet.
+        dead: Jobs that have used all their attempts.
+    """
+
+    ready: int
+    taken: int
+    delayed: int
+    dead: int
+
+    @property
+    def queued(self) -> int:
+        """The number of ready and delayed jobs."""
+        return self.ready + self.delayed
+
+    @property
+    def total(self) -> int:
+        """The number of unfinished jobs. Dead jobs are not included."""
+        return self.queued + self.taken
+
+
+async def read_depth(keys: QueueKeys, retrier: Retrier) -> tuple[QueueDepth, int]:
+    """Return the depth of a queue and the revision at which it was read."""
+    prefixes = (keys.ready, keys.taken_jobs, keys.claims + b"/", keys.delayed, keys.dead)
+    result = await retrier.txn(Txn(then=tuple(Get(*all_of(prefix), count_only=True) for prefix in prefixes)))
+    ready, taken, claims, delayed, dead = (result.range(position).count for position in range(len(prefixes)))
+    return QueueDepth(ready + taken - claims, claims, delayed, dead), result.header.revision
+
+
+async def wait_for_depth(
+    keys: QueueKeys, excess: Callable[[QueueDepth], int], retrier: Retrier, limit: WaitLimit
+) -> None:
+    """Wait until ``excess(depth)`` is zero or less.
+
+    Raises:
+        WaitTimeout: If the call is non-blocking and there is an excess.
+        CallTimeout: If the deadline passes.
+    """
+    targets = [WatchTarget(*all_of(prefix), puts=False) for prefix in (keys.ready, keys.delayed, keys.taken_jobs)]
+    while True:
+        depth, revision = await read_depth(keys, retrier)
+        if (needed := excess(depth)) <= 0:
+            return
+        limit.check_may_wait()
+        # Each departing job deletes at least one key, so counting again any earlier would be wasted work.
+        await retrier.watch(targets, revision + 1, _after_events(needed))
+
+
+def _after_events(count: int) -> Callable[[object], bool]:
+    seen = itertools.count(1)
+    return lambda _event: next(seen) >= count

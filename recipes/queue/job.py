@@ -1,0 +1,168 @@
+"""The job that a consumer holds: a guard with `ack`, `nack` and a visibility timeout."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any, ClassVar
+
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout, seconds
+from coord._core.model import DEFAULT, LeaseState
+from coord.errors import CoordError, JobLost, LeaseLost
+from coord.recipes._base.client import call_deadline
+from coord.recipes._base.failures import SHUTDOWN
+from coord.recipes._base.guard import AsyncGuard, GuardBase, notify_loss
+from coord.recipes.queue.claim import Claim
+
+
+class JobBase(GuardBase):
+    """Base class of the blocking and asyncio jobs.
+
+    Attributes:
+        id: The id that `put` returned.
+        value: The item as bytes.
+        attempts: How many times the job has been delivered, including this time.
+        priority: From 0 (first) to 255 (last).
+        put_at: The Unix time at which the job was put, by the producer's clock; 0 if unknown.
+    """
+
+    _kind: ClassVar[str] = "Job"
+    _loss_type: ClassVar[type[LeaseLost]] = JobLost
+    _why_dropped: ClassVar[str] = "it was never acknowledged; use `with job:`, or call task_done() after get()"
+
+    def __init__(
+        self, claim: Claim, visibility_timeout: float | None, on_lost: Callable[[Any], object] | None = None
+    ) -> None:
+        self.id, self.attempts, self.priority = claim.entry.job, claim.entry.attempts, claim.entry.priority
+        self.value, self.put_at = claim.content.value, claim.content.put_at
+        self._claim = claim
+        self._visibility_timeout = visibility_timeout
+        self._expires_at = math.inf
+        super().__init__(claim.backend, claim.requeuer.keys.queue, claim.place, on_lost)
+
+    @property
+    def item(self) -> Any:
+        """The item that was put: a str, bytes, or a value decoded from JSON."""
+        return self._claim.content.item
+
+    @property
+    def text(self) -> str:
+        """`value` decoded as UTF-8."""
+        return self.value.decode()
+
+    @property
+    def producer(self) -> str:
+        """The thread or task, process and host that put the job."""
+        metadata = self._claim.content.metadata
+        return f"{metadata.get('task') or 'pid'} {metadata.get('pid', 0)} on {metadata.get('host', '?')}"
+
+    @property
+    def state(self) -> LeaseState:
+        """HELD, UNSURE (a lease renewal is overdue) or LOST (lost, acknowledged or requeued)."""
+        return LeaseState.LOST if self._backend.now() >= self._expires_at else super().state
+
+    @property
+    def cause(self) -> str:
+        """Why ownership ended (see `JobLost`); empty while the job is held."""
+        return super().cause or ("overdue" if self._backend.now() >= self._expires_at else "")
+
+    def remaining(self) -> float:
+        """Return the number of seconds for which no other consumer can receive the job."""
+        return max(0.0, min(super().remaining(), self._expires_at - self._backend.now()))
+
+    def extend(self, visibility_timeout: Duration | None = None) -> None:
+        """Restart the visibility timeout, optionally with a different length. Does nothing if the queue has none.
+
+        Raises:
+            JobLost: If the job was lost.
+            NotOwner: If the job has already been acknowledged or requeued.
+        """
+        self.check()
+        if (length := self._visibility_timeout) is None:
+            return
+        if visibility_timeout is not None:
+            length = seconds(visibility_timeout, "visibility_timeout")
+        until = self._backend.now() + length
+        if not self._backend.limit(self._ownership.ticket, until, partial(notify_loss, weakref.ref(self))):
+            raise self._loss()
+        self._expires_at = until
+
+    def _loss(self) -> LeaseLost:
+        text = f"job {self.id!r} in queue {self.name!r} was lost: {self.cause}"
+        return JobLost(text, cause=self.cause, lease=self.lease, name=self.name, job=self.id, attempts=self.attempts)
+
+    async def _ack(self, timeout: Timeout) -> None:
+        self.check()
+        self._settled(await self._claim.ack(call_deadline(self._backend, timeout)), "done")
+
+    async def _nack(self, delay: Duration, reason: str, timeout: Timeout) -> None:
+        self.check()
+        deadline = call_deadline(self._backend, timeout)
+        self._settled(await self._claim.nack(seconds(delay, "delay"), reason, deadline), "returned")
+
+    def _settled(self, succeeded: bool, outcome: str) -> None:
+        if not succeeded:
+            self._mark_lost()
+            raise self._loss()
+        self._finish(outcome)
+
+    async def _leave(self, error: BaseException | None) -> None:
+        """Acknowledge the job, or requeue it if the block raised. Either way it is no longer held afterwards."""
+        try:
+            if error is None and self.state is not LeaseState.LOST:
+                await self._ack(DEFAULT)
+            elif error is not None and self.state is not LeaseState.LOST:
+                with contextlib.suppress(CoordError):  # the block's exception matters more; the release also requeues
+                    await self._fail(error)
+        finally:
+            await self._release()
+
+    async def _fail(self, error: BaseException) -> None:
+        if _is_shutdown(error):
+            self._settled(await self._claim.undo(call_deadline(self._backend, DEFAULT)), "returned")
+        else:
+            await self._nack(0, f"{type(error).__name__}: {error}"[:200], DEFAULT)
+
+
+def _is_shutdown(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):  # raised by the task groups of anyio and trio
+        return all(map(_is_shutdown, error.exceptions))
+    return isinstance(error, (*SHUTDOWN, GeneratorExit))
+
+
+class AsyncJob(JobBase, AsyncGuard):
+    """A job held by this consumer: ``async with queue.take() as job: process(job.item)``.
+
+    Leaving the block acknowledges the job, and an exception requeues it. A shutdown (`SystemExit`, `KeyboardInterrupt`
+    or cancellation) does not count as an attempt. A job that is garbage-collected without being acknowledged is
+    requeued, with a `RuntimeWarning`.
+
+    A job is a guard, so it also has `check`, `remaining`, `lost` and `txn`.
+    """
+
+    async def ack(self, *, timeout: Timeout = DEFAULT) -> None:
+        """Acknowledge the job, which removes it from the queue.
+
+        Raises:
+            JobLost: If the job was lost. Another consumer may process it again.
+            NotOwner: If the job has already been acknowledged or requeued.
+            CallTimeout, OutcomeUnknown: If the server is unreachable. The call can be retried.
+        """
+        await run_async(self._ack(timeout))
+
+    async def nack(self, *, delay: Duration = 0, reason: str = "rejected", timeout: Timeout = DEFAULT) -> None:
+        """Requeue the job at its original position, or mark it as dead if this was its last attempt.
+
+        Args:
+            delay: How long to wait before redelivering the job.
+            reason: Why the attempt failed; reported by ``queue.dead()``.
+            timeout: How long to wait for the server.
+
+        Raises:
+            JobLost, NotOwner, CallTimeout, OutcomeUnknown: See `ack`.
+        """
+        await run_async(self._nack(delay, reason, timeout))

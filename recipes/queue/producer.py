@@ -1,0 +1,202 @@
+"""Puts jobs into a queue.
+
+Each put increments a receipt (see `coord.recipes._base.receipts`), so it can be retried after a lost response. The job
+is enqueued once, even if it has already been consumed by the time of the retry.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from coord._core.backend import Backend, Session
+from coord._core.model import KeyValue
+from coord.errors import CoordError, OutcomeUnknown
+from coord.ops import Compare, Delete, Get, Op, Put, Txn, unchanged
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.fencing import owns
+from coord.recipes._base.receipts import Receipt, ReceiptPool
+from coord.recipes._base.retry import Retrier
+from coord.recipes._base.wait_queue import AcquireOptions, Ownership, PlaceLost, WaitQueue, election_rules, with_session
+from coord.recipes._base.waiting import WaitLimit
+from coord.recipes.queue.depth import wait_for_depth
+from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, encode_json, milliseconds
+
+EXPIRED_KEYS_PER_PUT: Final = 4
+"""How many expired deduplication keys a put deletes. It adds only one, so they cannot pile up."""
+
+MAX_REVISION_AGE: Final = 1.0
+"""Maximum age, in seconds, of the revision in a new job's slot. An older one would put the job on every page."""
+
+
+class NewJob(NamedTuple):
+    """A job to enqueue.
+
+    Attributes:
+        content: The item and its metadata.
+        priority: From 0 (first) to 255 (last).
+        due: The Unix time before which the job must not be delivered, if any.
+        dedup_key: The quoted deduplication key, if any.
+        task_key: The key of the job's task name, if any.
+    """
+
+    content: Content
+    priority: int
+    due: float | None
+    dedup_key: bytes | None
+    task_key: bytes | None
+
+
+class Turn:
+    """The first place in a wait queue. Unlike the tuple that it wraps, it supports weak references."""
+
+    def __init__(self, place: Ownership) -> None:
+        self.place = place
+
+
+class Producer:
+    """Puts jobs into one queue. Thread-safe.
+
+    Args:
+        backend: Sends the requests.
+        keys: The keys of the queue.
+        wall_clock: Returns the Unix time.
+        maxsize: Maximum number of queued jobs; 0 for no limit.
+        dedup_window: Seconds for which deduplication keys are remembered.
+    """
+
+    def __init__(
+        self, backend: Backend, keys: QueueKeys, wall_clock: Callable[[], float], maxsize: int, dedup_window: float
+    ) -> None:
+        self._backend = backend
+        self._keys = keys
+        self._wall_clock = wall_clock
+        self._maxsize = maxsize
+        self._dedup_window = dedup_window
+        self._waiting = WaitQueue(backend, election_rules(keys.producer_queue))
+        self._receipts = ReceiptPool(keys.receipts, b"0")
+        # A recent revision and when it was requested. It is tied to a session because a restored store starts over.
+        self._recent: tuple[Session | None, int, float] = (None, 0, 0.0)
+
+    async def put(self, job: NewJob, options: AcquireOptions) -> str:
+        """Enqueue a job and return its id, or the id of the earlier job with the same deduplication key.
+
+        Raises:
+            WaitTimeout, CallTimeout: If the job was not enqueued in time.
+            OutcomeUnknown: If the job may have been enqueued.
+        """
+        if self._maxsize:
+            return await with_session(self._backend, options, lambda session: self._put_bounded(session, job, options))
+        return await with_session(self._backend, options, lambda session: self._put(session, job, options, ()))
+
+    async def _put_bounded(self, session: Session, job: NewJob, options: AcquireOptions) -> str:
+        """Wait for free space, then put. Producers take turns, so that they cannot exceed the limit together."""
+        retrier = Retrier(self._backend, options.deadline, session)
+        if job.dedup_key is not None:
+            # A duplicate needs no space, and its original may be the very job that fills the queue.
+            original = self._original((await retrier.read(Get(self._keys.dedup_keys + job.dedup_key))).first)
+            if original is not None:
+                return original
+        if not options.wait:
+            # A non-blocking put does not wait for space, but it does wait for its turn.
+            await self._wait_for_space(retrier, options)
+        turn = await self._waiting.take_with(session, b"", options._replace(wait=True), Turn)
+        try:
+            await self._wait_for_space(retrier, options)
+            still_first = owns(turn.place.ticket.key, turn.place.fence)
+            return await self._put(session, job, options, (still_first,))
+        finally:
+            await self._backend.withdraw(turn.place.ticket)
+
+    async def _wait_for_space(self, retrier: Retrier, options: AcquireOptions) -> None:
+        limit = WaitLimit(options.deadline, options.wait)
+        await wait_for_depth(self._keys, lambda depth: depth.queued + 1 - self._maxsize, retrier, limit)
+
+    async def _put(self, session: Session, job: NewJob, options: AcquireOptions, compares: tuple[Compare, ...]) -> str:
+        retrier = Retrier(self._backend, options.deadline, session)
+        receipt, revision = await self._prepare(session, retrier)
+        due = 0 if job.due is None else milliseconds(job.due)
+        job_id = f"{receipt.ticket.key.rpartition(b'/')[2].decode()}-{receipt.count + 1:x}"
+        entry = QueueEntry(job_id, job.priority, revision if job.due is None else 0, due=due)
+        expired: KeyValue | None = None  # a stale deduplication key to overwrite
+        while True:
+            sent_at = self._backend.now()
+            result, repeated = await retrier.resolve(self._request(receipt, job, entry, compares, expired))
+            if result.succeeded or receipt.shows_applied(result.range(0).first):
+                receipt.confirm()
+                self._recent = (session, result.header.revision, sent_at)
+                if result.succeeded and job.dedup_key is not None:
+                    await self._delete_expired(result.range(len(result.results) - 1).items, retrier)
+                self._receipts.idle.append(receipt)
+                return job_id
+            not_applied = receipt.shows_not_applied(result.range(0).first)
+            if repeated and not not_applied:
+                raise OutcomeUnknown("the producer's lease expired; the job may or may not have been enqueued")
+            found = None if job.dedup_key is None else result.range(1).first
+            if not not_applied or found is None or found == expired:
+                raise PlaceLost
+            if (original := self._original(found)) is not None:
+                # After a retry the receipt is dropped, or a late request could put the job once the key has expired.
+                if not repeated:
+                    self._receipts.idle.append(receipt)
+                return original
+            expired = found
+
+    async def _prepare(self, session: Session, retrier: Retrier) -> tuple[Receipt, int]:
+        """Return a receipt and a recent revision."""
+        probe = Get(self._keys.returned, keys_only=True)
+        receipt, result = await self._receipts.acquire(session, retrier, probe)
+        seen_by, revision, seen_at = self._recent
+        if result is None and seen_by is session and self._backend.now() - seen_at <= MAX_REVISION_AGE:
+            return receipt, revision
+        return receipt, (result or await retrier.read(probe)).header.revision
+
+    def _original(self, dedup_key: KeyValue | None) -> str | None:
+        """Return the id of the job that a deduplication key refers to; None if the key is missing or has expired."""
+        found = None if dedup_key is None else _parse_dedup(dedup_key.value)
+        return None if found is None or found[1] <= milliseconds(self._wall_clock()) else found[0]
+
+    def _request(
+        self, receipt: Receipt, job: NewJob, entry: QueueEntry, compares: tuple[Compare, ...], expired: KeyValue | None
+    ) -> Txn:
+        """Return the transaction that puts a job. If it fails, it reads the receipt and the deduplication key."""
+        keys = self._keys
+        put_entry = keys.put_ready(entry) if job.due is None else keys.put_delayed(entry, job.due)
+        then: tuple[Op, ...] = (receipt.increment(), Put(keys.job_key(entry.job), job.content.encode()), put_entry)
+        otherwise: tuple[Op, ...] = (Get(receipt.ticket.key),)
+        if job.task_key is not None:
+            then += (Put(job.task_key, entry.job.encode()),)
+        if job.dedup_key is not None:
+            now, expiries, dedup_key = self._wall_clock(), keys.dedup_expiries, keys.dedup_keys + job.dedup_key
+            until = milliseconds(now + self._dedup_window)
+            compares += (unchanged(dedup_key, expired),)
+            then += (
+                Put(dedup_key, encode_json({"job": entry.job, "until": until})),
+                Put(expiries + b"%016x-%s" % (until, job.dedup_key)),
+                Get(expiries, expiries + b"%016x" % milliseconds(now), limit=EXPIRED_KEYS_PER_PUT),
+            )
+            otherwise += (Get(dedup_key),)
+        return Txn((receipt.unchanged, *compares), then, otherwise)
+
+    async def _delete_expired(self, expiries: Sequence[KeyValue], retrier: Retrier) -> None:
+        """Delete expired deduplication keys. Errors are ignored because the job is already enqueued."""
+        deletions = []
+        for expiry in expiries:
+            dedup_key = self._keys.dedup_keys + expiry.key.removeprefix(self._keys.dedup_expiries).partition(b"-")[2]
+            # Both keys were written together, so their revisions match unless the deduplication key has been reused.
+            not_reused = unchanged(dedup_key, expiry)
+            deletions.append(Txn((not_reused,), (Delete(dedup_key), Delete(expiry.key)), (Delete(expiry.key),)))
+        if deletions:
+            with contextlib.suppress(CoordError):
+                await retrier.txn(Txn(then=tuple(deletions)))
+
+
+def _parse_dedup(stored: bytes) -> tuple[str, int] | None:
+    """Return the job id and the expiry time in a deduplication key."""
+    try:
+        fields = json.loads(stored)
+        return str(fields["job"]), int(fields["until"])
+    except PARSE_ERRORS:
+        return None

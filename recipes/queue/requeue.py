@@ -1,0 +1,128 @@
+"""Returns jobs to their queue: after a nack, after their consumer has died, and when their delay has passed.
+
+A requeued job keeps its original position. A job that has used all its attempts goes to the dead jobs instead.
+
+There is no background process. Consumers requeue orphaned and due jobs before they take one. Each move compares what
+was read, so concurrent consumers cannot move a job twice.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+from coord._core.model import KeyValue
+from coord.ops import Delete, Get, Op, Put, Txn, missing, unchanged
+from coord.recipes._base.retry import Retrier
+from coord.recipes.queue.head import HeadPage, QueueHead
+from coord.recipes.queue.storage import QueueEntry, all_of, parse_entry
+
+logger = logging.getLogger("coord.queue")
+
+
+class Requeuer:
+    """Returns jobs to one queue.
+
+    Args:
+        head: Reads the head of the queue.
+        max_attempts: Number of deliveries after which a job is dead; None for no limit.
+        wall_clock: Returns the Unix time, which is used only for delays.
+    """
+
+    def __init__(self, head: QueueHead, max_attempts: int | None, wall_clock: Callable[[], float]) -> None:
+        self._head = head
+        self.keys: Final = head.keys
+        self.max_attempts = max_attempts
+        self.wall_clock = wall_clock
+        self._foreign_count = 0  # keys among the taken jobs that are not jobs
+        self._reported: set[bytes] = set()
+
+    def requeue_op(self, entry: QueueEntry, reason: str) -> Put:
+        """Return the operation that requeues a job, or marks it as dead after its last attempt."""
+        if self.max_attempts is not None and entry.attempts >= self.max_attempts:
+            return Put(self.keys.dead + entry.job.encode(), entry.encode(reason=reason))
+        return self.keys.put_ready(entry)
+
+    def nack_ops(self, entry: QueueEntry, delay: float, reason: str) -> tuple[Op, ...]:
+        """Return the operations that requeue a job after a failed attempt."""
+        requeue = self.requeue_op(entry, reason)
+        if delay and requeue.key.startswith(self.keys.ready):
+            return (self.keys.put_delayed(entry, self.wall_clock() + delay),)
+        return (requeue, Put(self.keys.returned))
+
+    def reset_ops(self, entry: QueueEntry, attempts: int) -> tuple[Op, ...]:
+        """Return the operations that requeue a job with a lower number of attempts."""
+        return (self.keys.put_ready(replace(entry, attempts=attempts)), Put(self.keys.returned))
+
+    def has_orphans(self, page: HeadPage) -> bool:
+        """Return whether a job in progress has lost its consumer.
+
+        A job is marked as taken in the transaction that creates its claim, and unmarked in the one that deletes it. The
+        two counts differ only if a claim was deleted on its own, because its lease expired or it was withdrawn.
+        """
+        return page.unclaimed != self._foreign_count
+
+    async def requeue_orphans(self, retrier: Retrier) -> HeadPage:
+        """Requeue all taken jobs that have no claim, and return the new head."""
+        keys, batch_size = self.keys, self._head.batch_size
+        reads = (Get(*all_of(keys.taken_jobs)), Get(*all_of(keys.claims + b"/"), keys_only=True))
+        found = await retrier.txn(Txn(then=reads))
+        taken, claims = found.range(0).items, {item.key for item in found.range(1).items}
+        moves = list(self._orphan_moves(taken, claims))
+        page = None
+        for start in range(0, len(moves), batch_size):
+            page = await self._head.write((), (*moves[start : start + batch_size], Put(keys.returned)), retrier)
+        if page is None:
+            self._foreign_count = len(taken) - len(claims)
+            page = await self._head.read(retrier)
+        return page
+
+    def _orphan_moves(self, taken: Sequence[KeyValue], claims: set[bytes]) -> Iterator[Txn]:
+        for item in taken:
+            parsed = parse_entry(item.value)
+            if parsed is None or not isinstance(parsed[1].get("by"), str):
+                self._report_foreign(item.key)
+            elif (claim := self.keys.claims + b"/" + parsed[1]["by"].encode()) not in claims:
+                requeue = self.requeue_op(parsed[0], "the consumer was lost")
+                yield Txn((unchanged(item.key, item), missing(claim)), (Delete(item.key), requeue))
+
+    def is_due(self, page: HeadPage) -> bool:
+        """Return whether a delayed job is due."""
+        return page.first_due is not None and page.first_due <= self._now()
+
+    def _now(self) -> int:
+        return int(self.wall_clock() * 1000)
+
+    async def move_due(self, retrier: Retrier) -> HeadPage:
+        """Make one batch of due jobs ready, and return the new head.
+
+        A job that was put with a delay joins the end of the queue. A job that was nacked with one keeps its position.
+        """
+        keys = self.keys
+        found = await retrier.read(
+            Get(keys.delayed, keys.delayed + b"%016x" % (self._now() + 1), limit=self._head.batch_size)
+        )
+        if not found.items:
+            return await self._head.read(retrier)
+        moves: list[Op] = []
+        requeued = False
+        for item in found.items:
+            then: tuple[Op, ...] = (Delete(item.key),)
+            if (parsed := parse_entry(item.value)) is None:
+                self._report_foreign(item.key)
+            elif parsed[0].order:
+                then, requeued = (*then, keys.put_ready(parsed[0])), True
+            else:
+                then += (keys.put_ready(replace(parsed[0], slot_revision=found.header.revision)),)
+            moves.append(Txn((unchanged(item.key, item),), then))
+        if requeued:
+            moves.append(Put(keys.returned))
+        # If another consumer has moved this batch, writing `returned` again would invalidate every consumer's page.
+        return await self._head.write((unchanged(found.items[0].key, found.items[0]),), tuple(moves), retrier)
+
+    def _report_foreign(self, key: bytes) -> None:
+        if key not in self._reported:
+            self._reported.add(key)
+            logger.warning("key %r in queue %r is not a job", key, self.keys.queue)

@@ -1,0 +1,40 @@
+"""The event, on the in-process backend."""
+
+from __future__ import annotations
+
+import pytest
+
+from coord import Event
+from coord.errors import CallTimeout, Unavailable
+from tests.support.direct_backend import Place, Stuck
+
+
+def test_wait_returns_whether_the_event_was_set() -> None:
+    place = Place()
+    client, other = place.client(), Event(place.client(), "ready")
+    event = Event(client, "ready")
+    assert (event.is_set(), event.wait(3)) == (False, False)
+    with pytest.raises(Stuck):
+        event.wait()
+    client.while_waiting.append(lambda: [method() for method in (other.set, other.clear)])
+    assert (event.wait(), event.is_set()) == (True, False)
+    other.set()
+    assert event.is_set()
+
+
+@pytest.mark.parametrize("timeout", [0, 3])
+def test_an_unreachable_server_is_not_reported_as_a_clear_event(timeout: float) -> None:
+    client = Place().client()
+    client.troubles += [Unavailable("down")] * 100
+    with pytest.raises(CallTimeout):
+        Event(client, "ready").wait(timeout)
+
+
+def test_a_delayed_request_does_not_undo_a_newer_one() -> None:
+    client = Place().client()
+    event = Event(client, "ready")
+    event.set()
+    delayed = client.requests[-1]
+    event.clear()
+    client.place.server.txn(delayed)
+    assert not event.is_set()

@@ -1,0 +1,34 @@
+"""Fault injection for recipes that run on the in-process backend."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coord.errors import OutcomeUnknown
+from coord.ops import Txn
+from tests.support.direct_backend import DirectBackend, Place
+
+
+def lose_responses(client: DirectBackend, *applied: bool, skip: int = 0, then: Callable[[], object] = int) -> None:
+    """After `skip` writes, lose one response for each of `applied`, which says whether that write takes effect."""
+    commit, plan = client._commit, [*[None] * skip, *applied]
+
+    async def lossy(request: Txn, *, deadline: float | None) -> Any:
+        if not (plan and request.writes) or (apply := plan.pop(0)) is None:
+            return await commit(request, deadline=deadline)
+        if apply:
+            await commit(request, deadline=deadline)
+        then()
+        raise OutcomeUnknown("response lost")
+
+    client._commit = lossy  # type: ignore[method-assign]  # stands in for the network
+
+
+def place_with_wall_clock(monkeypatch: pytest.MonkeyPatch) -> Place:
+    """Return a place whose virtual clock also drives `time.time`."""
+    place = Place()
+    monkeypatch.setattr("time.time", lambda: 1_700_000_000.0 + place.clock.now())
+    return place
