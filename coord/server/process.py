@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import importlib.util
 import os
 import resource
@@ -24,7 +23,6 @@ from coord.server.member.housekeeping import (
     IdleGarbageCollector,
     Periodic,
     freeze_startup_objects,
-    unfreeze_and_collect,
 )
 from coord.server.peers.discovery import ClusterFull
 from coord.server.server import Server, StartError
@@ -75,7 +73,7 @@ def _run(config: ServerConfig, on_idle: Callable[[Server], bool] | None) -> tupl
 
 
 async def _serve(config: ServerConfig, on_idle: Callable[[Server], bool] | None) -> tuple[int, signal.Signals | None]:
-    """Run a server, and a new one each time it must open its data directory again.
+    """Run a server or a proxy.
 
     Returns:
         The exit code, and the signal that ended the server if there was one.
@@ -87,23 +85,8 @@ async def _serve(config: ServerConfig, on_idle: Callable[[Server], bool] | None)
     _handle_signals(received, stopping)
     if config.is_proxy:
         return await _run_proxy(config, stopping), received[0] if received else None
-    while True:
-        server = Server(config, on_idle=on_idle)
-        code = await _run_server(server, stopping)
-        if code or received or not server.reopening:
-            return code, received[0] if received and not code else None
-        config = _config_for_reopening(config, started=server.started)
-        del server
-        unfreeze_and_collect()
-
-
-def _config_for_reopening(config: ServerConfig, *, started: bool) -> ServerConfig:
-    """Return `config` without the settings that only apply to the first start.
-
-    If `force_new_cluster` was kept, a member that had grown into a cluster again and then took over the leader's state
-    would remove all the others. `ready_fd` was used and closed if the server had started.
-    """
-    return dataclasses.replace(config, force_new_cluster=False, ready_fd=-1 if started else config.ready_fd)
+    code = await _run_server(Server(config, on_idle=on_idle), stopping)
+    return code, received[0] if received and not code else None
 
 
 def _handle_signals(received: list[signal.Signals], stopping: asyncio.Event) -> None:
@@ -146,8 +129,7 @@ async def _run_server(server: Server, stopping: asyncio.Event) -> int:
     finally:
         collector.stop()
         ending.cancel()
-    if not server.reopening:
-        notify_systemd("STOPPING=1")
+    notify_systemd("STOPPING=1")
     try:
         await server.stop()
     except (CoordError, OSError) as error:

@@ -31,7 +31,7 @@ from coord.server.member.member import Member
 from coord.server.peers.discovery import discover_cluster
 from coord.server.peers.joining import contact_cluster
 from coord.server.peers.prober import probe_peers
-from coord.server.peers.service import PeerService, StateSender
+from coord.server.peers.service import PeerService
 from coord.server.runtime.environment import Environment
 from coord.server.settings.config import DEFAULT_PEER_URL, ServerConfig, Url, parse_url
 from coord.server.transport import listeners
@@ -78,7 +78,6 @@ class Server:
         health: its health service.
         failure: the error that ended it, otherwise None.
         started: it serves clients, or has done so.
-        reopening: it stops because its data directory was replaced and must be opened again, by a new server.
         idle_since: instant of `time.monotonic` since which it has had no connections and leases; None if it has any.
     """
 
@@ -104,7 +103,6 @@ class Server:
         self.config = config
         self.health = Health()
         self.failure: BaseException | None = None
-        self.reopening = False
         self.started = False
         self.idle_since: float | None = None
         self._calls_before = 0  # `calls` at the last idle check
@@ -118,7 +116,6 @@ class Server:
         self._table: Table | None = None
         self._grpc: GrpcServer | None = None
         self._peers: GrpcServer | None = None
-        self._sender: StateSender | None = None
         self._urls: list[Url] = []
         self._timers: list[Periodic] = []
         self._leaderless_checks = 0
@@ -284,18 +281,12 @@ class Server:
 
     async def _serve_peers(self, member: Member) -> None:
         network = member.network
-        network.on_snapshot_ready, network.on_removed, network.on_stop = (
-            self._reopen,
-            self._refuse_calls,
-            self.request_stop,
-        )
+        network.on_removed, network.on_stop = self._refuse_calls, self.request_stop
         urls = [parse_url(url) for url in dict.fromkeys(self.config.peer_listeners(len(member.state.members.list())))]
         if not urls:
             return
         security, strict = self.config.peer_security, self.config.strict_reconfig_check
-        backend = member.backend
-        self._sender = StateSender(network, member.snapshot_reader, lambda: backend.size_in_use)
-        service = PeerService(member.replica, network, self._sender, strict=strict)
+        service = PeerService(member.replica, network, member.snapshot_sender, strict=strict)
         max_bytes = self.config.receive_bytes_max + _PEER_MESSAGE_MARGIN
         self._peers = GrpcServer(
             Table(service.rows()),
@@ -315,11 +306,6 @@ class Server:
         network.advertised_urls = [url for url in self.config.initial_advertise_peer_urls if url != DEFAULT_PEER_URL]
         await self._peers.start()
         self._prober = asyncio.create_task(probe_peers(member), name="prober")
-
-    def _reopen(self) -> None:
-        _log.info("restarting with a snapshot from another member")
-        self.reopening = True
-        self.request_stop()
 
     def _refuse_calls(self) -> None:
         """Refuse all calls in a way that tells clients to send them to another member."""
@@ -419,15 +405,14 @@ class Server:
             if self._prober is not None:
                 self._prober.cancel()
                 await asyncio.wait((self._prober,))
-            if member is not None and not self.reopening:
-                await member.network.resign(self.config.election_timeout_ms / 1000)
             if member is not None:
+                await member.network.resign(self.config.election_timeout_ms / 1000)
                 # A removed member does not wait: it had time before, and the others ignore its proposals.
-                await member.drain(0 if self.reopening or member.network.is_removed else STOP_GRACE_S)
+                await member.drain(0 if member.network.is_removed else STOP_GRACE_S)
             if self._backups is not None:
                 await self._backups.stop()
-            if self._sender is not None:
-                await self._sender.stop()
+            if member is not None:
+                await member.snapshot_sender.stop()
             if self._peers is not None:
                 await self._peers.stop(0)
             if member is not None:

@@ -497,6 +497,23 @@ def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(monkey
     play(methods.KV_PUT, lambda ctx, request: Pending(), what)
 
 
+def test_large_responses_to_writes_are_dropped_while_their_client_has_too_much_to_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(grpc_server, "_UNSENT_BYTES", 1000)
+    monkeypatch.setattr(http2, "_BACKLOG_BYTES", 1000)
+    applied: Pending[bytes] = Pending()
+
+    async def what(bench: Bench) -> None:
+        bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+        calls = [bench.call(PUT) for _ in range(3)]
+        applied.resolve(bytes(5000))
+        await bench.turn()
+        assert [bench.status(call) for call in calls] == [None, None, tuple(grpc_server._TOO_SLOW)]
+
+    play(methods.KV_PUT, lambda ctx, request: applied, what)
+
+
 def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grpc_server, "_UNSENT_BYTES", 1000)
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import pytest
 
 from coord.server.machine.lessor import CheckpointSchedule, Lease, Lessor
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import MemoryBackend
 
 INTERVAL, EXTEND = 300.0, 1.0
@@ -48,7 +49,7 @@ class Member:
         self.backend = backend
         self.applied = applied
         self.lessor = Lessor(backend, checkpoint_interval=INTERVAL)
-        self.lessor.load()
+        finish(self.lessor.load({}))
 
 
 class Group:

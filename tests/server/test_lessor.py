@@ -6,6 +6,7 @@ import pytest
 
 from coord._wire.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, Refused
 from coord.server.machine.lessor import MAX_TTL, REVOKES_PER_SECOND, SCHEDULED_PER_CALL, Lessor
+from coord.server.runtime.steps import finish
 from coord.server.storage.backend import Bucket, MemoryBackend
 
 
@@ -21,9 +22,9 @@ def lessor(backend):
     return lessor
 
 
-def restarted(backend: MemoryBackend) -> Lessor:
+def restarted(backend: MemoryBackend, keys: dict[bytes, int] | None = None) -> Lessor:
     lessor = Lessor(backend, min_ttl=2)
-    lessor.load()
+    finish(lessor.load(keys or {}))
     return lessor
 
 
@@ -337,8 +338,7 @@ def test_leases_and_keys_are_restored_after_a_restart(lessor, backend):
     lessor.grant(1, 5, 0.0)
     lessor.grant(2, 50, 0.0)
     lessor.forget(2)
-    again = restarted(backend)
-    again.load_keys([(b"a", 1), (b"b", 1), (b"lost", 2)])
+    again = restarted(backend, {b"a": 1, b"b": 1, b"lost": 2})
     assert len(again) == 1
     assert again.granted_ttl(1) == 5
     assert sorted(again.keys_of(1)) == [b"a", b"b"]

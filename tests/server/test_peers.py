@@ -47,14 +47,13 @@ def test_a_call_to_a_member_that_is_removed_is_refused() -> None:
 def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "BUFFER_BYTES", 1 << 20)
     dropped: list[Message] = []
-    opened: list[int] = []
 
     async def check() -> None:
-        events = PeerEvents(dropped.append, _ignore, opened.append, _ignore, _ignore)
+        events = PeerEvents(dropped.append, _ignore, _ignore, _ignore)
         peers = Peers(Identity(1, 2), Dialer(Certificates(Security())), events)
         async with listener() as member:
             peers.set_members({3: [member.url]})
-            await until(lambda: len(opened) >= 2)
+            await until(lambda: peers.connected(3) and peers._peers[3].bulk.connected_at is not None)
             for _ in range(30):  # the member reads nothing meanwhile, because it runs on this loop
                 peers.send([Message(Kind.APP, 3, 2, entries=[Entry(1, 1, 0, bytes(1 << 20))])])
             peers.send([Message(Kind.HEARTBEAT, 3, 2)])

@@ -115,6 +115,7 @@ def test_a_lost_membership_change_is_resent() -> None:
     forwarded, log = make_leader()
     for message in (*sent, *sent):
         forwarded.take(message)
+        forwarded.submit()
     assert (log.accepted, log.kinds) == ([b"change", b"y"], [CONF_CHANGE, NORMAL])
 
 
@@ -124,9 +125,11 @@ def test_a_leader_accepts_each_number_of_a_session_once() -> None:
     forwarded, log = make_leader()
     for message in (*sent, *sent):
         forwarded.take(message)
+        forwarded.submit()
     assert log.accepted == [b"x", b"y"]
     sent[0].hint = SESSION + 1  # after a restart, the follower counts from 1 again
     forwarded.take(sent[0])
+    forwarded.submit()
     assert log.accepted == [b"x", b"y"] * 2
 
 
@@ -135,8 +138,10 @@ def test_a_leader_ignores_proposals_of_another_term() -> None:
     proposals.submit([(1, NORMAL, b"x")], {1}, 0.0)
     forwarded, log = make_leader(term=4)
     forwarded.take(sent[0])
+    forwarded.submit()
     log.leader, log.term = OWN, 3
     forwarded.take(sent[0])
+    forwarded.submit()
     assert log.accepted == []
 
 
@@ -146,8 +151,10 @@ def test_a_leader_accepts_a_resent_proposal_that_it_rejected_before() -> None:
     forwarded, log = make_leader()
     log.accepts = False
     forwarded.take(sent[0])
+    forwarded.submit()
     log.accepts = True
     forwarded.take(sent[0])
+    forwarded.submit()
     assert log.accepted == [b"x"]
 
 

@@ -361,9 +361,11 @@ def test_too_large_a_request_is_refused_at_once() -> None:
     run(check)
 
 
-def test_requests_are_refused_while_the_queue_is_full() -> None:
+def test_requests_are_refused_while_the_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coord.server.member.proposals.QUEUED_BYTES", 100)
+
     async def check() -> None:
-        bench = Bench(Limits(queued_bytes=100))
+        bench = Bench()
         replica = await bench.start()
         taken = replica.propose(put=PutRequest(key=b"k", value=b"v" * 200))
         for _ in ("gathered", "on its way to the disk"):
@@ -374,17 +376,6 @@ def test_requests_are_refused_while_the_queue_is_full() -> None:
         bench.journal.sync()
         assert taken.done
         replica.propose(put=put(b"a"))
-
-    run(check)
-
-
-def test_requests_are_refused_while_flushes_lag_behind() -> None:
-    async def check() -> None:
-        replica = await Bench().start()
-        replica.admission.lagging = lambda: True
-        with pytest.raises(Refused) as refused:
-            replica.propose(put=put(b"a"))
-        assert refused.value.status == TOO_MANY_REQUESTS
 
     run(check)
 

@@ -24,7 +24,12 @@ from tests.server.test_peer_port import until
 from tests.support.servers import Port
 
 
-def run(directory: Path, scenario: Callable[[Server, Server, Server], Awaitable[None]], heartbeat_ms: int = 50) -> None:
+def run(
+    directory: Path,
+    scenario: Callable[[Server, Server, Server], Awaitable[None]],
+    heartbeat_ms: int = 50,
+    options: Sequence[str] = (),
+) -> None:
     """Run a scenario, which gets the leader first."""
 
     async def main(urls: list[str]) -> None:
@@ -36,7 +41,7 @@ def run(directory: Path, scenario: Callable[[Server, Server, Server], Awaitable[
         servers = []
         for number, url in enumerate(urls):
             own = [f"--{name}-peer-urls={url}" for name in ("listen", "initial-advertise")]
-            words = [*shared, *own, f"--name=m{number}", f"--data-dir={directory}/{number}"]
+            words = [*shared, *options, *own, f"--name=m{number}", f"--data-dir={directory}/{number}"]
             servers.append(Server(flags.build(flags.split(words)[0])))
         starting = asyncio.gather(*(server.start() for server in servers))
         try:

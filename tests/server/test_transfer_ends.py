@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -16,13 +17,14 @@ from coord._wire.statuses import Refused
 from coord.server.entry_pb2 import MembershipChange
 from coord.server.machine.members import decode_members
 from coord.server.member.boot import open_member
-from coord.server.member.network import Network, SnapshotFetcher
+from coord.server.member.network import Network
 from coord.server.peer_pb2 import StateRequest, StateResponse
-from coord.server.peers import service
-from coord.server.peers.service import StateSender
-from coord.server.peers.state_transfer import Position
 from coord.server.raft.core import Kind, Message
 from coord.server.settings.config import ServerConfig
+from coord.server.snapshot import send as sending
+from coord.server.snapshot.parts import Position
+from coord.server.snapshot.receive import SnapshotReceiver
+from coord.server.snapshot.send import SnapshotSender
 from coord.server.storage.backend import FULL, Bucket, FlushJob
 from coord.server.storage.files import BackendFull, StorageError
 from coord.server.transport.handler_table import Context
@@ -41,70 +43,32 @@ async def turn() -> None:
         await asyncio.sleep(0)
 
 
-class FakeIncoming:
-    """Receives a state."""
-
-    bytes = total = index = 0
-
-    def __init__(self, *, full: bool = False) -> None:
-        self.open = True
-        self._full = full
-
-    def request(self) -> StateRequest:
-        return StateRequest()
-
-    def close(self) -> None:
-        self.open = False
-        if self._full:
-            raise StorageError("no space left on device")
-
-
-async def blocked_transfer(member: int, wanted: StateRequest) -> AsyncIterator[StateResponse]:
-    await asyncio.Event().wait()
-    yield StateResponse()
-
-
-def test_a_database_that_is_opened_during_the_stop_is_closed() -> None:
+def test_a_database_that_is_opened_during_the_stop_is_closed_even_if_the_disk_is_full() -> None:
     """Otherwise the next start could not open it."""
-    opening, may_continue, opened = threading.Event(), threading.Event(), [FakeIncoming()]
+    opening, may_continue, incoming = threading.Event(), threading.Event(), Mock()
 
-    def receive() -> Any:
+    def slow_open() -> None:
         opening.set()
         may_continue.wait()
-        return opened[0]
+        incoming.opened()
+
+    incoming.open, incoming.close.side_effect = slow_open, StorageError("no space left on device")
 
     async def check() -> None:
-        fetcher = SnapshotFetcher(receive, blocked_transfer, lambda index: None)
-        fetcher.fetch(BEHIND)
+        receiver = SnapshotReceiver(incoming, Mock(), Mock())
+        receiver.fetch(Message(Kind.SNAP, BEHIND, 1))
         await asyncio.to_thread(opening.wait)
-        stopping = asyncio.ensure_future(fetcher.stop())
-        await asyncio.sleep(0)
+        stopping = asyncio.ensure_future(receiver.stop())
+        await turn()
         may_continue.set()
         await stopping
-        assert not opened[0].open
-
-    run(check)
-
-
-def test_a_member_stops_even_if_the_received_parts_cannot_be_written() -> None:
-    async def check() -> None:
-        incoming, asked = FakeIncoming(full=True), asyncio.Event()
-
-        def request_parts(member: int, wanted: StateRequest) -> Any:
-            asked.set()
-            return blocked_transfer(member, wanted)
-
-        fetcher = SnapshotFetcher(lambda: cast(Any, incoming), request_parts, lambda index: None)
-        fetcher.fetch(BEHIND)
-        await asked.wait()
-        await fetcher.stop()
-        assert not incoming.open
+        assert incoming.mock_calls == [call.opened(), call.close()]
 
     run(check)
 
 
 class FakeNetwork:
-    """Records what a `StateSender` reports."""
+    """Records what a `SnapshotSender` reports."""
 
     def __init__(self) -> None:
         self.reports: list[tuple[str, Any]] = []
@@ -146,8 +110,8 @@ class RecordingStream:
 def test_a_repeated_request_replaces_the_earlier_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Raft must not be told that the earlier transfer failed, or it would make the member fetch the state again."""
     made = [(StateResponse(number=number), Position(number)) for number in (1, 2, 3)]
-    monkeypatch.setattr(service, "END_CALL_SECONDS", 0.0)
-    monkeypatch.setattr(service, "state_parts", lambda reader, after: iter(made[after.number :]))
+    monkeypatch.setattr(sending, "END_CALL_SECONDS", 0.0)
+    monkeypatch.setattr(sending, "state_parts", lambda reader, after: iter(made[after.number :]))
     readers: list[Any] = []
 
     async def reader(member: int) -> Any:
@@ -156,7 +120,7 @@ def test_a_repeated_request_replaces_the_earlier_one(monkeypatch: pytest.MonkeyP
 
     async def check() -> None:
         network, blocked, recording = FakeNetwork(), BlockedStream(), RecordingStream()
-        sender = StateSender(cast(Network, network), reader, lambda: 0)
+        sender = SnapshotSender(cast(Network, network), reader, lambda: 0)
 
         def send(stream: BlockedStream | RecordingStream) -> asyncio.Future[None]:
             ctx = Context(cast(Any, None))
@@ -220,7 +184,7 @@ def test_a_full_disk_has_no_state_for_new_members(tmp_path: Path, monkeypatch: p
     run(check)
 
 
-def test_a_member_is_sent_nothing_until_it_has_restarted_with_the_state(
+def test_a_member_is_sent_nothing_until_it_has_installed_the_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Before that it would report an empty log, and would be sent the state again."""
@@ -244,8 +208,7 @@ def test_a_member_is_sent_nothing_until_it_has_restarted_with_the_state(
         network.snapshot_started(BEHIND, member.replica.applied)
         network.snapshot_ended(BEHIND, ok=True)
         assert await responses_to(Kind.HEARTBEAT_RESP) == []
-        network._peer_connected(BEHIND)
-        assert await responses_to(Kind.HEARTBEAT_RESP) == [Kind.APP]
+        assert await responses_to(Kind.APP_RESP, index=member.replica.applied - 1) == [Kind.APP]
         await member.stop()
 
     run(check)

@@ -141,6 +141,12 @@ class FaultyFiles:
     def database(self, directory: Path) -> DatabaseFiles:
         return FaultyDatabaseFiles(self._files.database(directory), self._fault)
 
+    def replace_database(self, source: Path, target: Path) -> None:
+        self._files.replace_database(source, target)
+
+    def remove_database(self, directory: Path) -> None:
+        self._files.remove_database(directory)
+
 
 def failing(fault: str) -> Environment:
     """The real environment, except for one `Fault`."""
@@ -346,6 +352,16 @@ class LossyFiles:
             self._entries(directory)  # removes what a killed process left behind
             target = self._current_path(directory)
             return LossyDatabaseFiles(self, directory, target, target / self._hidden_name("db"))
+
+    def replace_database(self, source: Path, target: Path) -> None:
+        with self.locked():
+            self._real.replace_database(self._current_path(source), self._current_path(target))
+
+    def remove_database(self, directory: Path) -> None:
+        with self.locked():
+            self._real.remove_database(self._current_path(directory))
+            self._directories.pop(directory, None)
+            self._entries(directory.parent).pop(directory.name, None)
 
     def database_target(self, directory: Path) -> Path | None:
         """Return the directory that receives synced commits, or None if they must be lost."""

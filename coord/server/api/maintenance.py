@@ -56,7 +56,7 @@ class MaintenanceApi:
         """The status of this member. It needs no quorum."""
         replica, backend = self._replica, self._backend
         errors = [] if replica.leader else [NO_LEADER.text]
-        if self._network is not None and (progress := self._network.snapshot_fetcher.progress):
+        if (receiver := self._member.snapshot_receiver) and (progress := receiver.progress):
             errors.append(progress)
         for alarm in self._state.alarms.get():
             # etcd's text ends with a space as well.

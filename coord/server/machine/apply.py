@@ -308,10 +308,20 @@ class StateMachine:
         self.alarms.load()
         self.members.load()
         self.auth.load()
-        self.v2.load()
-        self.lessor.load()
-        leases = yield from self.store.load()
-        self.lessor.load_keys(leases.items())
+        yield from self.v2.load()
+        yield from self.lessor.load((yield from self.store.load()))
+
+    def adopt(self, loaded: StateMachine) -> None:
+        """Take over a state that was loaded from the snapshot that has just replaced the backend's data."""
+        skipped = self.store.revision + 1
+        self.store.adopt(loaded.store)
+        self.lessor.adopt(loaded.lessor)
+        self.v2.adopt(loaded.v2)
+        self.alarms.load()
+        self.members.load()
+        self.auth.logins.clear()  # the skipped entries may have revoked them
+        self.auth.load()
+        self.watch_hub.revisions_skipped(skipped)
 
     def restore(self) -> None:
         """Like `restore_steps`, but without yielding."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping, MutableSet
+from collections.abc import Mapping, MutableSet
 from heapq import heappop, heappush
 from typing import Any, Final
 
@@ -21,6 +21,7 @@ from sortedcontainers import SortedList, SortedSet
 from coord._wire.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, Refused
 from coord.server.invariant import invariant
 from coord.server.mvcc.store import read_varint, varint
+from coord.server.runtime.steps import Steps
 from coord.server.storage.backend import Backend, Bucket
 
 MAX_TTL: Final = 9_000_000_000
@@ -283,20 +284,21 @@ class Lessor:
 
     # --- restoring
 
-    def load(self) -> None:
-        """Load the leases from the backend. They do not expire before `promote`."""
-        self._leases = {}
-        self._of_key = {}
-        self.demote()
+    def load(self, keys: dict[bytes, int]) -> Steps[None]:
+        """Load a new lessor from the backend, and attach the keys that the store found to those leases that exist."""
         for _, record in self._backend.scan(Bucket.LEASE):
             lease = decode(record)
             self._leases[lease.id] = lease
-
-    def load_keys(self, leases: Iterable[tuple[bytes, int]]) -> None:
-        """Attach the keys that the store found, given as (key, lease). Leases that do not exist are ignored."""
-        for key, lease_id in leases:
+            yield 2
+        for key, lease_id in keys.items():
             if lease_id in self._leases:
                 self.attach(lease_id, key)
+            yield 1
+
+    def adopt(self, loaded: Lessor) -> None:
+        """Take over the leases of a lessor that was just loaded. They do not expire before `promote`."""
+        self._leases, self._of_key = loaded._leases, loaded._of_key
+        self.demote()
 
     # --- internals
 

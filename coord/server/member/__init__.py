@@ -9,7 +9,7 @@ Start there.
     proposals         requests on their way through the log
     raft_driver       Raft, with its log in memory
     journal, flusher  write the log, and the database, on worker threads
-    network           leadership, membership changes, snapshots for members that fell behind
+    network           Raft's messages, leadership, membership changes
     snapshots         save the data in etcd's format, and start a new cluster with it
     credentials       passwords and JSON web tokens of users
     housekeeping      lease expiry, compaction and other background work

@@ -18,24 +18,25 @@ from coord._wire.rpc_pb2 import Member as MemberMessage
 from coord.errors import CoordError
 from coord.server.consensus import CONF_CHANGE, NORMAL, Entry, SnapshotMetadata
 from coord.server.entry_pb2 import MembershipChange
-from coord.server.invariant import InvariantBroken
 from coord.server.logs import logger
 from coord.server.machine.apply import StateMachine
 from coord.server.machine.members import conf_state_of
-from coord.server.member import network
 from coord.server.member.commands import Identity, cluster_id, member_id
 from coord.server.member.flusher import Flusher
 from coord.server.member.housekeeping import PauseDetector
 from coord.server.member.journal import Journal, MemoryJournal, UnsyncedFiles, WalJournal
 from coord.server.member.member import Disk, Member
 from coord.server.member.metrics import Metrics
-from coord.server.member.network import IDENTITY, IncomingSnapshot, Network
+from coord.server.member.network import Network
 from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import RaftDriver, make_raft_driver
 from coord.server.member.replica import Replica
 from coord.server.member.version_guard import VersionGuard
+from coord.server.raft.core import Message
 from coord.server.runtime.environment import Environment
 from coord.server.settings.config import ServerConfig
+from coord.server.snapshot.install import finish_installation
+from coord.server.snapshot.receive import IDENTITY, IncomingSnapshot
 from coord.server.storage.backend import Backend, Bucket, LmdbBackend, MemoryBackend, default_map_size
 from coord.server.storage.files import DataDir, Files, RealFiles, StorageError, make_directories
 from coord.server.storage.wal import Metadata, Recovered, Wal
@@ -159,12 +160,8 @@ def _open_in_memory(
     journal = MemoryJournal(metrics)
     replica = _make_replica(config, identity, raft, state, backend, journal, loop, environment, metrics, end)
     dialer = environment.dialer(Certificates(config.peer_security))
-    network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, _no_incoming, dialer)
+    network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, dialer, lambda offer: None)
     return Member(config, loop, replica, state, backend, journal, clock, None, network)
-
-
-def _no_incoming() -> IncomingSnapshot:
-    raise InvariantBroken("a member without a data directory cannot receive a snapshot")
 
 
 def _open_on_disk(
@@ -188,10 +185,9 @@ def _open_on_disk(
         wal_path = _wal_path(config, directory, files)
         warn_if_accessible(directory.root)
         warn_if_accessible(wal_path)
-        network.install_snapshot(files, directory, wal_path, log.segment)
         backend = LmdbBackend.open(files, directory.db, map_size=default_map_size(config.quota_bytes))
         if Wal.exists(files, wal_path):
-            wal, recovered = _recover(files, wal_path, backend, log.segment)
+            wal, recovered = _recover(files, directory, wal_path, backend, log.segment)
         else:
             wal, recovered = _create(files, wal_path, backend, config, joining, log.segment)
         return _assemble(config, loop, environment, directory, backend, wal, recovered, log, end)
@@ -243,8 +239,8 @@ def create_with_data(config: ServerConfig, fill: Callable[[LmdbBackend], None]) 
                 incoming.seal(0, 0)
                 incoming.flush()
             # Not earlier: a server would start with the half of the data that an interrupted restore left there.
-            files.rename(directory.incoming, directory.db)
-            files.sync_directory(directory.member)
+            files.replace_database(directory.incoming, directory.db)
+            files.remove_database(directory.incoming)
             backend = LmdbBackend.open(files, directory.db)
             stack.callback(backend.close)
             wal, _ = _create(files, _wal_path(config, directory, files), backend, config, None, LogSizes().segment)
@@ -298,12 +294,15 @@ def _initial_mark(members: list[MemberMessage], *, joins: bool) -> SnapshotMetad
     return SnapshotMetadata(*_INITIAL_POSITION, conf_state_of(members))
 
 
-def _recover(files: Files, path: Path, backend: LmdbBackend, segment_size: int) -> tuple[Wal, Recovered]:
+def _recover(
+    files: Files, directory: DataDir, path: Path, backend: LmdbBackend, segment_size: int
+) -> tuple[Wal, Recovered]:
     wal, recovered = Wal.open(files, path, segment_size=segment_size)
     if recovered.torn_bytes:
         _log.warning(
             "removed an unfinished write from the end of the log; it was never acknowledged", bytes=recovered.torn_bytes
         )
+    finish_installation(files, directory, backend, recovered.mark)
     stored_identity = backend.get(Bucket.META, IDENTITY)
     if stored_identity and not backend.applied[0] and (recovered.mark.index, recovered.mark.term) == _INITIAL_POSITION:
         # At this position the state is just the first members, and they were stored before the log was created.
@@ -377,10 +376,12 @@ def _assemble(
     def fatal(error: BaseException) -> None:
         replica.fatal(error)
 
+    def fetch_snapshot(offer: Message) -> None:
+        member.fetch_snapshot(offer)
+
     recovered_bytes = sum(len(entry.data) for entry in recovered.entries)
     journal = WalJournal(wal, environment.worker(loop, "coord-wal"), metrics, fatal, recovered_bytes)
     replica = _make_replica(config, identity, raft, state, backend, journal, loop, environment, metrics, end)
-    replica.admission.lagging = lambda: backend.lagging
     flusher = Flusher(
         loop,
         backend,
@@ -395,17 +396,15 @@ def _assemble(
         on_disk_full=lambda: member.raise_no_space_alarm(),  # noqa: PLW0108 - the member is created below
         fatal=fatal,
     )
+    replica.admission.lagging = lambda: backend.lagging or flusher.lagging
     replica.after_apply.append(flusher.flush_if_large)
     map_size = default_map_size(config.quota_bytes)
-
-    def open_incoming() -> IncomingSnapshot:
-        return IncomingSnapshot(environment.files, directory, _encode_identity(identity), map_size)
-
+    incoming = IncomingSnapshot(environment.files, directory.incoming, _encode_identity(identity), map_size)
     dialer = environment.dialer(Certificates(config.peer_security))
-    network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, open_incoming, dialer)
+    network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, dialer, fetch_snapshot)
     guard = VersionGuard(identity.member_id, state.members, network.senders.version, lambda: backend.format)
     replica.check_versions = guard.check
-    disk = Disk(directory, backend, flusher)
+    disk = Disk(directory, backend, flusher, incoming)
     member = Member(config, loop, replica, state, backend, journal, clock, disk, network)
     return member
 

@@ -32,6 +32,9 @@ FLUSH_SECONDS = 0.15
 MAX_PENDING_BYTES = 16 * 1024 * 1024
 """With more unflushed changes than this, a flush starts at once. They use memory, and delay the next flush."""
 
+MAX_LOG_BYTES = 256 << 20
+"""Limit of the entries that wait in memory for a slow flush. Those that change nothing do not fill the overlay."""
+
 
 class FlushingBackend(Protocol):
     """The part of a backend that the flusher uses."""
@@ -109,6 +112,11 @@ class Flusher:
     def disk_full(self) -> bool:
         """True if the last flush failed because the disk was full."""
         return self._disk_full
+
+    @property
+    def lagging(self) -> bool:
+        """True if the log must not grow until the running flush has ended."""
+        return self._running and self._journal.bytes_since_snapshot > MAX_LOG_BYTES
 
     def start(self) -> None:
         self._timer.start()
@@ -203,6 +211,10 @@ class Flusher:
             mark = SnapshotMetadata(index, term, self._membership())
             self._journal.record_snapshot(mark)
             self._on_snapshot(mark)
+
+    def snapshot_installed(self, index: int) -> None:
+        """The database was replaced with a snapshot at `index`, whose mark is in the log."""
+        self._last_snapshot, self._disk_full = index, False
 
     def halt(self) -> None:
         """Start no more flushes after a failure: the latest changes may contain half of an entry."""

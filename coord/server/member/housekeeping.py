@@ -490,13 +490,3 @@ def freeze_startup_objects() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(*_THRESHOLDS)
-
-
-def unfreeze_and_collect() -> None:
-    """Free the memory of a stopped server before another one starts in this process.
-
-    No collection frees what `freeze_startup_objects` excluded: a member that restarted with a snapshot of the leader
-    kept the memory of its old state.
-    """
-    gc.unfreeze()
-    gc.collect()

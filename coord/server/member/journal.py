@@ -91,8 +91,10 @@ class WalJournal:
             self._commit = ready.hard_state or self._commit
             return True
         self._metrics.batch_entries.observe(len(ready.entries))
+        if ready.snapshot is not None:
+            self.bytes_since_snapshot = 0
         self.bytes_since_snapshot += sum(len(entry.data) for entry in ready.entries)
-        batch = Wal.encode(ready.hard_state or self._commit, ready.entries, ready.must_sync)
+        batch = Wal.encode(ready.hard_state or self._commit, ready.entries, ready.must_sync, ready.snapshot)
         self._commit = None
 
         def write() -> None:

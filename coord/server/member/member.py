@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from functools import partial
 
 from coord._wire.rpc_pb2 import NOSPACE
 from coord._wire.statuses import FAILED_PRECONDITION, RESOURCE_EXHAUSTED, STOPPED, UNAVAILABLE, Refused, Status
@@ -34,7 +35,11 @@ from coord.server.member.network import Network
 from coord.server.member.pending import Chained, Pending
 from coord.server.member.proposals import NoSpaceAlarm, Quota, max_cost
 from coord.server.member.replica import Replica
+from coord.server.raft.core import Message
 from coord.server.settings.config import ServerConfig
+from coord.server.snapshot.install import install
+from coord.server.snapshot.receive import IncomingSnapshot, SnapshotReceiver
+from coord.server.snapshot.send import SnapshotSender
 from coord.server.storage.backend import Bucket, LmdbBackend, MemoryBackend, SnapshotReader
 from coord.server.storage.files import DataDir, StorageError
 
@@ -45,6 +50,7 @@ _PUBLISH_RETRY_SECONDS = 0.1
 NOT_ADDED_RETRY_SECONDS = 1.0
 _NOT_ADDED = Status(UNAVAILABLE, "the snapshot on this member's disk does not list the requesting member yet")
 _IN_USE = Status(FAILED_PRECONDITION, "a snapshot is being sent or the disk is full; defragment later")
+_REPLACED = Status(UNAVAILABLE, "this member was far behind and has replaced its data; try again")
 _NOT_FLUSHED = Status(UNAVAILABLE, "the disk is full, so a snapshot would lack the newest writes; use another member")
 
 
@@ -55,6 +61,7 @@ class Disk:
     directory: DataDir
     backend: LmdbBackend
     flusher: Flusher
+    incoming: IncomingSnapshot
 
 
 class Member:
@@ -69,6 +76,8 @@ class Member:
         metrics: Counters and histograms.
         clock: The clock for leases.
         network: The connections to the other members.
+        snapshot_sender: Sends snapshots to other members.
+        snapshot_receiver: Fetches and installs those of other members; None without a data directory.
     """
 
     def __init__(
@@ -95,7 +104,15 @@ class Member:
         self.network = network
         self._alarm = NoSpaceAlarm(self.identity.member_id, replica.propose)
         self._clears_alarm = False
-        self._reading: set[asyncio.Task[object]] = set()  # those that use `open_state`
+        self._reading: dict[asyncio.Task[object], asyncio.Timeout] = {}  # those that use `open_state`
+        self.snapshot_sender = SnapshotSender(network, self.snapshot_reader, lambda: backend.size_in_use)
+        self.snapshot_receiver: SnapshotReceiver | None = None
+        if disk is not None:
+            self.snapshot_receiver = SnapshotReceiver(
+                disk.incoming,
+                lambda member, request: network.senders.route_to(member).fetch_state(member, request),
+                partial(install, replica, disk.directory, disk.backend, disk.flusher, self._end_readers),
+            )
         self.clock = clock
         clock.extend_leases = state.lessor.lengthen_all
         # The last term in which this member led. `replica.term` may already be the next leader's while a slow disk
@@ -143,9 +160,11 @@ class Member:
             Exception: The error that ended the replica meanwhile.
         """
         self.network.start()
-        await self.replica.start()
         if self._disk is not None:
             self._disk.flusher.start()
+        await self.replica.start()
+        if self.snapshot_receiver is not None:
+            self.snapshot_receiver.discard_leftover()
         self.clock.start()
         for timer in self._timers:
             timer.start()
@@ -231,7 +250,7 @@ class Member:
         """Everything that this member has applied by now, unchanged by later writes. Read it in a thread.
 
         Raises:
-            Refused: If this member stops, or its disk is full and lacks the newest writes.
+            Refused: If this member stops or installs a snapshot, or its disk is full and lacks the newest writes.
         """
         await self.replica.between_entries()
         if self._disk is None:
@@ -243,12 +262,26 @@ class Member:
             raise Refused(_NOT_FLUSHED)
         task = asyncio.current_task()
         assert task is not None
-        self._reading.add(task)
         try:
-            with self._disk.backend.snapshot_reader() as reader:
-                yield reader
+            async with asyncio.timeout(None) as self._reading[task]:
+                with self._disk.backend.snapshot_reader() as reader:
+                    yield reader
+        except TimeoutError:
+            raise Refused(_REPLACED) from None
         finally:
-            self._reading.remove(task)
+            del self._reading[task]
+
+    async def _end_readers(self) -> None:
+        """Make everything that reads the database close it. A client that does not read would keep it open forever."""
+        for scope in self._reading.values():
+            if scope.when() is None:
+                scope.reschedule(self._loop.time())
+        await self.snapshot_sender.end_transfers()
+
+    def fetch_snapshot(self, offer: Message) -> None:
+        """Fetch and install the snapshot that a `SNAP` message offers."""
+        if self.snapshot_receiver is not None:
+            self.snapshot_receiver.fetch(offer)
 
     async def defragment(self) -> None:
         """Give the free pages of the database back to the file system. This member answers requests meanwhile.
@@ -287,6 +320,8 @@ class Member:
             StorageError: If the last flush or write failed. Acknowledged writes are in the log.
         """
         await self.drain()
+        if self.snapshot_receiver is not None:
+            await self.snapshot_receiver.stop()
         await self.network.stop()
         if self._reading:
             await asyncio.wait(self._reading)  # their calls have ended, but not yet the reads in their threads

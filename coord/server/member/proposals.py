@@ -8,7 +8,11 @@ term, it can safely repeat all its proposals of earlier terms that it has not se
 so it is valid only in the term that it names, and its proposals are numbered: the leader accepts each number once. The
 follower can therefore resend whatever it has not seen applied for a while.
 
-etcd answers such requests with "request timed out, possibly due to previous leader failure" or "request timed out".
+**Backpressure** acts where entries enter the log. A member has a window of proposals in flight; more wait in its queue,
+and are refused when that is full. While it lags behind with applying or flushing, it submits nothing, holds what others
+forward, and ignores the leader's entries. So what is in its log can always be applied, and reads go on.
+
+etcd answers requests with lost proposals with "request timed out".
 """
 
 from __future__ import annotations
@@ -38,6 +42,14 @@ _log = logger(__name__)
 Proposal: TypeAlias = tuple[int, int, bytes]
 """Request id, and the kind and data of the entry."""
 
+# Each limit may be exceeded by one proposal or message.
+QUEUED_BYTES: Final = 128 << 20
+"""Limit of a member's unapplied proposals, and separately of the forwarded ones that wait on the leader."""
+IN_FLIGHT_BYTES: Final = 8 << 20
+"""Limit of those proposals that a member has appended to the log or forwarded."""
+UNAPPLIED_BYTES: Final = 32 << 20
+"""With more committed entries waiting to be applied, the log accepts no new ones."""
+
 
 @dataclass(frozen=True, slots=True)
 class Limits:
@@ -47,14 +59,12 @@ class Limits:
         request_timeout: Seconds after which a request fails with a timeout. It may still be applied.
         request_bytes: Size of the largest request, measured as etcd does.
         unapplied: Committed entries that may wait to be applied.
-        queued_bytes: Bytes of proposals that may wait for the disk.
         slow_apply: Seconds after which applying one entry is logged as slow.
     """
 
     request_timeout: float = 7.0
     request_bytes: int = 1_572_864
     unapplied: int = 5_000
-    queued_bytes: int = 128 * 1024 * 1024
     slow_apply: float = 0.1
 
 
@@ -103,7 +113,7 @@ slow leader."""
 
 
 class ProposalTracker:
-    """Submits this member's proposals and tracks them until they are applied."""
+    """Submits this member's proposals and tracks them until they are applied. `size` is their sum in bytes."""
 
     def __init__(
         self,
@@ -114,6 +124,7 @@ class ProposalTracker:
         request_timeout: float,
     ) -> None:
         """`session` must differ at each start of the member, because its numbers restart from 1."""
+        self.size = 0
         self._member_id = member_id
         self._session = session
         self._consensus = consensus
@@ -134,30 +145,32 @@ class ProposalTracker:
             queued: The proposals. Those of requests that have timed out are dropped.
             pending: Ids of the requests that still wait for a result.
             now: The loop's time.
-            max_bytes: Append at most this many bytes to the log, but at least one proposal. 0 means no limit.
+            max_bytes: Submit at most this many bytes, but at least one proposal. 0 means no limit.
         """
         consensus, in_flight = self._consensus, self._in_flight
         wanted = [proposal for proposal in queued if proposal[0] in pending]
         term, propose = consensus.term, consensus.propose
-        if consensus.leader != self._member_id:
-            self._forward(wanted, now)
-            return []
         later: list[Proposal] = []
         if max_bytes:
             count = _count_within(wanted, max_bytes)
             wanted, later = wanted[:count], wanted[count:]
+        if consensus.leader != self._member_id:
+            self._forward(wanted, now)
+            return later
         for position, proposal in enumerate(wanted):
             request_id, kind, data = proposal
             if not propose(data, kind):
                 # A leadership transfer or another membership change is in progress, or too much is uncommitted.
                 return wanted[position:] + later
             in_flight[request_id] = (term, proposal, 0)
+            self.size += len(data)
         return later
 
     def remove(self, request_id: int) -> None:
         """Stop tracking a proposal: it was applied, or its request has timed out."""
         found = self._in_flight.pop(request_id, None)
-        if found is not None and found[2]:
+        if found is not None:
+            self.size -= len(found[1][2])
             self._sent.pop(found[2], None)
 
     def take_lost(self, term: int) -> list[Proposal]:
@@ -184,6 +197,7 @@ class ProposalTracker:
         for proposal in proposals:
             request_id = proposal[0]
             self._number += 1
+            self.size += len(proposal[2])
             self._in_flight[request_id] = (self._term, proposal, self._number)
             self._sent[self._number] = (request_id, now)
         self._send_numbered(range(first, self._number + 1), now)
@@ -223,6 +237,9 @@ class ForwardedProposals:
     """Proposals that the leader receives from followers; each is accepted once, however often it arrives.
 
     This state need not survive a restart, because a member does not lead the same term again.
+
+    Attributes:
+        size: Bytes of those that wait for `submit`.
     """
 
     def __init__(self, member_id: int, consensus: Consensus) -> None:
@@ -230,8 +247,22 @@ class ForwardedProposals:
         self._consensus = consensus
         self._term = 0
         self._received: dict[tuple[int, int], _ReceivedNumbers] = {}  # by member and session
+        self._waiting: list[Message] = []
+        self.size = 0
 
     def take(self, message: Message) -> None:
+        """Queue a `PROP` message if there is room. Otherwise its sender repeats it."""
+        if self.size <= QUEUED_BYTES:
+            self._waiting.append(message)
+            self.size += sum([len(entry.data) for entry in message.entries]) or 1
+
+    def submit(self) -> None:
+        """Propose what is queued."""
+        waiting, self._waiting, self.size = self._waiting, [], 0
+        for message in waiting:
+            self._propose(message)
+
+    def _propose(self, message: Message) -> None:
         """Propose what is new in a `PROP` message. Ignore it if this member does not lead the message's term."""
         consensus = self._consensus
         if consensus.leader != self._member_id or message.term != consensus.term:
@@ -403,12 +434,12 @@ class Admission:
         Args:
             body: The field of the envelope and its message.
             unapplied: Number of committed entries that are not applied yet.
-            unwritten: Bytes of proposals that are not on the disk yet.
+            unwritten: Bytes of this member's proposals that are not applied yet.
         """
         limits = self._limits
         if unapplied > limits.unapplied and (unapplied > 2 * limits.unapplied or "lease_revoke" not in body):
             return statuses.TOO_MANY_REQUESTS
-        if unwritten > limits.queued_bytes or self.lagging():
+        if unwritten > QUEUED_BYTES:
             return statuses.TOO_MANY_REQUESTS
         if self._journal.low_space and not self._fits_reserve(body, unwritten):
             self.on_no_space()
@@ -419,7 +450,7 @@ class Admission:
     def no_longer_accepted(self, queued: Iterable[Proposal]) -> list[int]:
         """Ids of the queued proposals that must be refused now that only the reserved disk space is left.
 
-        They were accepted before. Up to `Limits.queued_bytes` may wait for the disk, and would use up the reserve and
+        They were accepted before. Up to `QUEUED_BYTES` may wait for the disk, and would use up the reserve and
         end the server.
         """
         found, unwritten = [], 0

@@ -22,7 +22,9 @@ from coord.server.raft.tracker import ChangeKind, ConfChange
 from coord.server.storage.wal import Recovered
 
 MESSAGE_BYTES: Final = 512 * 1024
-UNCOMMITTED_BYTES: Final = 512 << 20
+UNCOMMITTED_BYTES: Final = 128 << 20
+REPLICATION_BYTES: Final = 16 << 20
+"""Limit of the entries that a follower was sent and has not synced yet."""
 MAX_INFLIGHT_MESSAGES: Final = 512
 
 CATCH_UP_BYTES: Final = 128 << 20
@@ -222,6 +224,7 @@ def make_raft_driver(
         election_tick=election_ticks,
         max_message_size=MESSAGE_BYTES,
         max_inflight_messages=MAX_INFLIGHT_MESSAGES,
+        max_inflight_size=max(REPLICATION_BYTES, MESSAGE_BYTES),
         max_uncommitted_size=UNCOMMITTED_BYTES,
         applied=applied,
     )

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import takewhile
 from types import GeneratorType
@@ -25,7 +26,7 @@ from coord.server.entry_pb2 import Envelope, MembershipChange
 from coord.server.logs import logger
 from coord.server.machine.apply import StateMachine
 from coord.server.machine.auth import Caller
-from coord.server.member import commands
+from coord.server.member import commands, proposals
 from coord.server.member.commands import Identity, RequestIds
 from coord.server.member.housekeeping import Periodic
 from coord.server.member.journal import Journal
@@ -138,7 +139,8 @@ class Replica:
         )
         self._forwarded = ForwardedProposals(identity.member_id, consensus)
         self._queued_bytes = 0
-        self._writing_bytes = 0
+        self._committed_bytes = 0
+        self._restoring: Pending[Ready] | None = None
         self._writing = False
         self._write_began = 0.0
         self._processing_scheduled = False
@@ -181,6 +183,20 @@ class Replica:
     def failure(self) -> BaseException | None:
         """The error that ended the replica; None while it works."""
         return self._failure
+
+    @property
+    def backlogged(self) -> bool:
+        """True while applying or flushing lags so far behind that no more entries may enter the log."""
+        return self._committed_bytes > proposals.UNAPPLIED_BYTES or self.admission.lagging()
+
+    def queue_bytes(self) -> dict[str, int]:
+        """The sizes of the queues whose limits are in `coord.server.member.proposals`."""
+        return {
+            "queued": self._queued_bytes,
+            "in flight": self._proposals.size,
+            "forwarded": self._forwarded.size,
+            "unapplied": self._committed_bytes,
+        }
 
     def new_id(self) -> int:
         """An id that no other request or lease of the cluster has. For a lease, clear the top bit."""
@@ -241,7 +257,7 @@ class Replica:
     def _admit(self, body: dict[str, Any]) -> None:
         if self._stopping or self._failure is not None:
             raise self._refusal(statuses.STOPPED)
-        unwritten = self._queued_bytes + self._writing_bytes
+        unwritten = self._queued_bytes + self._proposals.size
         reason = self.admission.rejection(body, self._consensus.commit - self.applied, unwritten)
         if reason is not None:
             raise self._refusal(reason)
@@ -338,6 +354,8 @@ class Replica:
 
     def _process(self) -> None:
         """Take batches from consensus until one waits for the disk, then apply entries while it is written."""
+        if self._forwarded.size and not self.backlogged:
+            self._forwarded.submit()
         if not self._writing and self._consensus.leader and self._group_commit.is_complete(len(self._queue)):
             self._submit_queue()
         while not self._writing and self._consensus.has_ready():
@@ -366,24 +384,28 @@ class Replica:
     def _submit_queue(self) -> None:
         """Pass the queued proposals to consensus, which makes one batch of them."""
         self._group_commit.reset()
+        room = min(self._journal.batch_bytes, proposals.IN_FLIGHT_BYTES - self._proposals.size)
+        if not self._queue or room <= 0 or self.backlogged:
+            return
         if self._journal.low_space:
             self._pending.fail(self.admission.no_longer_accepted(self._queue), Refused(statuses.NO_SPACE))
-        queued, limit = self._queued_bytes, self._journal.batch_bytes
         self._queue = self._proposals.submit(
-            self._queue, self._pending, self._loop.time(), limit if queued > limit else 0
+            self._queue, self._pending, self._loop.time(), room if self._queued_bytes > room else 0
         )
         if self._queue:
             self._group_commit.skip_next_delay()
         self._queued_bytes = sum(len(data) for _, _, data in self._queue)
-        self._writing_bytes = queued - self._queued_bytes
 
     def _handle_ready(self, ready: Ready) -> None:
         """Handle those parts of a batch that need not be written first."""
         self._committed.extend(ready.committed)
         for entry in ready.committed:
+            self._committed_bytes += len(entry.data)
             if entry.kind == CONF_CHANGE:
                 self._last_change = entry.index
                 self._consensus.defer_changes(True)
+        if ready.snapshot is not None:
+            self._restoring = Pending()
         if ready.read_states:
             self._reads.receive(ready.read_states, self._loop.time())
         if ready.soft_state is not None:
@@ -397,7 +419,10 @@ class Replica:
 
     def _persisted(self, ready: Ready) -> None:
         """The batch is on the disk. Start the next write before this batch is applied, so that both overlap."""
-        self._guarded(lambda: self._advance(ready))
+        if self._restoring is not None:
+            self._restoring.resolve(ready)
+        else:
+            self._guarded(lambda: self._advance(ready))
 
     def _advance(self, ready: Ready) -> None:
         self._writing = False
@@ -406,10 +431,42 @@ class Replica:
         self._process()
 
     def _finish_batch(self, ready: Ready) -> None:
-        self._writing_bytes = 0
         if ready.messages_after_sync:
             self.send(ready.messages_after_sync)
         self._consensus.advance()
+
+    # Snapshots of other members
+
+    @property
+    def idle(self) -> bool:
+        """True if nothing is being written or applied."""
+        return not (self._writing or self._committed or self._apply_scheduled)
+
+    def restore(self, message: Any) -> Pending[Ready] | None:
+        """Pass a `SNAP` message whose data has arrived to Raft, while `idle`. Returns None if it is not needed.
+
+        The pending is done when the snapshot's position is in the log. Nothing more is written until `finish_restore`.
+        """
+        mark, contested = message.snapshot, message.term == self.term and self.leader not in (0, message.sender)
+        if mark.term <= message.term and not contested:  # the sender may have lost leadership since its offer
+            self.step((message,))
+            self._guarded(self._process)
+        return self._restoring
+
+    def finish_restore(self, ready: Ready, loaded: StateMachine) -> None:
+        """Continue with the state of the snapshot in `ready`, which the backend has now."""
+        assert ready.snapshot is not None
+        unknown = Refused(statuses.TIMED_OUT)
+        self.scheduler.abort(unknown)  # long reads may need revisions that the snapshot lacks
+        self._restoring, self._apply_scheduled = None, False
+        self.applied, self._applied_term = ready.snapshot.index, ready.snapshot.term
+        self.state.adopt(loaded)
+        # The snapshot may contain them. Proposed again in a later term, they would be applied twice.
+        self._pending.fail([request_id for request_id, _, _ in self._proposals.take_lost(self.term + 1)], unknown)
+        self.applier.on_members_changed()
+        for call in self.after_apply:
+            call()
+        self._guarded(lambda: self._advance(ready))
 
     # Input from other members and the clock
 
@@ -423,6 +480,9 @@ class Replica:
     def propose_forwarded(self, message: Any) -> None:
         """Propose what another member forwarded to this one."""
         if self._failure is None:
+            if self._journal.low_space:
+                refused = set(self.admission.no_longer_accepted((e.index, e.kind, e.data) for e in message.entries))
+                message = replace(message, entries=[each for each in message.entries if each.index not in refused])
             self._forwarded.take(message)
             self._schedule_processing()
 
@@ -454,6 +514,8 @@ class Replica:
             self._deliver_results()
             for call in self.after_apply:
                 call()
+            if (self._queue and not self._writing) or self._forwarded.size:
+                self._schedule_processing()  # there may be room for them now
         if self._steps is None and (self._reads or self._readable):
             units += self._release_reads(limit)
         if self._stopping and not self._pending:
@@ -484,6 +546,7 @@ class Replica:
 
     def _end_entry(self, envelope: Envelope | None, result: Any, failure: Refused | None) -> None:
         entry = self._committed.popleft()
+        self._committed_bytes -= len(entry.data)
         self.applied, self._applied_term = entry.index, entry.term
         self.metrics.applied += 1
         if (took := self.environment.monotonic() - self._entry_began) > self.limits.slow_apply:
@@ -527,7 +590,7 @@ class Replica:
     def _sweep(self) -> None:
         """Fail requests that timed out, and repeat what was lost or not accepted."""
         now = self._loop.time()
-        if self._reads.retry(now) or self._queue:
+        if self._reads.retry(now) or self._queue or self._forwarded.size:
             self._schedule_processing()
         self._proposals.resend(now)
         expired = self._pending.expired(now)

@@ -292,6 +292,12 @@ class Store:
             index.check()
         return leases
 
+    def adopt(self, loaded: Store) -> None:
+        """Take over the index of a store that was loaded from the data that the backend has now."""
+        self.index, self.revision = loaded.index, loaded.revision
+        self.compact_revision, self.finished_compaction = loaded.compact_revision, loaded.finished_compaction
+        self._pending_deletes.clear()
+
     def _stored_revision(self, name: bytes) -> int:
         rev_key = self._backend.get(Bucket.META, name)
         return NEVER_COMPACTED if rev_key is None else main_revision(rev_key)

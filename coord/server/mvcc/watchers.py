@@ -115,6 +115,16 @@ class WatchHub:
         watcher.synced = False
         watcher.next_revision = revision
 
+    def revisions_skipped(self, first: int) -> None:
+        """The store has jumped over the revisions from `first` on: let all watchers catch up."""
+        for stream in self.streams:
+            for watcher in stream.watchers.values():
+                if watcher.synced:
+                    self._fall_behind(watcher, max(first, watcher.next_revision))
+                    self.lagging[watcher] = None
+        if self.on_work is not None:
+            self.on_work()
+
     # --- catching up
 
     def catch_up(self, budget: int = STEP) -> Steps[None]:

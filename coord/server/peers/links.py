@@ -130,14 +130,12 @@ class PeerEvents:
     Attributes:
         dropped: called with each message that cannot be sent.
         disconnected: called with the id of a member when a connection to it breaks.
-        connected: called with the id of a member when a connection to it opens.
         removed: called when another member says that this one was removed from the cluster.
         refused: called with the id of a member each time that nothing listens at its address.
     """
 
     dropped: Callable[[Message], None]
     disconnected: Callable[[int], None]
-    connected: Callable[[int], None]
     removed: Callable[[], None]
     refused: Callable[[int], None]
 
@@ -324,7 +322,6 @@ class Peer:
         return self._channels[connection]
 
     def _opened(self) -> None:
-        self._events.connected(self.member)
         if self._logged and self._reachable_timer is None:
             self._reachable_timer = asyncio.get_running_loop().call_later(REACHABLE_SECONDS, self._reachable_again)
 

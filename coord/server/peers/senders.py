@@ -25,7 +25,7 @@ def _ignore(*_: object) -> None:
     pass
 
 
-IGNORED_EVENTS: Final = PeerEvents(_ignore, _ignore, _ignore, _ignore, _ignore)
+IGNORED_EVENTS: Final = PeerEvents(_ignore, _ignore, _ignore, _ignore)
 """For return routes. Above all, whoever answers at a supplied address cannot tell this member that it was removed."""
 
 

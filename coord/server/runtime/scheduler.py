@@ -126,9 +126,12 @@ class Scheduler:
     def stop(self) -> None:
         """Fail all jobs, now and later, with STOPPED."""
         self._stopped = True
-        for jobs in list(self._lanes.values()):
-            for job in jobs:
-                job.abort(Refused(STOPPED))
+        self.abort(Refused(STOPPED))
+
+    def abort(self, error: Exception) -> None:
+        """Fail all current jobs."""
+        for job in [job for jobs in self._lanes.values() for job in jobs]:
+            job.abort(error)
 
     def _step(self, steps: Steps[Any]) -> bool:
         """Advance `steps` by about `STEP` units. Return False if they have to wait."""

@@ -34,7 +34,15 @@ from typing import Any, Protocol
 import lmdb
 
 from coord.server.invariant import DEEP, invariant
-from coord.server.storage.files import BackendFailed, BackendFull, DatabaseFiles, Files, RealFiles, UnsupportedFormat
+from coord.server.storage.files import (
+    DATABASE_FILE,
+    BackendFailed,
+    BackendFull,
+    DatabaseFiles,
+    Files,
+    RealFiles,
+    UnsupportedFormat,
+)
 
 
 class Bucket(enum.Enum):
@@ -104,7 +112,6 @@ OVERLAY_LIMIT = 128 << 20
 _MAP_RESERVE = 16 << 20  # added to the estimated size of a flush, for free lists and split pages
 _FLUSH_PAGES = 4  # a flush may copy the path from each record to the root before it frees the old pages
 _READERS_MAX = 512
-_DATA = "data.mdb"  # LMDB's name
 _COPY = "copy"
 
 
@@ -319,8 +326,8 @@ class LmdbBackend:
             shutil.rmtree(copy, ignore_errors=True)  # left by a crash
             copy.mkdir(mode=0o700)
             self._environment.copy(str(copy), compact=True)
-            (copy / _DATA).chmod(0o600)  # LMDB ignores the mode of the environment
-            with open(copy / _DATA, "rb") as file:
+            (copy / DATABASE_FILE).chmod(0o600)  # LMDB ignores the mode of the environment
+            with open(copy / DATABASE_FILE, "rb") as file:
                 os.fsync(file.fileno())
         except (lmdb.Error, OSError) as error:
             shutil.rmtree(copy, ignore_errors=True)
@@ -338,13 +345,24 @@ class LmdbBackend:
         map_size = self._environment.info()["map_size"]
         self._read_transaction.abort()
         self._environment.close()
-        os.replace(directory / _COPY / _DATA, directory / _DATA)
-        RealFiles().sync_directory(directory)
+        RealFiles().replace_database(directory / _COPY, directory)
         self._environment = _open_environment(self._database_files, map_size)
         self._databases = _open_databases(self._environment)
         self._read_transaction = self._environment.begin()
         self._sizes = _measure(self._environment, self._databases)
         return True
+
+    @property
+    def in_use(self) -> bool:
+        """True while a `SnapshotReader` is open."""
+        return bool(self._readers)
+
+    def reopen(self, files: Files, directory: Path) -> None:
+        """Switch to the database that has replaced this one in `directory`. Unflushed changes are dropped."""
+        map_size = self._environment.info()["map_size"]
+        self.close()
+        # The whole state machine refers to this object, so it takes over the new one's fields.
+        vars(self).update(vars(self.open(files, directory, map_size=map_size, overlay_limit=self._overlay_limit)))
 
     def close(self) -> None:
         """Close the files. Changes that were not flushed are in the log."""

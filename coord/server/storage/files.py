@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import fcntl
 import os
+import shutil
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Protocol
 
 IOV_MAX = min(os.sysconf("SC_IOV_MAX"), 1024)
+DATABASE_FILE = "data.mdb"  # LMDB's name
 SECTOR = 512
 """The smallest unit that a disk writes atomically. After a crash, each sector is either old or new."""
 
@@ -175,6 +177,14 @@ class Files(Protocol):
 
     def database(self, directory: Path) -> DatabaseFiles: ...
 
+    def replace_database(self, source: Path, target: Path) -> None:
+        """Atomically and durably move the closed database in directory `source` over the one in `target`."""
+        ...
+
+    def remove_database(self, directory: Path) -> None:
+        """Remove the directory of a closed database, if it exists."""
+        ...
+
 
 # --- Implementation
 
@@ -284,6 +294,14 @@ class RealFiles:
     def database(self, directory: Path) -> DatabaseFiles:
         return RealDatabaseFiles(directory)
 
+    def replace_database(self, source: Path, target: Path) -> None:
+        os.replace(source / DATABASE_FILE, target / DATABASE_FILE)
+        self.sync_directory(target)
+        self.sync_directory(source)
+
+    def remove_database(self, directory: Path) -> None:
+        shutil.rmtree(directory, ignore_errors=True)
+
 
 def write_at(descriptor: int, buffers: Sequence[bytes], position: int) -> int:
     """Write all `buffers` at `position` with as few system calls as possible. Return the position after them."""
@@ -347,7 +365,6 @@ class DataDir:
         wal: The directory of the log.
         db: The directory of the backend.
         incoming: The directory of a backend that is being received from another member.
-        old_db: The directory of the backend that the received one replaces.
     """
 
     def __init__(self, files: Files, root: Path) -> None:
@@ -362,7 +379,6 @@ class DataDir:
         self.wal = self.member / "wal"
         self.db = self.member / "db"
         self.incoming = self.member / "db.incoming"
-        self.old_db = self.member / "db.old"
         self._files = files
         make_directories(files, root)
         self._locks = [DataDirLock(files, root)]

@@ -303,7 +303,7 @@ _BUFFERED_BYTES = 256 << 20
 """Limit for the requests of one connection that are incomplete, or that their handlers have not read yet."""
 
 _UNSENT_BYTES = 256 << 20
-"""Limit for the messages of one connection's streams that wait until the client reads them."""
+"""Limit for one connection's unread responses, and separately for the messages of its streams."""
 
 _SMALL_BUFFER_BYTES = 4 << 10
 """Neither limit applies to less than this, so that a client's large messages do not end its lease renewals."""
@@ -311,7 +311,7 @@ _SMALL_BUFFER_BYTES = 4 << 10
 _HELD_BYTES = 1 << 20
 """Limit for the input of a held connection. Flow control allows a client far less before the server's settings."""
 
-_TOO_SLOW = Status(statuses.UNAVAILABLE, "coord: the client reads its streams too slowly")
+_TOO_SLOW = Status(statuses.UNAVAILABLE, "coord: the client reads its responses too slowly")
 
 
 class GrpcConnection(Connection):
@@ -590,7 +590,14 @@ class UnaryCall(_Call):
                 self._record(statuses.OK)
                 self._connection.writer.respond_parts(self, response)
             else:
-                self._respond(response if response.__class__ is bytes else response.SerializeToString())
+                raw, writer = (
+                    response if response.__class__ is bytes else response.SerializeToString(),
+                    self._connection.writer,
+                )
+                # Reads wait for a slow client. Writes that were proposed together cannot, and may return old values.
+                if writer.backlog > _UNSENT_BYTES and writer.congested and len(raw) > _SMALL_BUFFER_BYTES:
+                    raise Refused(_TOO_SLOW)
+                self._respond(raw)
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - as above; the client still waits
             self._fail(error)
 

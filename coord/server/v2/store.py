@@ -100,11 +100,20 @@ class V2Store:
             "compareAndSwap": self._update,
         }
 
-    def load(self) -> None:
+    def load(self) -> Steps[None]:
         """Load a new store from the backend."""
         self.history.load()
         for node in stored_nodes(self._backend.scan(Bucket.V2, _NODE)):
             self._link(node)
+            yield 2
+
+    def adopt(self, loaded: V2Store) -> None:
+        """Take over the tree of a store that was loaded from the data that the backend has now. Watchers end."""
+        self._directories, self._expirations = loaded._directories, loaded._expirations
+        for watcher in self.history.watchers:
+            self.history.cancel(watcher)
+        self.history = History(self._backend)
+        self.history.load()
 
     @property
     def index(self) -> int:

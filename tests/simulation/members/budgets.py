@@ -28,7 +28,7 @@ SMALL: Final[dict[str, object]] = {
     "storage.backend.CHUNK": 8,
     "member.boot.LogSizes": functools.partial(LogSizes, 64 << 10, 64 << 10),
     "member.raft_driver.MESSAGE_BYTES": 2 << 10,
-    "peers.state_transfer.PART_BYTES": 4 << 10,
+    "snapshot.parts.PART_BYTES": 4 << 10,
 }
 """Constants below `coord.server`, and their values in the simulator."""
 

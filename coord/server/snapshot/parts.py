@@ -19,7 +19,7 @@ from coord.server.storage.backend import Bucket, SnapshotReader
 PART_BYTES: Final = 1 << 20
 
 RESUME_SECONDS: Final = 60.0
-"""How long both sides keep a broken transfer, so that it can be resumed."""
+"""How long the sender keeps a broken transfer, so that it can be resumed."""
 
 _BUCKETS: Final = list(Bucket)
 

@@ -1,0 +1,91 @@
+"""Installs a received snapshot while the member keeps serving clients.
+
+1. The snapshot's state is loaded in slices, next to the current one.
+2. Raft restores the snapshot, and its position is written to the log. From here on the member cannot start without it.
+3. Its database file atomically replaces the member's. After a crash before this step, the next start does it.
+4. The loaded state replaces the current one, in one turn of the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from coord._wire.statuses import STOPPED, Refused
+from coord.server.consensus import SnapshotMetadata
+from coord.server.logs import logger
+from coord.server.machine.apply import StateMachine
+from coord.server.machine.members import conf_state_of
+from coord.server.member.flusher import Flusher
+from coord.server.member.journal import run_in_thread
+from coord.server.member.replica import Replica
+from coord.server.raft.core import Message
+from coord.server.snapshot.receive import IncomingSnapshot
+from coord.server.storage.backend import LmdbBackend
+from coord.server.storage.files import DataDir, Files
+
+_log = logger(__name__)
+
+_POLL_SECONDS: Final = 0.01
+
+
+async def install(
+    replica: Replica,
+    directory: DataDir,
+    backend: LmdbBackend,
+    flusher: Flusher,
+    end_readers: Callable[[], Awaitable[None]],
+    offer: Message,
+    incoming: IncomingSnapshot,
+) -> None:
+    """Install a complete snapshot, unless Raft no longer needs it. `end_readers` ends those that read `backend`.
+
+    Raises:
+        Refused: If the member stops or has failed. The snapshot must be kept for the next start.
+    """
+    files = replica.environment.files
+    loaded = StateMachine(incoming.backend, cluster_id=0, member_id=0, term=int, now=float)
+    await replica.scheduler.start(loaded.restore_steps()).wait()
+    mark = SnapshotMetadata(*incoming.backend.applied, conf_state_of(loaded.members.list()))
+    await run_in_thread(incoming.close)
+    async with flusher.paused() as worker:  # new readers wait for a flush
+        await asyncio.sleep(_POLL_SECONDS)  # those that the last flush has released open the database now
+        while backend.in_use or not replica.idle:
+            await end_readers()
+            await asyncio.sleep(_POLL_SECONDS)
+        logged = replica.restore(replace(offer, snapshot=mark))
+        if logged is None:
+            _log.info("discarding the received snapshot: the log or the leader has changed", index=mark.index)
+            return
+        try:
+            ready = await logged
+            await worker.call(partial(files.replace_database, directory.incoming, directory.db))
+            backend.reopen(files, directory.db)
+            flusher.snapshot_installed(mark.index)
+            replica.finish_restore(ready, loaded)
+        except asyncio.CancelledError:
+            flusher.halt()  # the log may be ahead of the old database
+            raise
+        except Exception as error:
+            replica.fatal(error)
+            raise Refused(STOPPED) from error
+    _log.info("installed the received snapshot", index=mark.index, term=mark.term)
+
+
+def finish_installation(files: Files, directory: DataDir, backend: LmdbBackend, mark: SnapshotMetadata) -> None:
+    """At startup, replace the database if the log starts after a received snapshot that was not installed.
+
+    Raises:
+        StorageError: If the snapshot cannot be read.
+        OSError: If the directory cannot be changed.
+    """
+    if backend.applied[0] < mark.index and files.names(directory.incoming):
+        with contextlib.closing(LmdbBackend.open(files, directory.incoming)) as incoming:
+            position = incoming.applied
+        if position == (mark.index, mark.term):
+            files.replace_database(directory.incoming, directory.db)
+            backend.reopen(files, directory.db)

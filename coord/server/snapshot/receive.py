@@ -1,0 +1,235 @@
+"""Receives a snapshot from another member into a second database in the data directory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+from coord._wire.statuses import Refused
+from coord.server.logs import logger
+from coord.server.member.journal import run_in_thread
+from coord.server.peer_pb2 import StateRequest, StateResponse
+from coord.server.raft.core import Message
+from coord.server.snapshot.parts import checksum
+from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY, Bucket, LmdbBackend
+from coord.server.storage.files import Files, StorageError
+
+_log = logger(__name__)
+
+PROGRESS_LOG_SECONDS: Final = 5.0
+"""Interval between log messages about the progress of a transfer."""
+
+_MEGABYTE: Final = 1 << 20
+
+
+class SnapshotReceiver:
+    """Fetches one snapshot at a time and has it installed. Everything happens on the loop, except for writing."""
+
+    def __init__(
+        self,
+        incoming: IncomingSnapshot,
+        request_parts: Callable[[int, StateRequest], AsyncIterator[StateResponse]],
+        install: Callable[[Message, IncomingSnapshot], Awaitable[None]],
+    ) -> None:
+        """`request_parts` asks a member for its snapshot; `install` gets the offer and the complete snapshot."""
+        self._incoming = incoming
+        self._request_parts = request_parts
+        self._install = install
+        self._task: asyncio.Task[None] | None = None
+        self._sender = 0
+
+    @property
+    def progress(self) -> str:
+        """The progress of the transfer as text; empty if there is none."""
+        if not self._incoming.is_open:
+            return ""
+        return f"fetching a snapshot from member {self._sender:x}: {self._incoming.amount}"
+
+    def fetch(self, offer: Message) -> None:
+        """Fetch the snapshot that a `SNAP` message offers, unless another one is in progress."""
+        if self._task is None or self._task.done():
+            self._sender = offer.sender
+            self._task = asyncio.create_task(self._fetch(offer), name="snapshot")
+
+    def discard_leftover(self) -> None:
+        """Remove what an earlier process received, because this member has caught up without it."""
+        if self._task is None and self._incoming.exists():
+            self._task = asyncio.create_task(run_in_thread(self._incoming.discard), name="snapshot")
+
+    async def stop(self) -> None:
+        """Stop the transfer. The next start continues with the received parts."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait((self._task,))
+            try:
+                await run_in_thread(self._incoming.close)
+            except StorageError as error:
+                _log.warning("could not save the received part of the snapshot", error=str(error))
+
+    async def _fetch(self, offer: Message) -> None:
+        incoming = self._incoming
+        try:
+            await run_in_thread(incoming.open)
+            if not await self._receive(offer.sender):
+                return
+            await self._install(offer, incoming)
+        except Refused as refused:
+            _log.warning(
+                "the snapshot transfer was interrupted; it continues when the leader offers the snapshot again",
+                member=f"{offer.sender:x}",
+                received=incoming.amount,
+                error=refused.status.text,
+            )
+            return
+        except (PartRefused, StorageError, OSError, ValueError) as error:
+            _log.warning("could not receive the snapshot; the leader will offer it again", error=str(error))
+        await run_in_thread(incoming.discard)
+
+    async def _receive(self, member: int) -> bool:
+        incoming, sender = self._incoming, f"{member:x}"
+        _log.info("this member is too far behind; fetching a snapshot", member=sender, received=incoming.amount)
+        clock = asyncio.get_running_loop().time
+        log_at, complete = clock() + PROGRESS_LOG_SECONDS, False
+        async for part in self._request_parts(member, incoming.request()):
+            complete = await run_in_thread(incoming.add, part)
+            if clock() > log_at:
+                log_at = clock() + PROGRESS_LOG_SECONDS
+                _log.info("fetching the snapshot", member=sender, received=incoming.amount)
+        if complete:
+            _log.info("received the snapshot", member=sender, received=incoming.amount)
+        return complete
+
+
+IDENTITY: Final = b"coordIdentity"
+"""Key in the META bucket: the identity of the member that owns the database."""
+
+_RECEIVED: Final = b"coordReceived"
+"""Key in the META bucket: the progress of a transfer (bytes, parts, their checksum, and the name of the snapshot)."""
+
+_NOT_COPIED: Final = frozenset((APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY, IDENTITY, _RECEIVED))
+_FLUSH_BYTES: Final = 4 << 20
+
+
+class PartRefused(Exception):
+    """A part of a snapshot is damaged, or is not the next one."""
+
+
+class IncomingSnapshot:
+    """A snapshot that is being received into the data directory.
+
+    Its last part contains its log position, so a snapshot without a position is incomplete. Until then each flush
+    stores the progress of the transfer. The methods wait for the disk: call them in a thread, one at a time.
+
+    Attributes:
+        backend: Its database, while it is open.
+    """
+
+    backend: LmdbBackend
+
+    def __init__(self, files: Files, path: Path, identity: bytes, map_size: int) -> None:
+        self.is_open = False
+        self._files = files
+        self._path = path
+        self._identity = identity
+        self._map_size = map_size
+        self._bytes = self._total = self._parts = self._checksum = 0
+        self._snapshot = b""
+
+    @property
+    def amount(self) -> str:
+        """How much was received, as text."""
+        return f"{self._bytes / _MEGABYTE:.1f} of about {max(self._total, self._bytes) / _MEGABYTE:.1f} MB"
+
+    def exists(self) -> bool:
+        """Return whether anything was received."""
+        return self._path.name in self._files.names(self._path.parent)
+
+    def open(self) -> None:
+        """Continue an interrupted transfer if there is one; otherwise start a new one."""
+        if self.is_open:
+            return
+        self._open_backend()
+        kept = self.backend.get(Bucket.META, _RECEIVED)
+        if kept is None:
+            self._restart()
+        else:
+            self._bytes, self._parts, self._checksum = (int.from_bytes(kept[at : at + 8], "big") for at in (0, 8, 16))
+            self._snapshot = kept[24:]
+
+    def _open_backend(self) -> None:
+        self._files.mkdir(self._path)
+        self._files.sync_directory(self._path.parent)
+        self.backend = LmdbBackend.open(self._files, self._path, map_size=self._map_size)
+        self.is_open = True
+
+    def _restart(self) -> None:
+        self.discard()
+        self._open_backend()
+        self.backend.put(Bucket.META, IDENTITY, self._identity)
+
+    def request(self) -> StateRequest:
+        """The request for the parts that are still missing."""
+        return StateRequest(snapshot=self._snapshot, parts=self._parts, checksum=self._checksum)
+
+    def add(self, part: StateResponse) -> bool:
+        """Store a part. True if it was the last one.
+
+        Raises:
+            PartRefused: If the part is damaged, or is not the next one.
+            StorageError: If the part cannot be written.
+        """
+        if part.snapshot != self._snapshot and part.number == 1:
+            if self._parts:
+                _log.info("the sender has a newer snapshot; starting the transfer again")
+                self._restart()
+            self._snapshot = part.snapshot
+        found = checksum(part, self._checksum)
+        if (part.snapshot, part.number, part.checksum) != (self._snapshot, self._parts + 1, found):
+            raise PartRefused(f"part {part.number} of the snapshot is damaged or does not follow part {self._parts}")
+        self._parts, self._checksum, self._total = part.number, found, part.total
+        return self._store(part)
+
+    def _store(self, part: StateResponse) -> bool:
+        backend = self.backend
+        if part.index:
+            backend.delete(Bucket.META, _RECEIVED)
+            backend.seal(part.index, part.term)
+            backend.flush()
+            return True
+        bucket = Bucket(part.bucket)
+        for key, value in zip(part.keys, part.values, strict=True):
+            if bucket is not Bucket.META or key not in _NOT_COPIED:
+                backend.put(bucket, key, value)
+                self._bytes += len(key) + len(value)
+        if backend.pending_bytes > _FLUSH_BYTES:
+            self._flush()
+        return False
+
+    def _flush(self) -> None:
+        """Write the received parts and the progress in one transaction."""
+        numbers = (self._bytes, self._parts, self._checksum)
+        self.backend.put(Bucket.META, _RECEIVED, b"".join(each.to_bytes(8, "big") for each in numbers) + self._snapshot)
+        self.backend.seal(*self.backend.applied)
+        self.backend.flush()
+
+    def close(self) -> None:
+        """Close the snapshot. If it is incomplete, the transfer can continue later.
+
+        Raises:
+            StorageError: If the received parts cannot be written.
+        """
+        if self.is_open:
+            self.is_open = False
+            with contextlib.closing(self.backend):
+                if not self.backend.applied[0] and self._parts:
+                    self._flush()
+
+    def discard(self) -> None:
+        """Close and delete the snapshot."""
+        self._bytes = self._total = self._parts = self._checksum = 0
+        self._snapshot = b""
+        self.close()
+        self._files.remove_database(self._path)

@@ -1,0 +1,171 @@
+"""Sends snapshots to members that are too far behind."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from coord._wire import statuses
+from coord._wire.statuses import Refused, Status
+from coord.server.logs import logger
+from coord.server.member.journal import run_in_thread
+from coord.server.member.network import Network
+from coord.server.peer_pb2 import StateRequest
+from coord.server.snapshot.parts import RESUME_SECONDS, Position, state_parts
+from coord.server.storage.backend import SnapshotReader
+from coord.server.transport.handler_table import Context, Stream
+
+_log = logger(__name__)
+
+END_CALL_SECONDS: Final = 2.0
+"""How long a call may take to end by itself before its task is cancelled."""
+
+_REPLACED: Final = Status(statuses.ABORTED, "the member requested the state again")
+
+
+class SnapshotSender:
+    """Sends the state of this member to others. The state stays open for a while if a transfer breaks.
+
+    Must be used on the loop; the disk is read on a thread.
+    """
+
+    def __init__(
+        self, network: Network, reader: Callable[[int], Awaitable[SnapshotReader]], size: Callable[[], int]
+    ) -> None:
+        """`reader` opens the durable state for a member, `size` returns its approximate size in bytes."""
+        self._network = network
+        self._reader = reader
+        self._size = size
+        self._transfers: dict[int, _Transfer] = {}
+        self._calls: dict[int, _Call] = {}
+        self._stopped = False
+
+    async def send(self, member: int, request: StateRequest, ctx: Context, stream: Stream) -> None:
+        """Send the parts that `member` does not have yet.
+
+        Raises:
+            ClientDisconnected: The member disconnected. It can resume the transfer if it comes back soon.
+            Refused: This member is stopping, or has no state that is recent enough.
+        """
+        while (earlier := self._calls.get(member)) is not None:
+            await earlier.end(_REPLACED)  # its connection is broken, but that was not noticed
+        if self._stopped:
+            raise Refused(statuses.STOPPED)
+        call = self._calls[member] = _Call(ctx)
+        complete = False
+        try:
+            transfer, position = self._resume(member, request) or await self._begin(member)
+            self._network.snapshot_started(member, transfer.reader.applied[0])
+            await self._send_parts(transfer, position, stream)
+            complete = True
+        finally:
+            del self._calls[member]
+            call.ended.set()
+            self._keep_or_close(member, complete)
+            if ctx.ended is not _REPLACED:
+                self._network.snapshot_ended(member, ok=complete)
+
+    def _resume(self, member: int, request: StateRequest) -> tuple[_Transfer, Position] | None:
+        transfer = self._transfers.get(member)
+        position = None if transfer is None else transfer.find(request)
+        if transfer is None or position is None or not self._network.has_log_after(transfer.reader.applied[0]):
+            return None
+        if transfer.expiry is not None:
+            transfer.expiry.cancel()
+        _log.info("resuming the transfer of the state to another member", member=f"{member:x}", parts=position.number)
+        return transfer, position
+
+    async def _begin(self, member: int) -> tuple[_Transfer, Position]:
+        self._close(member)
+        transfer = self._transfers[member] = _Transfer(await self._reader(member), self._size())
+        _log.info("sending the state to another member", member=f"{member:x}", index=transfer.reader.applied[0])
+        return transfer, transfer.ends[0]
+
+    async def _send_parts(self, transfer: _Transfer, position: Position, stream: Stream) -> None:
+        parts = state_parts(transfer.reader, position)
+        while (found := await run_in_thread(next, parts, None)) is not None:
+            part, end = found
+            part.snapshot, part.total = transfer.snapshot, transfer.total
+            if end.number == len(transfer.ends):
+                transfer.ends.append(end)
+            await stream.send(part)
+
+    def _keep_or_close(self, member: int, complete: bool) -> None:
+        transfer = self._transfers.get(member)
+        if complete or self._stopped:
+            self._close(member)
+        elif transfer is not None:
+            transfer.expiry = asyncio.get_running_loop().call_later(RESUME_SECONDS, self._close, member)
+
+    def _close(self, member: int) -> None:
+        transfer = self._transfers.pop(member, None)
+        if transfer is not None:
+            if transfer.expiry is not None:
+                transfer.expiry.cancel()
+            transfer.reader.close()
+            self._network.snapshot_closed(member)
+
+    async def stop(self) -> None:
+        """End all transfers, and refuse new ones."""
+        self._stopped = True
+        await self.end_transfers()
+
+    async def end_transfers(self) -> None:
+        """End all transfers and close their snapshots."""
+        while self._calls:
+            await next(iter(self._calls.values())).end(statuses.STOPPED)
+        for member in list(self._transfers):
+            self._close(member)
+
+
+class _Transfer:
+    """A snapshot of the state that is open for one member.
+
+    Attributes:
+        snapshot: its random id.
+        reader: reads it.
+        total: its approximate size in bytes.
+        ends: the end of each part so far.
+        expiry: closes it some time after the transfer broke.
+    """
+
+    def __init__(self, reader: SnapshotReader, total: int) -> None:
+        self.snapshot = secrets.token_bytes(8)
+        self.reader = reader
+        self.total = total
+        self.ends = [Position()]
+        self.expiry: asyncio.TimerHandle | None = None
+
+    def find(self, request: StateRequest) -> Position | None:
+        """Return the position after the parts that the member has; None if they are of another snapshot."""
+        if request.snapshot != self.snapshot or request.parts >= len(self.ends):
+            return None
+        found = self.ends[request.parts]
+        return found if found.checksum == request.checksum else None
+
+
+class _Call:
+    """A call in which the state is sent."""
+
+    def __init__(self, ctx: Context) -> None:
+        self.ctx = ctx
+        self.ended = asyncio.Event()
+        self._task = asyncio.current_task()
+
+    async def end(self, status: Status) -> None:
+        """End the call and wait until it has ended.
+
+        If the other member lost its power, a part that is being sent would wait until TCP gives up, which takes hours.
+        Meanwhile that member could not request the state again, and this one could not stop. So the task is cancelled
+        after a moment.
+        """
+        self.ctx.end(status)
+        try:
+            async with asyncio.timeout(END_CALL_SECONDS):
+                await self.ended.wait()
+        except TimeoutError:
+            assert self._task is not None
+            self._task.cancel()
+            await self.ended.wait()

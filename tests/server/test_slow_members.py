@@ -1,0 +1,192 @@
+"""Backpressure, and snapshots for members that fell behind, on three servers in this process."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+from unittest.mock import PropertyMock, patch
+
+import pytest
+
+from coord._wire import rpc_pb2 as pb
+from coord._wire.statuses import TIMED_OUT, TOO_MANY_REQUESTS, Refused
+from coord.server.entry_pb2 import V2Command
+from coord.server.member import flusher, network, proposals
+from coord.server.member.boot import open_member
+from coord.server.member.pending import Pending
+from coord.server.runtime.steps import finish
+from coord.server.server import Server
+from coord.server.settings.config import ServerConfig
+from tests.server.test_peer_port import until
+from tests.server.test_three_members import put, run
+
+SHORT_LOG = ("--snapshot-count=5", "--snapshot-catchup-entries=1")
+
+
+def write(server: Server, key: bytes, size: int = 1, lease: int = 0) -> Pending[Any]:
+    return server.member.replica.propose(put=pb.PutRequest(key=key, value=bytes(size), lease=lease))
+
+
+def flusher_of(server: Server) -> flusher.Flusher:
+    assert server.member._disk is not None
+    return server.member._disk.flusher
+
+
+async def heartbeats(follower: Server) -> None:
+    """Wait for a few round trips to the leader, in which it could have sent its entries."""
+    with patch.object(follower.member.replica, "tick", wraps=follower.member.replica.tick) as tick:
+        await until(lambda: tick.call_count > 5)
+
+
+# --- Backpressure
+
+
+@pytest.mark.parametrize("limit", ["overlay", "log"])
+@pytest.mark.parametrize("leads", [True, False])
+def test_a_member_whose_database_stalls_accepts_no_entries(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, leads: bool, limit: str
+) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        slow = leader if leads else follower
+        if limit == "overlay":
+            monkeypatch.setattr(slow.member.backend, "_overlay_limit", 10_000)
+        else:
+            monkeypatch.setattr(flusher, "MAX_LOG_BYTES", 10_000)
+        async with flusher_of(slow).paused():
+            await write(slow, b"fills", 20_000)
+            before = slow.member.network._raft.status().last_index
+            writes = [write(server, b"k") for server in (leader, follower, other)]
+            if not leads:
+                await asyncio.gather(writes[0], writes[2])
+            await heartbeats(follower)
+            assert slow.member.network._raft.status().last_index == before
+        await asyncio.gather(*writes)
+
+    run(tmp_path, scenario, heartbeat_ms=20)
+
+
+def test_a_leader_whose_database_stalls_transfers_leadership(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(network, "DATABASE_HANG_SECONDS", 0.0)
+
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        leader.member.replica.admission.lagging = lambda: True
+        await put(follower)
+
+    run(tmp_path, scenario)
+
+
+def test_forwarded_writes_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        monkeypatch.setattr(proposals, "IN_FLIGHT_BYTES", 2500)
+        monkeypatch.setattr(proposals, "QUEUED_BYTES", 9500)
+        with patch.object(leader.member.replica.admission, "lagging", lambda: True):
+            writes = [write(follower, b"k", 1000) for _ in range(10)]
+            await heartbeats(follower)
+            assert 0 < leader.member.replica.queue_bytes()["forwarded"] < 3500
+            with pytest.raises(Refused) as refused:
+                write(follower, b"k", 1000)
+            assert refused.value.status == TOO_MANY_REQUESTS
+        await asyncio.gather(*writes)
+        assert not any(follower.member.replica.queue_bytes().values())
+
+    run(tmp_path, scenario, heartbeat_ms=20)
+
+
+def test_forwarded_writes_do_not_use_the_leaders_reserved_disk_space(tmp_path: Path) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        leader.member._stop_timers()  # or the alarm would stop the write as well
+        with patch.object(leader.member.replica, "_journal", wraps=leader.member._journal) as journal:
+            type(journal).low_space = PropertyMock(return_value=True)
+            journal.room, journal.batch_bytes = 0, 1 << 20
+            write(follower, b"k")
+            await follower.member.replica.propose(compaction=pb.CompactionRequest(revision=1))
+        assert leader.member.state.revision == 1
+
+    run(tmp_path, scenario)
+
+
+# --- Snapshots
+
+
+async def fall_behind(leader: Server, follower: Server, meanwhile: Callable[[], Awaitable[object]]) -> None:
+    """Let the follower hear nothing until the leader has truncated its log."""
+    with patch.object(follower.member.network, "receive"):
+        await meanwhile()
+        missed = leader.member.replica.applied
+        await asyncio.gather(*(put(leader) for _ in range(10)))
+        await until(lambda: not leader.member.network.has_log_after(missed))
+
+
+@pytest.mark.parametrize("compacted", [False, True])
+def test_a_snapshot_is_installed_in_place(tmp_path: Path, compacted: bool) -> None:
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        propose, state = leader.member.replica.propose, follower.member.state
+        await propose(lease_grant=pb.LeaseGrantRequest(ID=1, TTL=100))
+        stream = state.watch_hub.open(lambda: None)
+        stream.create(pb.WatchCreateRequest(key=b"w/", range_end=b"w0"))
+        await write(follower, b"w/before", lease=1)
+        in_flight: list[Pending[Any]] = []
+
+        async def meanwhile() -> None:
+            in_flight.append(write(follower, b"w/unknown"))
+            await until(lambda: leader.member.state.store.get(b"w/unknown") is not None)
+            await propose(lease_revoke=pb.LeaseRevokeRequest(ID=1))
+            await propose(lease_grant=pb.LeaseGrantRequest(ID=2, TTL=100))
+            await propose(v2=V2Command(action="set", key="/v2", value="x"))
+            revision = (await write(leader, b"w/missed", lease=2)).header.revision
+            if compacted:
+                await propose(compaction=pb.CompactionRequest(revision=revision))
+
+        with pytest.raises(Refused, match="replaced its data"):  # noqa: PT012 - a client that never reads its backup
+            async with follower.member.open_state():
+                await fall_behind(leader, follower, meanwhile)
+                await asyncio.Event().wait()
+        with pytest.raises(Refused) as refused:
+            await in_flight[0]
+        assert refused.value.status == TIMED_OUT
+        await write(follower, b"w/after")
+        await until(lambda: not state.watch_hub.lagging and not state.compaction_pending)
+        responses = [pb.WatchResponse.FromString(each) for each in iter(stream.pop, None)]
+        keys = [event.kv.key[2:] for response in responses for event in response.events]
+        assert keys == ([b"before"] if compacted else [b"before", b"unknown", b"before", b"missed", b"after"])
+        assert bool(responses[-1].compact_revision) == compacted
+        assert (1 in state.lessor, state.v2.get("/v2")[0].value) == (False, "x")
+        await follower.member.replica.propose(lease_revoke=pb.LeaseRevokeRequest(ID=2))
+        assert state.store.get(b"w/missed") is None
+        await until(lambda: leader.member.state.revision == state.revision)
+        assert finish(state.hash_kv_steps(0)).hash == finish(leader.member.state.hash_kv_steps(0)).hash
+
+    run(tmp_path, scenario, options=SHORT_LOG)
+
+
+@pytest.mark.parametrize(
+    ("step", "installed"),
+    [
+        ("wal.encode_mark", False),
+        ("files.RealFiles.replace_database", True),
+        ("backend.LmdbBackend.reopen", True),
+        (None, True),
+    ],
+)
+def test_a_member_starts_after_a_crash_during_the_installation(
+    tmp_path: Path, step: str | None, installed: bool
+) -> None:
+    configs: list[ServerConfig] = []
+
+    async def scenario(leader: Server, follower: Server, other: Server) -> None:
+        configs.append(follower.config)
+        await fall_behind(leader, follower, lambda: write(leader, b"missed"))
+        with patch(f"coord.server.storage.{step}", side_effect=OSError("crash")) if step else nullcontext():
+            await until(lambda: follower.failure is not None if step else follower.member.state.revision > 1)
+
+    async def restart() -> None:
+        member = open_member(configs[0], asyncio.get_running_loop())
+        found = member.state.store.get(b"missed")
+        await member.stop()
+        assert (found is not None) == installed
+
+    run(tmp_path, scenario, options=SHORT_LOG)
+    asyncio.run(restart())
