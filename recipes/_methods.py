@@ -86,7 +86,7 @@ class AsyncRecipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncReentrantGuard], object] | None = None,
     ) -> AsyncRLock:
-        """A lock that its owner may acquire again while it holds it: ``async with client.rlock("stock"): ...``.
+        """A reentrant lock, like `threading.RLock`: ``async with client.rlock("stock"): ...``.
 
         See `coord.aio.rlock`.
         """
@@ -102,7 +102,7 @@ class AsyncRecipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncGuard], object] | None = None,
     ) -> AsyncRWLock:
-        """Many readers together or one writer: ``async with client.rwlock("stock").read(): ...``, or ``.write()``.
+        """A lock for many readers or one writer: ``async with client.rwlock("stock").read(): ...``.
 
         See `coord.aio.rwlock`.
         """
@@ -119,7 +119,7 @@ class AsyncRecipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncPermit], object] | None = None,
     ) -> AsyncSemaphore:
-        """A limited number of holders, first come first served: ``async with client.semaphore("pool", 3) as held: ...``.
+        """A fair semaphore, like `threading.BoundedSemaphore`: ``async with client.semaphore("pool", 3): ...``.
 
         See `coord.aio.semaphore`.
         """
@@ -160,7 +160,7 @@ class AsyncRecipes:
         return async_synchronized(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, guard=guard)
 
     async def lock_graph(self: HasBackend, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
-        """The holders and waiters of all locks whose names begin with `prefix`, and the deadlocks among them.
+        """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
         See `coord.aio.lock_graph`.
         """
@@ -176,7 +176,7 @@ class AsyncRecipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[AsyncLeadership], object] | None = None,
     ) -> AsyncElection:
-        """An election of one leader at a time: ``async with client.election("cron").lead() as leader: ...``.
+        """A leader election: ``async with client.election("cron").lead() as leader: ...``.
 
         See `coord.aio.election`.
         """
@@ -234,7 +234,7 @@ class AsyncRecipes:
         keep: int = 100,
         guard: str | None = None,
     ) -> AsyncEvery:
-        """A job that one of all processes runs periodically: ``client.every("5m", name="cleanup").start(function)``.
+        """A periodic job that runs in one process: ``client.every("5m", name="cleanup").start(function)``.
 
         See `coord.aio.every`.
         """

@@ -1,11 +1,9 @@
-"""Election of one leader among threads, tasks, processes and machines.
+"""Leader election across threads, tasks, processes and machines.
 
-A candidate is a key below the election's name, ``<name>/<lease>-<n>``, attached to the lease of its client. The oldest
-candidate leads until it resigns, dies or cannot be reached for `ttl` seconds; then the next oldest one does. Go's
-``concurrency.Election`` and ``etcdctl elect`` use the same keys and can take part.
+Each candidate is a key under the election's name. The oldest leads until it resigns or its lease expires. Go's
+``concurrency.Election`` and ``etcdctl elect`` use the same layout and can take part.
 
-Leadership that was lost is never restored silently. `AsyncElection.run_while_leader`, `AsyncElection.leader_only` and
-`AsyncElection.transitions` campaign again instead.
+Lost leadership is never restored silently. Only `leader_only` and `transitions` campaign again.
 """
 
 from __future__ import annotations
@@ -78,7 +76,7 @@ MAX_DELETIONS: Final = 100
 """Deletions in one transaction. etcd refuses more than 128 operations."""
 
 NOTHING_REPORTED: Final = object()
-"""What an observer reported last, before its first report. None is a report: nobody leads."""
+"""What an observer reported last, before its first report. None is a report: there is no leader."""
 
 # Keys of coord's candidates have a number after the lease. Keys of Go's candidates do not.
 _COORD_CANDIDATE: Final = re.compile(rb"-?[0-9a-f]{1,16}-[0-9a-f]+")
@@ -89,7 +87,7 @@ _COORD_CANDIDATE: Final = re.compile(rb"-?[0-9a-f]{1,16}-[0-9a-f]+")
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A candidate as it is stored.
+    """A candidate in an election.
 
     Attributes:
         value: The value that the candidate gave, or coord's description of the process.
@@ -112,25 +110,22 @@ class Candidate:
 
     @property
     def id(self) -> str:
-        """The last part of the key, ``<lease>-<n>``. No two candidates ever have the same id."""
+        """The last segment of the key, which is unique among all candidates."""
         return self.key.rpartition(b"/")[2].decode("ascii", "backslashreplace")
 
     @property
     def owner(self) -> OwnerInfo:
-        """Host, pid, task and start time of the candidate's process, if the value is coord's description."""
+        """The candidate's process, if it campaigned without a value."""
         return parse_owner(self.value)
 
     @property
     def can_requeue(self) -> bool:
-        """True if the candidate rejoins at the end of the queue when its key is deleted.
-
-        Candidates of coord do. Those of Go do not watch their own key, and would believe that they lead without one.
-        """
+        """Whether the candidate rejoins the queue when its key is deleted. Go's candidates would not notice."""
         return _COORD_CANDIDATE.fullmatch(self.id.encode()) is not None
 
 
 class Leader(Candidate):
-    """The candidate that leads."""
+    """The current leader."""
 
     __slots__ = ()
 
@@ -163,16 +158,16 @@ def find_candidate(queue: Sequence[Candidate], wanted: Candidate | str | bytes) 
 
 
 class LeadershipBase(GuardBase):
-    """A leader's guard, as transfers and reports need it."""
+    """The part of a leader's guard that blocking and asyncio code share."""
 
     _kind: ClassVar[str] = "Leadership"
     _loss_type: ClassVar[type[LeaseLost]] = LeadershipLost
     _release_ends_block: ClassVar[bool] = True
-    _suspended = False  # Leadership is not proven, because a transfer may have ended it.
+    _suspended = False  # Leadership is not guaranteed, because a transfer may have ended it.
 
     @property
     def term(self) -> int:
-        """Number of the term. Another name for `fence`."""
+        """The number of this term, which is the fencing token."""
         return self.fence
 
     @property
@@ -185,11 +180,11 @@ class LeadershipBase(GuardBase):
         return LeaseState.UNSURE if self._suspended and found is not LeaseState.LOST else found
 
     def remaining(self) -> float:
-        """Seconds for which leadership is proven. 0 if it is lost, and during a transfer."""
+        """Return the seconds for which leadership is guaranteed, which is 0 during a transfer."""
         return 0.0 if self._suspended else super().remaining()
 
     def check(self) -> None:
-        """Raise an error unless leadership is proven.
+        """Verify that this guard is still the leader.
 
         Raises:
             LeadershipLost: If leadership was lost.
@@ -205,11 +200,10 @@ class LeadershipBase(GuardBase):
 
 
 class AsyncLeadership(LeadershipBase, AsyncGuard):
-    """Proves that this process leads: ``async with election.lead("a") as leader: ...``.
+    """The guard of a leader: ``async with election.lead() as leader: ...``.
 
-    Leaving the block resigns. It raises `LeadershipLost` if leadership was lost before. In asyncio, the loss also
-    cancels the block. The event `lost` is set whenever leadership ends, also by resigning or a transfer, so that all
-    work that depends on it can stop.
+    Leaving the block resigns, and raises `LeadershipLost` if leadership was lost. In asyncio, a loss also cancels the
+    block. Work that depends on leadership should stop when `ended` is set.
     """
 
     async def proclaim(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> None:
@@ -218,7 +212,7 @@ class AsyncLeadership(LeadershipBase, AsyncGuard):
         Raises:
             LeadershipLost: If leadership was lost. Nothing was written.
             NotOwner: If the leader resigned.
-            OutcomeUnknown: If the request was sent and not answered.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
         """
         # A plain put could restore the key after it was deleted, as a candidate without a process.
@@ -229,7 +223,7 @@ class AsyncLeadership(LeadershipBase, AsyncGuard):
         await run_async(LeadershipTransfer(self, to, timeout).complete())
 
     async def resign(self) -> bool:
-        """Give up leadership, so that the next candidate leads. See `AsyncGuard.release`."""
+        """Give up leadership. Return False if it had already ended."""
         return await run_async(self._release())
 
 
@@ -237,12 +231,11 @@ class AsyncLeadership(LeadershipBase, AsyncGuard):
 
 
 class LeadershipTransfer:
-    """Transfers leadership to one candidate, atomically or not at all.
+    """Transfers leadership to one candidate atomically.
 
-    One transaction deletes the keys of the leader and of all candidates in front of the target, provided that the
-    leader still leads and the target is still a candidate. So the target leads from this revision on, and there is a
-    leader at every revision. coord's candidates notice that their key was deleted and rejoin at the end of the queue.
-    Go's do not, so the transfer waits until those in front of the target have left by themselves.
+    One transaction deletes the keys of the leader and of all candidates ahead of the target, provided that the leader
+    and the target still exist. coord's candidates then rejoin at the end of the queue. Go's do not, so the transfer
+    waits for them to leave.
     """
 
     def __init__(self, guard: LeadershipBase, to: Candidate | str | bytes, timeout: Timeout) -> None:
@@ -259,12 +252,12 @@ class LeadershipTransfer:
         """Transfer leadership.
 
         Raises:
-            NoCandidate: If there is no such candidate, or not any more. The leader stays.
-            CallTimeout: If time ran out, or a candidate in front of the target does not leave. The leader stays.
+            NoCandidate: If there is no such candidate, or not anymore. The leader is unchanged.
+            CallTimeout: If time ran out, or a candidate ahead of the target does not leave. The leader is unchanged.
             OutcomeUnknown: If leadership was given up, and it is unknown whether the target got it.
             LeadershipLost: If leadership was lost.
             NotOwner: If the leader had resigned.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
+            RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
         """
         try:
             await self._run()
@@ -315,7 +308,7 @@ class LeadershipTransfer:
             raise await timeout_error(self._backend, late, blocked) from late
 
     async def _hand_over(self, target: Candidate, ahead: list[bytes]) -> bool:
-        """Make `target` the leader. False if it is not a candidate any more."""
+        """Make `target` the leader. Return False if it has left the election."""
         while len(ahead) > MAX_DELETIONS:
             first, ahead = ahead[:MAX_DELETIONS], ahead[MAX_DELETIONS:]
             await self._retrier.txn(self._request(target, first))
@@ -367,10 +360,9 @@ class LeadershipTransfer:
 
 
 class ElectionState:
-    """The candidates of one election and its leader, kept up to date from events.
+    """The candidates of an election, updated from watch events.
 
-    The leader is always computed from all candidates. Go's client watches the leader's key alone and reads again when
-    it is deleted. So it misses leaders in between, and reports the candidate that wrote last instead of the oldest.
+    The leader is computed from all candidates. Watching only the leader's key would miss short terms.
     """
 
     def __init__(self, name: bytes) -> None:
@@ -386,7 +378,7 @@ class ElectionState:
         return None if first is None else as_leader(first)
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[Leader | None]:
-        """Take over all keys at `revision`. Returns the leader if it differs from the one reported last."""
+        """Replace all candidates, and return the leader if it changed."""
         self._candidates = {each.key: each for each in parse_candidates(self._name, items)}
         return self._changed(revision)
 
@@ -408,7 +400,7 @@ class ElectionState:
 
 
 class Observer(Mirror[Leader | None]):
-    """Follows the leader of one election. Used by one program at a time."""
+    """Watches the leader of one election. Not safe for concurrent use."""
 
     def __init__(self, backend: Backend, name: bytes) -> None:
         start = name + b"/"
@@ -424,11 +416,11 @@ class Observer(Mirror[Leader | None]):
         return self.election.apply(events, revision)
 
 
-# --- Reports of the own role
+# --- Reports of the candidate's role
 
 
 class RoleReport(enum.Enum):
-    """What `AsyncElection.transitions` reports of the own role."""
+    """The six role reports of `AsyncElection.transitions`."""
 
     FIRST_LEADER = "first run as leader"
     FIRST_FOLLOWER = "first run as follower"
@@ -445,11 +437,11 @@ class RoleReport(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class RoleTransition(Generic[L]):
-    """One report of the own role.
+    """A report of this candidate's role.
 
     Attributes:
         report: The role, and whether it is new.
-        leader: The guard of the own leadership, None for a follower.
+        leader: The guard of this candidate's leadership, None for a follower.
     """
 
     report: RoleReport
@@ -457,7 +449,7 @@ class RoleTransition(Generic[L]):
 
 
 class Candidacy(WaitQueue, Generic[L]):
-    """Campaigns again and again, and reports the own role. Used by one program at a time.
+    """Campaigns repeatedly and reports this candidate's role. Not safe for concurrent use.
 
     Args:
         backend: The backend for all requests.
@@ -484,13 +476,13 @@ class Candidacy(WaitQueue, Generic[L]):
         self._interval = interval
         self._make_guard = make_guard
         self._reported = False
-        self._ticket: Ticket | None = None  # of the own key while it waits in the queue
+        self._ticket: Ticket | None = None  # of our key while it waits in the queue
         self._fence: int | None = None  # create revision of that key, once it is known
         self._guard: L | None = None
-        self._watch: Watching | None = None  # on the own key, while this process leads
+        self._watch: Watching | None = None  # on our key, while this process leads
 
     async def next(self) -> RoleTransition[L]:
-        """Wait for the next report. It comes when the role changes or the interval ends, the first one at once.
+        """Return the first report immediately, and later ones on a change of role or after the interval.
 
         Raises:
             RequestRefused, ForkedError, ClosedError: If a request fails permanently.
@@ -511,7 +503,7 @@ class Candidacy(WaitQueue, Generic[L]):
         return RoleTransition(report, self._guard)
 
     async def _campaign(self, options: AcquireOptions) -> bool:
-        """Wait to lead, in the place that this candidate already has. True once it leads."""
+        """Wait for leadership without giving up the place in the queue. Return whether it was won."""
         backend = self._backend
         resume = grace_period_end(backend, self._ttl)
         if resume <= backend.now():
@@ -549,10 +541,7 @@ class Candidacy(WaitQueue, Generic[L]):
         return guard
 
     async def _enter_queue(self, session: Session, retrier: Retrier) -> tuple[Ticket, int, bool]:
-        """Create the own key unless it exists.
-
-        Returns its ticket, its create revision, and whether it is known to be the first one.
-        """
+        """Create the key unless it exists. Return its ticket, its create revision and whether it is first."""
         if self._ticket is not None and self._ticket.session is not session:
             await self._leave_queue()
         if self._ticket is None:
@@ -572,7 +561,7 @@ class Candidacy(WaitQueue, Generic[L]):
         return self._backend.watch([WatchTarget(key, puts=False)], from_revision=from_revision)
 
     async def _stay_leader(self, guard: L, until: float) -> bool:
-        """Lead until the given instant. False as soon as leadership ends."""
+        """Return True at the time `until`, or False as soon as leadership ends."""
         try:
             while guard.state is not LeaseState.LOST:
                 await self._wait_for_deletion(guard, until)
@@ -585,7 +574,7 @@ class Candidacy(WaitQueue, Generic[L]):
         return False
 
     async def _wait_for_deletion(self, guard: L, until: float) -> None:
-        """Wait until the own key is deleted. A leader that writes nothing would not notice otherwise."""
+        """Wait for the leader's key to be deleted, which a leader that never writes would not notice."""
         if self._watch is None:
             seen = await Retrier(self._backend, until, guard._session).read(Get(guard.key, keys_only=True))
             gone = seen.first is None or seen.first.create_revision != guard.fence
@@ -626,14 +615,11 @@ class LeaderOnly(Protocol[P, R_co]):
     """A function that was decorated with `AsyncElection.leader_only`."""
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """Wait to lead, then run the function."""
+        """Campaign, then run the function as the leader."""
         ...
 
     def run(self, *args: P.args, **kwargs: P.kwargs) -> R_co:
-        """Do the same in a process that does nothing else: SIGTERM ends it and the next candidate leads at once.
-
-        See `coord.exit_on_sigterm`.
-        """
+        """Call `coord.exit_on_sigterm` and then the function, so that SIGTERM hands over leadership immediately."""
         ...
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> Background:
@@ -656,15 +642,15 @@ class _LeaderOnlyMethod(partial[Any]):
 
 
 class AsyncElection(AsyncContended[AsyncLeadership]):
-    """An election of one leader at a time: ``async with client.election("cron").lead() as leader: ...``.
+    """A leader election: ``async with client.election("cron").lead() as leader: ...``.
 
-    The oldest candidate leads until it resigns, or until its process dies or is cut off for `ttl` seconds. Several
-    threads or tasks may use one object: each campaign is a candidate of its own. The object remembers the leadership
-    that it won last, and `proclaim`, `transfer` and `resign` act on it.
+    Lead with a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns
+    or its lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
+    `transfer` and `resign` act on the most recent leadership that this object won.
 
     Args:
         name: Name of the election. A lock of the same name uses the same queue.
-        ttl: Seconds after which a leader that died or is cut off is replaced. It does not limit the term.
+        ttl: Seconds after which a leader that died or is partitioned is replaced. It does not limit the term.
         timeout: Seconds that a campaign waits. There is no limit by default, and 0 does not wait.
         on_lost: Called with the guard when leadership is lost: on the event loop in asyncio, otherwise on a thread of
             its own.
@@ -700,34 +686,30 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     # --- leading
 
     async def campaign(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> AsyncLeadership:
-        """Wait until this candidate leads, and return its guard.
+        """Wait to become the leader and return the guard.
 
-        It leads until it resigns, leadership is lost, or both the guard and this object are dropped.
+        Leadership lasts until it is resigned or lost, or until both the guard and this object are garbage-collected.
 
         Args:
-            value: The candidate's value, which everybody can read. None stands for a description of this process.
+            value: The candidate's value, which any client can read. None stands for a description of this process.
             timeout: Seconds to wait, as in the constructor. By default the constructor's value.
 
         Raises:
             LockTimeout: If the candidate did not lead in time. It is withdrawn.
-            RequestRefused: If the server refuses the request, for example for lack of permission.
+            RequestRefused: If the server rejects the request, for example for lack of permission.
             ClosedError: If the client was closed.
         """
         return await run_async(self._lead(self._client._backend, self._stored_value(value), timeout))
 
     @asynccontextmanager
     async def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> AsyncIterator[AsyncLeadership]:
-        """Lead for the time of a block: ``async with election.lead("a") as leader: ...``.
-
-        Entering the block campaigns, with the arguments and errors of `campaign`. Leaving it resigns, and raises
-        `LeadershipLost` if leadership was lost before.
-        """
+        """Campaign on entering a block and resign on leaving it. See `campaign`."""
         async with await self.campaign(value, timeout=timeout) as leader:
             yield leader
 
     @property
     def leading(self) -> AsyncLeadership | None:
-        """The guard of the leadership that this object won last, None if it does not lead any more."""
+        """The guard of this object's current leadership, or None."""
         latest = self._won_last
         return latest if latest is not None and latest.remaining() > 0 else None
 
@@ -737,7 +719,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         Raises:
             NotOwner: If this object does not lead.
             LeadershipLost: If leadership was lost. Nothing was written.
-            OutcomeUnknown: If the request was sent and not answered.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
         """
         await self._leadership().proclaim(value, timeout=timeout)
@@ -750,7 +732,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     async def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
         """Transfer leadership to a chosen candidate, atomically or not at all.
 
-        Candidates in front of the target rejoin at the end of the queue. Those of other clients (Go, etcdctl) cannot
+        Candidates ahead of the target rejoin at the end of the queue. Those of other clients (Go, etcdctl) cannot
         be moved: the transfer waits until they have left.
 
         Args:
@@ -760,11 +742,11 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
 
         Raises:
             NotOwner: If this object does not lead.
-            NoCandidate: If there is no such candidate. The leader stays.
-            CallTimeout: If the transfer was not possible in time. The leader stays.
+            NoCandidate: If there is no such candidate. The leader is unchanged.
+            CallTimeout: If the transfer was not possible in time. The leader is unchanged.
             OutcomeUnknown: If leadership was given up, and it is unknown whether the target got it.
             LeadershipLost: If leadership was lost before.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
+            RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
         """
         await self._leadership().transfer(to, timeout=timeout)
 
@@ -809,11 +791,9 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         return next(map(as_leader, await self.candidates(timeout=timeout)), None)
 
     async def observe(self) -> AsyncIterator[Leader | None]:
-        """Iterate over the leaders: ``async for leader in election.observe(): ...``.
+        """Yield the current leader and then every change, or None while there is no leader.
 
-        It yields the current leader, then every new leader and every change of the leader's value, and None whenever
-        nobody leads. Each change comes once and in order, also across restarts of the server. Only changes that the
-        server compacted before they were seen are skipped. The iteration does not end by itself.
+        Changes arrive once and in order, even across server restarts, unless the server has compacted them.
 
         Raises:
             RequestRefused: If the client may not read the election.
@@ -831,11 +811,11 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     def transitions(
         self, value: CandidateValue = None, *, interval: Duration | None = None
     ) -> AsyncIterator[RoleTransition[AsyncLeadership]]:
-        """Campaign again and again, and iterate over reports of the own role.
+        """Campaign continuously and yield reports of this candidate's role.
 
-        The first report comes at once. Others follow when the role changes, and after each interval without a change.
-        When the iteration ends the candidate resigns or leaves the queue. It continues through server failures; after
-        `HistoryLost` this process is a follower for at least one TTL.
+        The first report is immediate. More follow when the role changes and after each interval. Ending the iteration
+        resigns or leaves the queue. It survives server failures; after `HistoryLost` this process remains a follower
+        for at least one TTL.
 
         Args:
             value: The candidate's value, as in `campaign`.
@@ -843,7 +823,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
 
         Raises:
             UsageError: If the interval is not a positive duration.
-            RequestRefused: If the server refuses a request.
+            RequestRefused: If the server rejects a request.
             ClosedError: If the client was closed.
         """
         pause = self._ttl / 2 if interval is None else seconds(interval, "interval")
@@ -894,7 +874,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
             election = election_for((*before, None, *after), kwargs)
 
             @wraps(function)
-            async def work(leader: AsyncLeadership) -> R:
+            async def work(leader: AsyncLeadership) -> Any:
                 return await async_call(function, *before, leader, *after, **kwargs)
 
             return partial(election._work, value=self._stored_value(value), function=work, timeout=timeout)
@@ -924,10 +904,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     async def _work(
         self, backend: Backend, value: bytes, function: Callable[[AsyncLeadership], Awaitable[R]], timeout: Timeout
     ) -> R:
-        """Lead and call the function, until it returns while this process leads.
-
-        Without a timeout the campaign continues through all failures of the server.
-        """
+        """Campaign and call the function until it returns with leadership intact."""
         lead = partial(self._lead, backend, value, timeout)
         while True:
             leader = await run_async(

@@ -105,17 +105,17 @@ def rlock(
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[ReentrantGuard], object] | None = None,
 ) -> RLock:
-    """A lock that its owner may acquire again while it holds it: ``with client.rlock("stock"): ...``.
+    """A reentrant lock, like `threading.RLock`: ``with client.rlock("stock"): ...``.
 
-    The owner is the calling thread or task, or `owner`. Each acquire returns a guard of its own, with the same fencing
-    token. The lock is free when the last of them is released, in whatever order.
+    Each acquisition returns its own guard with the same fencing token. The lock is free when all of them have been
+    released, in any order.
 
     Args:
-        name: What is locked.
-        owner: Who acquires it; None for the calling thread or task. Callers with the same text are one owner.
+        name: The name of the lock.
+        owner: An owner name that threads and tasks can share. The default is the calling thread or task.
         ttl: Seconds after which the lock is free again if its holder dies or cannot reach the server. If the owner
             acquires it again, the first one's counts.
-        timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
+        timeout: As for `lock`.
         on_lost: Called with each guard if ownership is lost.
 
     Raises:
@@ -141,15 +141,15 @@ def rwlock(
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[Guard], object] | None = None,
 ) -> RWLock:
-    """Many readers together or one writer: ``with client.rwlock("stock").read(): ...``, or ``.write()``.
+    """A lock for many readers or one writer: ``with client.rwlock("stock").read(): ...``.
 
-    Both sides are acquired and held like a `lock`. They are not re-entrant: a reader that asks for the write side while
-    it reads waits for itself.
+    `read()` and `write()` have the interface of `lock`. They are not reentrant, so a reader that requests the write
+    lock deadlocks.
 
     Args:
-        name: What is locked.
+        name: The name of the lock.
         ttl: Seconds after which a holder that dies or cannot reach the server loses it.
-        timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
+        timeout: As for `lock`.
         on_lost: Called with the guard if ownership is lost.
 
     Raises:
@@ -178,16 +178,15 @@ def semaphore(
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[Permit], object] | None = None,
 ) -> Semaphore:
-    """A limited number of holders, first come first served: ``with client.semaphore("pool", 3) as held: ...``.
+    """A fair semaphore, like `threading.BoundedSemaphore`: ``with client.semaphore("pool", 3): ...``.
 
-    Any number of threads may use one object. Each block has a permit of its own.
+    It has the interface of `lock`, so only the holder of a permit can release it.
 
     Args:
-        name: What the permits are for.
-        value: How many there are. The first user's number is stored. Users with another number get a UsageError when
-            they ask for a permit.
+        name: The name of the semaphore.
+        value: The number of permits. Acquiring raises `UsageError` if it differs from the stored number.
         ttl: Seconds after which the permit of a holder that dies or cannot reach the server is free again.
-        timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
+        timeout: As for `lock`.
         on_lost: Called with the guard if a permit is lost.
 
     Raises:
@@ -263,9 +262,9 @@ def synchronized(
 
 
 def lock_graph(prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
-    """The holders and waiters of all locks whose names begin with `prefix`, and the deadlocks among them.
+    """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
-    It lists all keys with that prefix. Give one if much other data is stored.
+    This lists every key with that prefix, so pass one if the store contains a lot of other data.
 
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
@@ -282,15 +281,15 @@ def election(
     timeout: Timeout = DEFAULT,
     on_lost: Callable[[Leadership], object] | None = None,
 ) -> Election:
-    """An election of one leader at a time: ``with client.election("cron").lead() as leader: ...``.
+    """A leader election: ``with client.election("cron").lead() as leader: ...``.
 
-    The oldest candidate leads until it resigns, or until its process dies or is cut off for `ttl` seconds. Several
-    threads or tasks may use one object: each campaign is a candidate of its own. The object remembers the leadership
-    that it won last, and `proclaim`, `transfer` and `resign` act on it.
+    Lead with a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns
+    or its lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
+    `transfer` and `resign` act on the most recent leadership that this object won.
 
     Args:
         name: Name of the election. A lock of the same name uses the same queue.
-        ttl: Seconds after which a leader that died or is cut off is replaced. It does not limit the term.
+        ttl: Seconds after which a leader that died or is partitioned is replaced. It does not limit the term.
         timeout: Seconds that a campaign waits. There is no limit by default, and 0 does not wait.
         on_lost: Called with the guard when leadership is lost: on the event loop in asyncio, otherwise on a thread of
             its own.
@@ -403,10 +402,10 @@ def every(
     keep: int = 100,
     guard: str | None = None,
 ) -> Every:
-    """A job that one of all processes runs periodically: ``client.every("5m", name="cleanup").start(function)``.
+    """A periodic job that runs in one process: ``client.every("5m", name="cleanup").start(function)``.
 
-    All processes start the job. One of them leads and runs it, and another one takes over when the leader ends or dies.
-    Each run begins at most once in the whole cluster. Also usable as a decorator.
+    Every process starts the job. One of them leads and runs it, and another takes over if the leader exits or dies.
+    Each run starts at most once in the cluster. It also works as a decorator.
 
     Args:
         every: Time between two runs: seconds, a `timedelta`, or text like ``"5m"`` and ``"1h30m"``. Runs are due at
@@ -416,7 +415,7 @@ def every(
         ttl: Seconds after which a leader that died is replaced.
         offset: How much later than the multiples runs are due: ``every("1d", offset="3h")``.
         grace: How late a run may begin, at least one second. By default until the next one is due.
-        keep: How many runs are remembered, from 1 to 1000.
+        keep: How many runs are kept, from 1 to 1000.
         guard: Name of the function's parameter that gets the guard of the leader.
 
     Raises:

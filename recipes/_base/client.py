@@ -20,45 +20,45 @@ class HasBackend(Protocol):
 
     @property
     def _backend(self) -> Backend:
-        """What the recipe does everything through."""
+        """The backend for all requests."""
         ...
 
 
 class Background(Protocol):
-    """A background program of a client; see `coord._client.background`."""
+    """A handle to a background task."""
 
     outlasts_close: bool
 
     @property
     def running(self) -> bool:
-        """Whether the program runs."""
+        """Whether the task is running."""
         ...
 
     @property
     def error(self) -> BaseException | None:
-        """What it failed with; None while it runs, and if it ended by itself or was stopped."""
+        """The exception that ended the task, if any."""
         ...
 
     def stop(self, *, timeout: float | None = ...) -> Any:
-        """Stop it; returns whether it ended within `timeout` seconds. To be awaited in asyncio."""
+        """Stop the task and return whether it finished within the timeout. Awaitable in asyncio."""
         ...
 
     def abandon(self) -> None:
-        """Stop it without waiting. May be called during a garbage collection."""
+        """Stop the task without waiting. Safe to call during garbage collection."""
         ...
 
     def wait(self, *, timeout: float | None = ...) -> Any:
-        """Wait for its end. To be awaited in asyncio.
+        """Wait for the task to finish. Awaitable in asyncio.
 
         Raises:
-            CallTimeout: If it goes on.
-            BaseException: What it failed with.
+            CallTimeout: If it is still running.
+            BaseException: The exception that ended it.
         """
         ...
 
 
 class RecipeClient(HasBackend, Protocol):
-    """A client that can run background programs."""
+    """A client that can run background tasks."""
 
     @property
     def timeout(self) -> float | None:
@@ -66,7 +66,7 @@ class RecipeClient(HasBackend, Protocol):
         ...
 
     def _background(self, program: Any, *, name: str) -> Background:
-        """Run a program in the background."""
+        """Start a background task."""
         ...
 
 
@@ -92,7 +92,7 @@ def client_deadline(client: RecipeClient, timeout: Timeout) -> float | None:
 
 
 class Named:
-    """Something that clients share by its name."""
+    """The base class of recipes that are identified by a name."""
 
     what: ClassVar[str]
     """What it is, such as "counter"."""
@@ -115,10 +115,9 @@ class Named:
 
 
 class PerBackend(Generic[T]):
-    """What a recipe remembers between calls, made anew if its client has another backend, and in a forked child.
+    """A recipe's cached state, recreated for each backend and after a fork.
 
-    The default asyncio client has one backend for each running loop. Two processes that took over the same memory would
-    tell the server that they are the same caller, and each would take the other's tokens for its own.
+    The default asyncio client has one backend per event loop, and a forked child must not reuse its parent's identity.
 
     Args:
         client: The client.

@@ -16,10 +16,9 @@ SHUTDOWN: Final = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
 
 
 def ended_itself(error: BaseException) -> bool:
-    """Whether `error` ends only the function that raised it, and not the program that calls it again and again.
+    """Return whether `error` should end only one call of a user's function rather than the loop that calls it.
 
-    `sys.exit()` in a thread ends only that thread. The cancellation of something that the function awaited is not one
-    of the caller. Both once ended a periodic job in one process after the other.
+    That includes `sys.exit()` in a background thread and the cancellation of something that the function awaited.
     """
     if isinstance(error, asyncio.CancelledError):
         try:

@@ -1,8 +1,7 @@
-"""The keys of locks, elections and barriers. docs/layout.md lists all stored keys.
+"""The key layout of locks and elections. docs/layout.md lists all stored keys.
 
-A name is the key itself only where other clients have to find it: locks and elections (Go, etcdctl), configuration, and
-instances in Go's layout. Every other recipe stores its keys in a range of its own, ``coord/<recipe>/<name>``, which no
-other recipe reads or deletes. When a counter's key was ``<name>/counter``, rolling back a configuration reset it.
+A name is used as a key only where other etcd clients must find it. All other recipes store their keys under
+``coord/<recipe>/<name>``, so that recipes with the same name cannot interfere.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ def quoted(what: str, name: object) -> bytes:
         UsageError: If it is not text, or empty.
     """
     if not isinstance(name, str):
-        raise UsageError(f"{what} must be text, not {name!r}")
+        raise UsageError(f"{what} must be a str, got {type(name).__name__}")
     if not name:
         raise UsageError(f"{what} is empty")
     check_stable(name)
@@ -55,17 +54,16 @@ def quoted(what: str, name: object) -> bytes:
 
 
 def is_contender(name: bytes, item: KeyValue) -> bool:
-    """Whether a key is a place in the queue for `name`: ``<name>/<lease>`` as Go makes it, or ours with ``-<n>``.
+    """Return whether a key belongs to the wait queue of `name`.
 
-    Other data may be stored under the name, even with a key that looks like a place (``users/12``), and places of other
-    names, such as ``<name>/a``. Neither may block this queue. Only a place is on the lease that its key names.
+    Unrelated keys such as ``users/12`` can look the same, but only a contender is attached to the lease in its key.
     """
     prefix = name + b"/"
     return item.key.startswith(prefix) and _names_lease(item.key[len(prefix) :], item.lease)
 
 
 def looks_like_place(tail: bytes) -> bool:
-    """Whether the last part of a key has the form of a place, on whatever lease."""
+    """Return whether the last segment of a key has the format of a contender."""
     return _CONTENDER.fullmatch(tail) is not None
 
 
@@ -75,7 +73,7 @@ def _names_lease(tail: bytes, lease: int) -> bool:
 
 
 class PlaceIn(NamedTuple):
-    """The lock that a key is a place in.
+    """The lock that a contender's key belongs to.
 
     Attributes:
         name: Name of the lock.
@@ -87,7 +85,7 @@ class PlaceIn(NamedTuple):
 
 
 def place_in(item: KeyValue) -> PlaceIn | None:
-    """The lock that a key is a place in; None if it is no place."""
+    """Return the lock that a key belongs to, or None if it is not a contender."""
     head, _, tail = item.key.rpartition(b"/")
     if not head or not _names_lease(tail, item.lease):
         return None
@@ -105,7 +103,7 @@ def check_unreserved(name: bytes) -> bytes:
 
 
 def is_reserved(name: bytes) -> bool:
-    """Whether keys below this name would be among those of the recipes."""
+    """Return whether keys under this name would collide with the recipes' own keys."""
     return (name + b"/").startswith(ROOT)
 
 
@@ -113,12 +111,12 @@ def is_reserved(name: bytes) -> bool:
 
 
 def readers_of(name: bytes) -> bytes:
-    """Under which the places of readers are."""
+    """Return the prefix of the readers' keys."""
     return own_range(RWLOCKS, name) + b"/r"
 
 
 def writers_of(name: bytes) -> bytes:
-    """Under which the places of writers are."""
+    """Return the prefix of the writers' keys."""
     return own_range(RWLOCKS, name) + b"/w"
 
 
@@ -128,7 +126,7 @@ def both_of(name: bytes) -> bytes:
 
 
 def permits_of(name: bytes) -> bytes:
-    """Under which the places of a semaphore are."""
+    """Return the prefix of a semaphore's contenders."""
     return own_range(SEMAPHORES, name) + b"/places"
 
 

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
@@ -169,7 +169,8 @@ class WaitQueue:
     async def _join(self, ticket: Ticket, value: bytes, retrier: Retrier) -> tuple[int, bool]:
         """Create the key unless it exists. Return its create revision and whether it is known to be first."""
         request = Join(ticket.key, value, ticket.session.lease, self._rules.start, self._rules.end)
-        joined: Joined = await retrier.repeat(partial(self._backend.claim, ticket, request))
+        claim: Callable[..., Awaitable[Any]] = partial(self._backend.claim, ticket, request)
+        joined: Joined = await retrier.repeat(claim)
         if not joined.fence:  # possible only if the server violates atomicity
             raise PlaceLost
         return joined

@@ -90,7 +90,7 @@ class Recipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[ReentrantGuard], object] | None = None,
     ) -> RLock:
-        """A lock that its owner may acquire again while it holds it: ``with client.rlock("stock"): ...``.
+        """A reentrant lock, like `threading.RLock`: ``with client.rlock("stock"): ...``.
 
         See `coord.rlock`.
         """
@@ -106,7 +106,7 @@ class Recipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Guard], object] | None = None,
     ) -> RWLock:
-        """Many readers together or one writer: ``with client.rwlock("stock").read(): ...``, or ``.write()``.
+        """A lock for many readers or one writer: ``with client.rwlock("stock").read(): ...``.
 
         See `coord.rwlock`.
         """
@@ -123,7 +123,7 @@ class Recipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Permit], object] | None = None,
     ) -> Semaphore:
-        """A limited number of holders, first come first served: ``with client.semaphore("pool", 3) as held: ...``.
+        """A fair semaphore, like `threading.BoundedSemaphore`: ``with client.semaphore("pool", 3): ...``.
 
         See `coord.semaphore`.
         """
@@ -164,7 +164,7 @@ class Recipes:
         return synchronized(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, guard=guard)
 
     def lock_graph(self: HasBackend, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
-        """The holders and waiters of all locks whose names begin with `prefix`, and the deadlocks among them.
+        """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
         See `coord.lock_graph`.
         """
@@ -180,7 +180,7 @@ class Recipes:
         timeout: Timeout = DEFAULT,
         on_lost: Callable[[Leadership], object] | None = None,
     ) -> Election:
-        """An election of one leader at a time: ``with client.election("cron").lead() as leader: ...``.
+        """A leader election: ``with client.election("cron").lead() as leader: ...``.
 
         See `coord.election`.
         """
@@ -236,7 +236,7 @@ class Recipes:
         keep: int = 100,
         guard: str | None = None,
     ) -> Every:
-        """A job that one of all processes runs periodically: ``client.every("5m", name="cleanup").start(function)``.
+        """A periodic job that runs in one process: ``client.every("5m", name="cleanup").start(function)``.
 
         See `coord.every`.
         """

@@ -44,11 +44,10 @@ from coord.recipes.election import (
 
 
 class Leadership(LeadershipBase, Guard):
-    """Proves that this process leads: ``with election.lead("a") as leader: ...``.
+    """The guard of a leader: ``with election.lead() as leader: ...``.
 
-    Leaving the block resigns. It raises `LeadershipLost` if leadership was lost before. In asyncio, the loss also
-    cancels the block. The event `lost` is set whenever leadership ends, also by resigning or a transfer, so that all
-    work that depends on it can stop.
+    Leaving the block resigns, and raises `LeadershipLost` if leadership was lost. In asyncio, a loss also cancels the
+    block. Work that depends on leadership should stop when `ended` is set.
     """
 
     def proclaim(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> None:
@@ -57,7 +56,7 @@ class Leadership(LeadershipBase, Guard):
         Raises:
             LeadershipLost: If leadership was lost. Nothing was written.
             NotOwner: If the leader resigned.
-            OutcomeUnknown: If the request was sent and not answered.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
         """
         # A plain put could restore the key after it was deleted, as a candidate without a process.
@@ -68,20 +67,20 @@ class Leadership(LeadershipBase, Guard):
         run_blocking(LeadershipTransfer(self, to, timeout).complete())
 
     def resign(self) -> bool:
-        """Give up leadership, so that the next candidate leads. See `Guard.release`."""
+        """Give up leadership. Return False if it had already ended."""
         return run_blocking(self._release())
 
 
 class Election(Contended[Leadership]):
-    """An election of one leader at a time: ``with client.election("cron").lead() as leader: ...``.
+    """A leader election: ``with client.election("cron").lead() as leader: ...``.
 
-    The oldest candidate leads until it resigns, or until its process dies or is cut off for `ttl` seconds. Several
-    threads or tasks may use one object: each campaign is a candidate of its own. The object remembers the leadership
-    that it won last, and `proclaim`, `transfer` and `resign` act on it.
+    Lead with a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns
+    or its lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
+    `transfer` and `resign` act on the most recent leadership that this object won.
 
     Args:
         name: Name of the election. A lock of the same name uses the same queue.
-        ttl: Seconds after which a leader that died or is cut off is replaced. It does not limit the term.
+        ttl: Seconds after which a leader that died or is partitioned is replaced. It does not limit the term.
         timeout: Seconds that a campaign waits. There is no limit by default, and 0 does not wait.
         on_lost: Called with the guard when leadership is lost: on the event loop in asyncio, otherwise on a thread of
             its own.
@@ -117,34 +116,30 @@ class Election(Contended[Leadership]):
     # --- leading
 
     def campaign(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> Leadership:
-        """Wait until this candidate leads, and return its guard.
+        """Wait to become the leader and return the guard.
 
-        It leads until it resigns, leadership is lost, or both the guard and this object are dropped.
+        Leadership lasts until it is resigned or lost, or until both the guard and this object are garbage-collected.
 
         Args:
-            value: The candidate's value, which everybody can read. None stands for a description of this process.
+            value: The candidate's value, which any client can read. None stands for a description of this process.
             timeout: Seconds to wait, as in the constructor. By default the constructor's value.
 
         Raises:
             LockTimeout: If the candidate did not lead in time. It is withdrawn.
-            RequestRefused: If the server refuses the request, for example for lack of permission.
+            RequestRefused: If the server rejects the request, for example for lack of permission.
             ClosedError: If the client was closed.
         """
         return run_blocking(self._lead(self._client._backend, self._stored_value(value), timeout))
 
     @contextmanager
     def lead(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> Iterator[Leadership]:
-        """Lead for the time of a block: ``with election.lead("a") as leader: ...``.
-
-        Entering the block campaigns, with the arguments and errors of `campaign`. Leaving it resigns, and raises
-        `LeadershipLost` if leadership was lost before.
-        """
+        """Campaign on entering a block and resign on leaving it. See `campaign`."""
         with self.campaign(value, timeout=timeout) as leader:
             yield leader
 
     @property
     def leading(self) -> Leadership | None:
-        """The guard of the leadership that this object won last, None if it does not lead any more."""
+        """The guard of this object's current leadership, or None."""
         latest = self._won_last
         return latest if latest is not None and latest.remaining() > 0 else None
 
@@ -154,7 +149,7 @@ class Election(Contended[Leadership]):
         Raises:
             NotOwner: If this object does not lead.
             LeadershipLost: If leadership was lost. Nothing was written.
-            OutcomeUnknown: If the request was sent and not answered.
+            OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
         """
         self._leadership().proclaim(value, timeout=timeout)
@@ -167,7 +162,7 @@ class Election(Contended[Leadership]):
     def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
         """Transfer leadership to a chosen candidate, atomically or not at all.
 
-        Candidates in front of the target rejoin at the end of the queue. Those of other clients (Go, etcdctl) cannot
+        Candidates ahead of the target rejoin at the end of the queue. Those of other clients (Go, etcdctl) cannot
         be moved: the transfer waits until they have left.
 
         Args:
@@ -177,11 +172,11 @@ class Election(Contended[Leadership]):
 
         Raises:
             NotOwner: If this object does not lead.
-            NoCandidate: If there is no such candidate. The leader stays.
-            CallTimeout: If the transfer was not possible in time. The leader stays.
+            NoCandidate: If there is no such candidate. The leader is unchanged.
+            CallTimeout: If the transfer was not possible in time. The leader is unchanged.
             OutcomeUnknown: If leadership was given up, and it is unknown whether the target got it.
             LeadershipLost: If leadership was lost before.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
+            RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
         """
         self._leadership().transfer(to, timeout=timeout)
 
@@ -226,11 +221,9 @@ class Election(Contended[Leadership]):
         return next(map(as_leader, self.candidates(timeout=timeout)), None)
 
     def observe(self) -> Iterator[Leader | None]:
-        """Iterate over the leaders: ``for leader in election.observe(): ...``.
+        """Yield the current leader and then every change, or None while there is no leader.
 
-        It yields the current leader, then every new leader and every change of the leader's value, and None whenever
-        nobody leads. Each change comes once and in order, also across restarts of the server. Only changes that the
-        server compacted before they were seen are skipped. The iteration does not end by itself.
+        Changes arrive once and in order, even across server restarts, unless the server has compacted them.
 
         Raises:
             RequestRefused: If the client may not read the election.
@@ -248,11 +241,11 @@ class Election(Contended[Leadership]):
     def transitions(
         self, value: CandidateValue = None, *, interval: Duration | None = None
     ) -> Iterator[RoleTransition[Leadership]]:
-        """Campaign again and again, and iterate over reports of the own role.
+        """Campaign continuously and yield reports of this candidate's role.
 
-        The first report comes at once. Others follow when the role changes, and after each interval without a change.
-        When the iteration ends the candidate resigns or leaves the queue. It continues through server failures; after
-        `HistoryLost` this process is a follower for at least one TTL.
+        The first report is immediate. More follow when the role changes and after each interval. Ending the iteration
+        resigns or leaves the queue. It survives server failures; after `HistoryLost` this process remains a follower
+        for at least one TTL.
 
         Args:
             value: The candidate's value, as in `campaign`.
@@ -260,7 +253,7 @@ class Election(Contended[Leadership]):
 
         Raises:
             UsageError: If the interval is not a positive duration.
-            RequestRefused: If the server refuses a request.
+            RequestRefused: If the server rejects a request.
             ClosedError: If the client was closed.
         """
         pause = self._ttl / 2 if interval is None else seconds(interval, "interval")
@@ -307,7 +300,7 @@ class Election(Contended[Leadership]):
             election = election_for((*before, None, *after), kwargs)
 
             @wraps(function)
-            def work(leader: Leadership) -> R:
+            def work(leader: Leadership) -> Any:
                 return call(function, *before, leader, *after, **kwargs)
 
             return partial(election._work, value=self._stored_value(value), function=work, timeout=timeout)
@@ -335,10 +328,7 @@ class Election(Contended[Leadership]):
         return wraps(leading)(_LeaderOnlyMethod(leading)) if position else leading
 
     def _work(self, backend: Backend, value: bytes, function: Callable[[Leadership], R], timeout: Timeout) -> R:
-        """Lead and call the function, until it returns while this process leads.
-
-        Without a timeout the campaign continues through all failures of the server.
-        """
+        """Campaign and call the function until it returns with leadership intact."""
         lead = partial(self._lead, backend, value, timeout)
         while True:
             leader = run_blocking(

@@ -1,15 +1,10 @@
-"""Periodic jobs of a cluster: every five minutes, or every night at three, one of all processes runs the job.
+"""Periodic jobs that run in one process of a cluster.
 
-The processes that take part form a queue as for a lock, ``coord/every/<name>/line/<lease>-<n>``. The first one leads
-and runs the job whenever it is due. All processes compute the same due times, because these depend on the schedule
-alone.
+The processes form the wait queue ``coord/every/<name>/line``, and the first one runs the job whenever it is due. Due
+times are Unix times in milliseconds and depend only on the schedule.
 
-A run is begun by creating the key ``coord/every/<name>/runs/<due>``, in a transaction that compares the leader's
-ownership and requires that no key exists for this or a later due time. So each run begins at most once and in order,
-however much the clocks of successive leaders differ. The end of the run is written to the same key. The transaction
-that creates a key also deletes the oldest one.
-
-Due times are instants of the wall clock, in whole milliseconds since the epoch.
+A run starts with a fenced transaction that creates ``coord/every/<name>/runs/<due>``, provided that no key exists for
+that or a later time. So each run starts at most once and in order, regardless of clock skew.
 """
 
 from __future__ import annotations
@@ -67,7 +62,7 @@ CLOCK_CHECK_SECONDS: Final = 30.0
 """The longest sleep before the leader looks at the wall clock again, because the clock may have been set."""
 
 CONFLICT_PAUSE: Final = 1000
-"""Milliseconds to wait after a run could not be begun."""
+"""Milliseconds to wait after a run could not be started."""
 
 LEADERSHIP_ENDED: Final = (LeaseLost, PlaceLost)
 """Errors with which `PeriodicJob.lead` ends when another process leads or soon will."""
@@ -107,13 +102,10 @@ class Schedule(ABC):
         """The first due time after this instant."""
 
     def next(self, last: int, wall: int) -> int:
-        """The due time of the next run.
-
-        It is always later than `last`, whatever the clock says. If runs were missed, the latest of them is made up for
-        unless it is too late, and the others are left out.
+        """Return the next due time, always later than `last`. Only the latest missed run is caught up.
 
         Args:
-            last: Due time of the latest run that was begun.
+            last: Due time of the latest run that was started.
             wall: The wall clock time in milliseconds.
         """
         current = self.current(wall)
@@ -218,12 +210,12 @@ def _milliseconds(number: float) -> int:
 
 
 class JobOptions(NamedTuple):
-    """What a periodic job is.
+    """The definition of a periodic job.
 
     Attributes:
         name: Name of the job.
         schedule: When it is due.
-        keep: How many runs are remembered.
+        keep: How many runs are kept.
         ttl: Seconds after which a leader that died is replaced.
     """
 
@@ -238,7 +230,7 @@ RunBody = Callable[[G, JobRun], Awaitable[JobRun]]
 
 
 class PeriodicJob(Generic[G]):
-    """The part of one process in a periodic job.
+    """The algorithm, as run by one process.
 
     Args:
         backend: The backend for all requests.
@@ -261,10 +253,10 @@ class PeriodicJob(Generic[G]):
         self._warned = False
 
     async def take(self, by: bytes) -> G:
-        """Wait to lead.
+        """Wait to become the leader.
 
         Raises:
-            LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails for good.
+            LeaseLost, HistoryLost, ForkedError, RequestRefused, ClosedError: If a request fails permanently.
         """
         return await self._queue.take(by, AcquireOptions(self._options.ttl, None), self._make_guard)
 
@@ -273,7 +265,7 @@ class PeriodicJob(Generic[G]):
 
         Raises:
             LeaseLost: If leadership was lost.
-            RequestRefused, HistoryLost, ClosedError: If a request fails for good.
+            RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
         """
         retrier = Retrier(self._backend, None, guard._session)
         recent = await self._recent(retrier)
@@ -312,7 +304,7 @@ class PeriodicJob(Generic[G]):
             logger.warning(text, name, milliseconds / 1000)
 
     async def _recent(self, retrier: Retrier) -> list[int]:
-        """Due times of the remembered runs, latest first."""
+        """Return the due times of the stored runs, newest first."""
         request = Get(self._runs, self._end, limit=self._options.keep, order=Order.DESCEND, keys_only=True)
         numbers = [item.key.removeprefix(self._runs) for item in (await retrier.read(request)).items]
         return [int(number) for number in numbers if number.isdigit()]
@@ -321,7 +313,7 @@ class PeriodicJob(Generic[G]):
         return self._runs + b"%016d" % due
 
     async def _begin(self, guard: G, by: bytes, due: int, recent: list[int], retrier: Retrier) -> JobRun | None:
-        """Record that a run begins. Returns None if this or a later run was begun already."""
+        """Record the start of a run. Return None if this run or a later one has already started."""
         key = self._key(due)
         mine = new_run(guard, by, self._wall(), due=due / 1000)
         writes: tuple[Op, ...] = (Put(key, mine._encode()),)
@@ -340,7 +332,7 @@ class PeriodicJob(Generic[G]):
         found = answer.range(1).first
         if found is None or (run := parse_run(found)).fence != guard.fence:
             return None
-        return run  # An earlier attempt succeeded and its answer was lost: this leader begins no run twice.
+        return run  # An earlier attempt succeeded and its response was lost: this leader begins no run twice.
 
     async def _finish(self, guard: G, run: JobRun, retrier: Retrier) -> None:
         key = self._key(round(run.due * 1000))
@@ -354,7 +346,7 @@ class PeriodicJob(Generic[G]):
             check_place(answer, guard.fence)
 
     async def latest(self, limit: int, deadline: float | None) -> list[JobRun]:
-        """The latest runs, latest first. Unfinished runs whose process does not lead any more are LOST.
+        """Return the most recent runs, newest first.
 
         Raises:
             UsageError: If something else uses the keys.
@@ -367,7 +359,7 @@ class PeriodicJob(Generic[G]):
         return [parse_run(item)._judged(seen.range(1).items) for item in seen.range(0).items]
 
     async def reset(self, deadline: float | None) -> None:
-        """Forget all runs.
+        """Delete all stored runs.
 
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -379,10 +371,10 @@ class PeriodicJob(Generic[G]):
 
 
 class AsyncEvery:
-    """A job that one of all processes runs periodically: ``client.every("5m", name="cleanup").start(function)``.
+    """A periodic job that runs in one process: ``client.every("5m", name="cleanup").start(function)``.
 
-    All processes start the job. One of them leads and runs it, and another one takes over when the leader ends or dies.
-    Each run begins at most once in the whole cluster. Also usable as a decorator.
+    Every process starts the job. One of them leads and runs it, and another takes over if the leader exits or dies.
+    Each run starts at most once in the cluster. It also works as a decorator.
 
     Args:
         every: Time between two runs: seconds, a `timedelta`, or text like ``"5m"`` and ``"1h30m"``. Runs are due at
@@ -392,7 +384,7 @@ class AsyncEvery:
         ttl: Seconds after which a leader that died is replaced.
         offset: How much later than the multiples runs are due: ``every("1d", offset="3h")``.
         grace: How late a run may begin, at least one second. By default until the next one is due.
-        keep: How many runs are remembered, from 1 to 1000.
+        keep: How many runs are kept, from 1 to 1000.
         guard: Name of the function's parameter that gets the guard of the leader.
 
     Raises:
@@ -442,11 +434,10 @@ class AsyncEvery:
         return self._key.decode("utf-8", "backslashreplace")
 
     def start(self, function: Callable[..., Awaitable[object]]) -> Background:
-        """Run the function in the background whenever it is due and this process leads. Returns a handle to stop it.
+        """Run the job in the background and return a handle that can stop it.
 
-        It continues until the handle is stopped or the client is closed. An exception of the function is recorded and
-        logged, and the next run follows as usual. A function that gets the guard should return when ``lost`` is set:
-        before another process can lead, and when the job is stopped. Closing the client waits for a run in progress.
+        Exceptions are recorded and logged, and do not stop the schedule. A function that receives the guard should
+        return when ``ended`` is set. Closing the client stops the job and waits for a run in progress.
 
         Raises:
             UsageError: If the function cannot be called this way.
@@ -458,15 +449,12 @@ class AsyncEvery:
         return job
 
     async def run(self, function: Callable[..., Awaitable[object]]) -> None:
-        """Do the same as `start`, but in the calling thread or task, for a process that does nothing else.
-
-        SIGTERM ends it, and another process leads at once, unless the program has a handler of its own. See
-        `coord.exit_on_sigterm`.
+        """Like `start`, but run in the calling thread or task. This calls `coord.exit_on_sigterm`.
 
         Raises:
             UsageError: If the function cannot be called this way.
             ClosedError: If the client was closed.
-            ForkedError, RequestRefused: If a request fails for good.
+            ForkedError, RequestRefused: If a request fails permanently.
         """
         self._check(function)
         exit_on_sigterm()
@@ -483,7 +471,7 @@ class AsyncEvery:
         return AsyncScheduledFunction(self, function)
 
     async def history(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> list[JobRun]:
-        """The latest runs, latest first. A run is LOST if it has no end and its process does not lead any more.
+        """Return the most recent runs, newest first.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -492,9 +480,7 @@ class AsyncEvery:
         return await run_async(self._job(self._client._backend).latest(limit, client_deadline(self._client, timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Forget all runs.
-
-        This is needed if a clock that was far ahead has recorded a run, because nothing runs until that time.
+        """Delete all stored runs. Use this if a wrong clock has recorded a run far in the future.
 
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -529,7 +515,7 @@ class AsyncEvery:
                     with async_lost_on_close(backend, held):
                         await run_async(job.lead(held, by, body))
             except LEADERSHIP_ENDED as end:
-                logger.info("this process does not lead %r any more: %s", self.name, end)
+                logger.info("this process does not lead %r anymore: %s", self.name, end)
 
         while True:
             await run_async(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))
@@ -539,7 +525,7 @@ class AsyncEvery:
 
 
 class AsyncScheduledFunction(Generic[P, R]):
-    """A decorated function with its schedule. Calling it calls the function at once, in this process."""
+    """A function with a schedule. Calling it directly runs it immediately in this process."""
 
     def __init__(self, schedule: AsyncEvery, function: Callable[P, Coroutine[Any, Any, R]]) -> None:
         schedule._check(function)

@@ -1,8 +1,7 @@
-"""Holders and waiters of all locks below a prefix, and the deadlocks among them.
+"""The wait-for graph of all locks under a prefix, and its deadlocks.
 
-It reads what the contenders store anyway, at one revision. An owner is a thread or task of a process on a host, or the
-`owner` given to `rlock`. Clients that store no description, such as Go's, are identified by their lease. So a deadlock
-is found across hosts, and across locks, read/write locks and semaphores.
+The graph is built from the contenders' keys at a single revision. Clients that store no description, such as Go's, are
+identified by their lease.
 """
 
 from __future__ import annotations
@@ -31,12 +30,12 @@ BATCH: Final = 100  # values in one read; etcd refuses more than 128 operations
 
 @dataclass(frozen=True, slots=True)
 class LockWait:
-    """Somebody who waits for a lock.
+    """A waiter and the contenders that block it.
 
     Attributes:
         name: Name of the lock.
-        waiter: Who waits.
-        blockers: Those it waits for.
+        waiter: The waiter.
+        blockers: The contenders that it waits for.
         any_of: Whether one of them has to release, as with the permits of a semaphore; otherwise all have to.
     """
 
@@ -57,7 +56,7 @@ class LockState:
     Attributes:
         name: Its name.
         kind: "lock" (also for an election), "rwlock" or "semaphore".
-        contenders: Holders and waiters, in the order in which they asked.
+        contenders: Holders and waiters, in order of arrival.
         permits: The number of permits of a semaphore, otherwise 0.
     """
 
@@ -68,11 +67,11 @@ class LockState:
 
     @property
     def holders(self) -> tuple[Contender, ...]:
-        """Those who hold it."""
+        """The current holders."""
         return tuple(each for each in self.contenders if each.holds)
 
     def waits(self) -> Iterator[LockWait]:
-        """The waiters, each with the nearest contenders that keep it out."""
+        """Yield each waiter with its nearest blockers."""
         for position, each in enumerate(self.contenders):
             if each.holds:
                 continue
@@ -104,10 +103,9 @@ class LockGraph:
         return [wait for lock in self.locks for wait in lock.waits()]
 
     def cycles(self) -> list[tuple[LockWait, ...]]:
-        """The deadlocks: owners that wait for each other in a circle, until somebody gives up or dies.
+        """Return one cycle of waits for each group of deadlocked owners.
 
-        Returns one circle for each group of owners that block each other. Each wait is for the owner of the next one.
-        An owner that waits for a lock that it holds itself is a circle of one.
+        An owner that waits for a lock that it holds forms a cycle of length one.
         """
         stuck = _stuck(self.waits())
         found: list[tuple[LockWait, ...]] = []
@@ -121,12 +119,12 @@ class LockGraph:
 
 
 def who(contender: Contender) -> str:
-    """The owner in words, such as "worker-1 4711 on host7", or its lease if it stores no description."""
+    """Describe a contender's owner, or its lease if the owner is unknown."""
     return str(contender.owner) if contender.owner.host else f"lease {contender.lease:x}"
 
 
 def _readers_or_writer(ahead: Sequence[Contender]) -> tuple[Contender, ...]:
-    """Those a writer waits for: the readers directly in front, or the writer directly in front."""
+    """Return a writer's blockers: the readers directly ahead, or else the writer directly ahead."""
     found: list[Contender] = []
     for other in reversed(ahead):
         if other.mode == "write":
@@ -136,10 +134,7 @@ def _readers_or_writer(ahead: Sequence[Contender]) -> tuple[Contender, ...]:
 
 
 def _stuck(waits: Iterable[LockWait]) -> dict[str, list[LockWait]]:
-    """The owners that can never go on, with their waits.
-
-    An owner that waits for nobody can go on, then those that wait only for it, and so on. The rest is stuck.
-    """
+    """Return the deadlocked owners and their waits, by repeatedly removing owners that can proceed."""
     stuck: dict[str, list[LockWait]] = defaultdict(list)
     for wait in waits:
         stuck[who(wait.waiter)].append(wait)
@@ -159,7 +154,7 @@ def _can_end(wait: LockWait, stuck: Mapping[str, object]) -> bool:
 
 
 def _reached(owner: str, stuck: Mapping[str, Sequence[LockWait]]) -> set[str]:
-    """The stuck owners that an owner waits for, directly or through others."""
+    """Return the deadlocked owners that `owner` waits for, directly or transitively."""
     found: set[str] = set()
     left = [owner]
     while left:
@@ -171,7 +166,7 @@ def _reached(owner: str, stuck: Mapping[str, Sequence[LockWait]]) -> set[str]:
 
 
 def _circle(owner: str, stuck: Mapping[str, Sequence[LockWait]]) -> tuple[LockWait, ...]:
-    """The shortest circle through an owner; empty if it only waits for a circle of others."""
+    """Return the shortest cycle through `owner`, or an empty tuple if there is none."""
     ways: deque[tuple[LockWait, ...]] = deque((wait,) for wait in stuck[owner])
     seen: set[str] = set()
     while ways:
@@ -258,9 +253,9 @@ def _lock(name: bytes, kind: str, items: Sequence[KeyValue], counts: Mapping[byt
 
 
 async def async_lock_graph(client: HasBackend, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
-    """The holders and waiters of all locks whose names begin with `prefix`, and the deadlocks among them.
+    """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
-    It lists all keys with that prefix. Give one if much other data is stored.
+    This lists every key with that prefix, so pass one if the store contains a lot of other data.
 
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.

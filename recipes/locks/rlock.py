@@ -1,9 +1,7 @@
-"""A re-entrant lock: its owner may acquire it again while it holds it.
+"""A reentrant lock.
 
-Each acquire returns a guard of its own. All guards of an owner share one key (`SharedHold`), which is deleted when the
-last of them is released. The owner is the calling thread or asyncio task, or the text that the caller gives, and is
-fixed when the lock is acquired. It belongs to one client: another client, also of the same process, is somebody else
-even with the same text. To everybody else it is the plain lock of that name.
+Each acquisition returns its own guard. The guards of one owner share a key, which is deleted when the last of them is
+released. Owners are scoped to a client. To other clients it is an ordinary lock.
 """
 
 from __future__ import annotations
@@ -35,13 +33,11 @@ Owner = tuple[bytes, Hashable]
 
 
 class SharedHold:
-    """An owner's key, and the guards that share it.
-
-    The keeper knows it as the owner of the key. So the lock is released too if all guards are garbage-collected.
+    """An owner's key and the guards that share it. The key is deleted if all guards are garbage-collected.
 
     Attributes:
         ownership: The place in the queue.
-        gone: Whether the server said that the key does not exist any more.
+        gone: Whether the server said that the key does not exist anymore.
     """
 
     __slots__ = ("__weakref__", "_ended", "_guards", "_lock", "gone", "ownership")
@@ -60,7 +56,7 @@ class SharedHold:
 
     @property
     def active(self) -> bool:
-        """Whether the last guard was not released yet. False in a forked child, which inherits nothing."""
+        """Whether any guard is unreleased. Always False in a forked child."""
         return not self._ended and self.ownership.ticket.session.cause != "forked"
 
     def join(self, guard: GuardBase) -> bool:
@@ -79,14 +75,14 @@ class SharedHold:
             return self._ended
 
     def end(self) -> list[GuardBase]:
-        """The key is gone: accept no more guards, and return all."""
+        """Mark the key as deleted and return all guards."""
         with self._lock:
             self.gone = True
             return list(self._guards)
 
 
 class Holds:
-    """What the owners of one client hold.
+    """The reentrant locks held by one client.
 
     Args:
         lock: Guard around every change.
@@ -98,13 +94,13 @@ class Holds:
         self._gates: weakref.WeakValueDictionary[Owner, Any] = weakref.WeakValueDictionary()
 
     def gate(self, owner: Owner, make: Callable[[], M]) -> M:
-        """A lock between the calls of one owner: two threads with the same owner name must not both join the queue."""
+        """Return the mutex that keeps two callers with the same owner name from both joining the queue."""
         with self._lock:
             found: M = self._gates.setdefault(owner, make())
             return found
 
     def find(self, owner: Owner) -> SharedHold | None:
-        """What the owner holds; None if it holds nothing.
+        """Return the owner's hold, if any.
 
         Raises:
             LockLost: If it was lost and the blocks under it were not left yet. No further block may begin.
@@ -122,7 +118,7 @@ class Holds:
     async def find_or_take(
         self, owner: Owner, take: Callable[[Callable[[Ownership], SharedHold]], Awaitable[SharedHold]]
     ) -> SharedHold:
-        """What the owner holds, or what `take` acquires. Only one call of an owner may run at a time.
+        """Return the owner's hold, acquiring it with `take` if necessary. The caller must hold the gate.
 
         Raises:
             LockLost: As `find`. And whatever `take` raises.
@@ -134,7 +130,7 @@ class Holds:
 
 
 class ReentrantBase(GuardBase):
-    """One of several guards of an owner. The release of the last one releases the lock."""
+    """One of an owner's guards. Releasing the last one releases the lock."""
 
     def __init__(
         self, backend: Backend, name: str, hold: SharedHold, on_lost: Callable[[Any], object] | None = None
@@ -144,11 +140,11 @@ class ReentrantBase(GuardBase):
 
     @property
     def depth(self) -> int:
-        """The number of guards that the owner has of this lock."""
+        """The number of guards that the owner currently holds."""
         return self._hold.depth
 
     def _mark_lost(self) -> None:
-        """The key was deleted, and with it the ownership of all guards."""
+        """Mark all guards of the owner as lost."""
         for guard in self._hold.end():
             GuardBase._mark_lost(guard)
 
@@ -160,7 +156,7 @@ class ReentrantBase(GuardBase):
 
 
 class AsyncReentrantGuard(ReentrantBase, AsyncGuard):
-    """The guard of a re-entrant lock."""
+    """The guard of a reentrant lock."""
 
 
 _holds: weakref.WeakKeyDictionary[object, Holds] = weakref.WeakKeyDictionary()
@@ -170,17 +166,17 @@ fork.call_in_child(_holds.clear)  # a child holds nothing, and its copies may be
 
 
 class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):
-    """A lock that its owner may acquire again while it holds it: ``async with client.rlock("stock"): ...``.
+    """A reentrant lock, like `threading.RLock`: ``async with client.rlock("stock"): ...``.
 
-    The owner is the calling thread or task, or `owner`. Each acquire returns a guard of its own, with the same fencing
-    token. The lock is free when the last of them is released, in whatever order.
+    Each acquisition returns its own guard with the same fencing token. The lock is free when all of them have been
+    released, in any order.
 
     Args:
-        name: What is locked.
-        owner: Who acquires it; None for the calling thread or task. Callers with the same text are one owner.
+        name: The name of the lock.
+        owner: An owner name that threads and tasks can share. The default is the calling thread or task.
         ttl: Seconds after which the lock is free again if its holder dies or cannot reach the server. If the owner
             acquires it again, the first one's counts.
-        timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
+        timeout: As for `lock`.
         on_lost: Called with each guard if ownership is lost.
 
     Raises:

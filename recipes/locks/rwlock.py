@@ -1,9 +1,7 @@
-"""A fair read/write lock across processes and machines: many readers together, or one writer.
+"""A fair read/write lock.
 
-Who asks first goes first. A reader waits for the writers that asked before it, and a writer for everybody that did. So
-readers cannot keep a writer out for ever, nor writers a reader. Each waits for the nearest key in front of it that
-keeps it out: a writer that leaves wakes the readers behind it, or the next writer. A writer behind many readers waits
-for the newest of them and then looks again.
+A reader waits for earlier writers, and a writer waits for all earlier readers and writers, so neither can starve. Each
+waiter watches only the nearest key that blocks it.
 """
 
 from __future__ import annotations
@@ -31,29 +29,29 @@ class _AsyncSide(AsyncLock):
 
 
 class AsyncReadLock(_AsyncSide):
-    """The read side: held by any number of readers together, while there is no writer."""
+    """The shared side of a read/write lock."""
 
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, reader_rules(self._key))
 
 
 class AsyncWriteLock(_AsyncSide):
-    """The write side: held by one writer alone."""
+    """The exclusive side of a read/write lock."""
 
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, writer_rules(self._key))
 
 
 class AsyncRWLock:
-    """Many readers together or one writer: ``async with client.rwlock("stock").read(): ...``, or ``.write()``.
+    """A lock for many readers or one writer: ``async with client.rwlock("stock").read(): ...``.
 
-    Both sides are acquired and held like a `lock`. They are not re-entrant: a reader that asks for the write side while
-    it reads waits for itself.
+    `read()` and `write()` have the interface of `lock`. They are not reentrant, so a reader that requests the write
+    lock deadlocks.
 
     Args:
-        name: What is locked.
+        name: The name of the lock.
         ttl: Seconds after which a holder that dies or cannot reach the server loses it.
-        timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
+        timeout: As for `lock`.
         on_lost: Called with the guard if ownership is lost.
 
     Raises:
@@ -99,7 +97,7 @@ class AsyncRWLock:
         return self._write
 
     async def contenders(self, *, timeout: Timeout = DEFAULT) -> list[Contender]:
-        """Readers and writers, in the order in which they asked; `holds` says which of them hold it.
+        """Return all readers and writers in queue order.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.

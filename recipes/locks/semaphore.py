@@ -1,15 +1,12 @@
-"""A fair semaphore across processes and machines: so many holders at a time, in the order in which they asked.
+"""A fair semaphore.
 
-Holders and waiters are in one queue, ordered by create revision. Who has fewer keys in front than there are permits
-holds one. So a release is a single deletion, the permit of a holder that dies is free with its lease, and nobody can
-take a permit out of turn.
+Holders and waiters share one queue. A contender holds a permit if fewer keys are ahead of it than there are permits, so
+a release is a single deletion and permits cannot leak.
 
-**Who is woken.** The first waiter has only holders in front and waits for any of them to leave. Every other waiter
-waits for the one directly in front, until that one leaves or gets its permit, which it announces by writing its key
-once more. So a release admits one waiter and moves another up, however many wait.
+The first waiter watches all holders. Every other waiter watches its predecessor, which rewrites its key when it obtains
+a permit. A release therefore wakes at most two waiters.
 
-**The number of permits** is stored in a key of its own, by the first user. Users that give another number are refused;
-`resize` changes it.
+The first user stores the number of permits. Callers that pass a different number are rejected.
 """
 
 from __future__ import annotations
@@ -51,7 +48,7 @@ class PermitQueue(WaitQueue):
         self._count_key = permit_count_of(name)
 
     async def _join(self, ticket: Ticket, value: bytes, retrier: Retrier) -> tuple[int, bool]:
-        """Like `WaitQueue._join`, if the stored number of permits is the expected one.
+        """Join the queue, provided that the stored number of permits matches.
 
         Raises:
             UsageError: If it is another one.
@@ -79,14 +76,14 @@ class PermitQueue(WaitQueue):
         name = self._rules.name.decode("utf-8", "backslashreplace")
         there = stored.value.decode("utf-8", "backslashreplace")
         raise UsageError(
-            f"semaphore {name!r} has {there} permits, not {self._permits}; resize() changes it for everybody",
+            f"semaphore {name!r} has {there} permits, not {self._permits}; resize() changes it foreverybody",
             name=name,
             stored=parse_count(stored.value),
             asked=self._permits,
         )
 
     async def _advance(self, ticket: Ticket, fence: int, options: AcquireOptions, retrier: Retrier) -> bool:
-        """Return True if there are fewer keys in front than permits. Otherwise wait until that may have changed."""
+        """Return True if a permit is available. Otherwise wait until that may have changed."""
         seen, permits = await self._look(ticket, fence, retrier)
         count = seen.range(1).first
         ahead = list(seen.range(3).items)
@@ -109,10 +106,7 @@ class PermitQueue(WaitQueue):
         return False
 
     async def _look(self, ticket: Ticket, fence: int, retrier: Retrier) -> tuple[TxnResult, int]:
-        """Read the own key, the number of permits, the oldest place, the newest in front and the first one behind.
-
-        Returns the result and the number of permits.
-        """
+        """Read our key, the number of permits, the oldest key, the keys ahead and one key behind."""
         start, end = self._rules.start, self._rules.end
         oldest = Get(start, end, limit=1, order=Order.ASCEND, target=Target.CREATE, keys_only=True)
         behind = Get(start, end, limit=1, keys_only=True, min_create_revision=fence + 1)
@@ -134,18 +128,17 @@ class PermitQueue(WaitQueue):
             permits = count  # the semaphore was resized; read as many places as it has permits now
 
     async def _announce(self, ticket: Ticket, fence: int, retrier: Retrier) -> None:
-        """Write the own key once more: the waiter behind watches it to learn that this one holds a permit."""
+        """Rewrite our key to notify the next waiter that we hold a permit."""
         created = owns(ticket.key, fence)
         again = Put(ticket.key, ignore_value=True, ignore_lease=True)
         if not (await retrier.txn(Txn((created,), (again,)))).succeeded:
             raise PlaceLost
 
     async def _wait_for_any(self, ahead: list[KeyValue], ticket: Ticket, from_revision: int, retrier: Retrier) -> None:
-        """Wait until one of those in front leaves, or the number of permits changes.
+        """Wait until a contender ahead leaves or the number of permits changes.
 
-        After the number was lowered there may be more holders than permits. Then nobody can tell whether the key in
-        front belongs to a holder, which announces nothing any more, or to a waiter. So the waiters behind it wait like
-        this too: before fewer than `permits` are left in front, one of the newest `permits` of them must have left.
+        After a downward resize the predecessor may be a holder, which will not rewrite its key, so all waiters use
+        this.
         """
         targets = [
             WatchTarget(self._rules.start, self._rules.end, puts=False),
@@ -167,10 +160,10 @@ class PermitQueue(WaitQueue):
 
 
 async def resize(backend: Backend, name: bytes, permits: int, deadline: float | None) -> None:
-    """Change the number of permits. Who holds one keeps it.
+    """Change the number of permits. Current holders keep theirs.
 
     Raises:
-        CallTimeout: If it was not answered in time; it may have been carried out.
+        CallTimeout: If it timed out; it may have been applied.
         RequestRefused, HistoryLost, ClosedError.
     """
     retrier, key, number = Retrier(backend, deadline), permit_count_of(name), b"%d" % permits
@@ -178,14 +171,14 @@ async def resize(backend: Backend, name: bytes, permits: int, deadline: float | 
         found = (await retrier.read(Get(key))).first
         if found is not None and found.value == number:
             return
-        # The condition keeps a late copy of this write from undoing a later resize of somebody else.
+        # The condition keeps a late copy of this write from undoing a later resize of another client.
         seen = Compare(key, Attribute.MOD, Relation.EQUAL, 0 if found is None else found.mod_revision)
         if (await retrier.txn(Txn((seen,), (Put(key, number),)))).succeeded:
             return
 
 
 def parse_count(value: bytes) -> int:
-    """The stored number of permits; 0 if it is no number."""
+    """Parse the stored number of permits, or return 0 if it is invalid."""
     return int(value) if value.isdigit() and len(value) < 10 else 0
 
 
@@ -196,16 +189,15 @@ class AsyncPermit(AsyncGuard):
 
 
 class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
-    """A limited number of holders, first come first served: ``async with client.semaphore("pool", 3) as held: ...``.
+    """A fair semaphore, like `threading.BoundedSemaphore`: ``async with client.semaphore("pool", 3): ...``.
 
-    Any number of threads may use one object. Each block has a permit of its own.
+    It has the interface of `lock`, so only the holder of a permit can release it.
 
     Args:
-        name: What the permits are for.
-        value: How many there are. The first user's number is stored. Users with another number get a UsageError when
-            they ask for a permit.
+        name: The name of the semaphore.
+        value: The number of permits. Acquiring raises `UsageError` if it differs from the stored number.
         ttl: Seconds after which the permit of a holder that dies or cannot reach the server is free again.
-        timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
+        timeout: As for `lock`.
         on_lost: Called with the guard if a permit is lost.
 
     Raises:
@@ -240,17 +232,17 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
 
     @property
     def value(self) -> int:
-        """How many permits there are, as far as this object knows."""
+        """The total number of permits, as configured on this object."""
         return self._permits
 
     async def resize(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Change the number of permits for everybody. Waiters notice at once, and holders keep their permits.
+        """Change the number of permits for all clients. Current holders keep theirs.
 
-        Other objects that were made with the old number are refused from now on.
+        Objects that were created with the old number raise `UsageError` from then on.
 
         Raises:
             UsageError: If the number is invalid.
-            CallTimeout: If it was not answered in time; it may have been carried out.
+            CallTimeout: If it timed out; it may have been applied.
             RequestRefused, HistoryLost, ClosedError.
         """
         check_int(value, "value", minimum=1, maximum=MAX_PERMITS)

@@ -10,7 +10,7 @@ import pytest
 
 import coord
 from coord._core.model import LeaseState
-from coord.errors import CallTimeout, LeadershipLost, NoCandidate
+from coord.errors import LeadershipLost, NoCandidate, WaitTimeout
 from coord.recipes._blocking.election import Election, Leadership
 from coord.recipes.election import RoleReport
 from tests.support.servers import ServerProcess
@@ -236,7 +236,7 @@ def test_etcdctl_may_be_the_target_and_does_not_step_behind(
             stands(election, 2)
             rival = in_thread(lambda: _lead_once(other.election("cron"), "rival"))
             stands(election, 3)
-            with pytest.raises(CallTimeout):
+            with pytest.raises(WaitTimeout):
                 election.transfer("rival", timeout=0)
             leader.check()
             election.transfer("theirs")

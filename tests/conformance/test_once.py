@@ -37,7 +37,7 @@ def test_failures_and_what_a_lost_runner_leaves(client: coord.Client, other: coo
 
     def loses_it() -> None:
         with once as first:
-            client.lease.revoke(first.held.lease)
+            client.lease.revoke(first.lease)
             with pytest.raises(ValueError, match="no"):
                 other.once("migrate", timeout=PATIENCE, max_attempts=2).run(fails)
 

@@ -59,7 +59,7 @@ class Contended(Generic[A]):
         """Return a function that takes the arguments of a call and returns this recipe with its name filled in."""
         template = CallName(self._template, function, guard)
 
-        def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
+        def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
             if (name := template.fill(args, kwargs)) == self._template:
                 return self
             other = copy.copy(self)

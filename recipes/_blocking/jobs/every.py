@@ -39,10 +39,10 @@ from coord.recipes.jobs.runs import JobRun
 
 
 class Every:
-    """A job that one of all processes runs periodically: ``client.every("5m", name="cleanup").start(function)``.
+    """A periodic job that runs in one process: ``client.every("5m", name="cleanup").start(function)``.
 
-    All processes start the job. One of them leads and runs it, and another one takes over when the leader ends or dies.
-    Each run begins at most once in the whole cluster. Also usable as a decorator.
+    Every process starts the job. One of them leads and runs it, and another takes over if the leader exits or dies.
+    Each run starts at most once in the cluster. It also works as a decorator.
 
     Args:
         every: Time between two runs: seconds, a `timedelta`, or text like ``"5m"`` and ``"1h30m"``. Runs are due at
@@ -52,7 +52,7 @@ class Every:
         ttl: Seconds after which a leader that died is replaced.
         offset: How much later than the multiples runs are due: ``every("1d", offset="3h")``.
         grace: How late a run may begin, at least one second. By default until the next one is due.
-        keep: How many runs are remembered, from 1 to 1000.
+        keep: How many runs are kept, from 1 to 1000.
         guard: Name of the function's parameter that gets the guard of the leader.
 
     Raises:
@@ -102,11 +102,10 @@ class Every:
         return self._key.decode("utf-8", "backslashreplace")
 
     def start(self, function: Callable[..., object]) -> Background:
-        """Run the function in the background whenever it is due and this process leads. Returns a handle to stop it.
+        """Run the job in the background and return a handle that can stop it.
 
-        It continues until the handle is stopped or the client is closed. An exception of the function is recorded and
-        logged, and the next run follows as usual. A function that gets the guard should return when ``lost`` is set:
-        before another process can lead, and when the job is stopped. Closing the client waits for a run in progress.
+        Exceptions are recorded and logged, and do not stop the schedule. A function that receives the guard should
+        return when ``ended`` is set. Closing the client stops the job and waits for a run in progress.
 
         Raises:
             UsageError: If the function cannot be called this way.
@@ -118,15 +117,12 @@ class Every:
         return job
 
     def run(self, function: Callable[..., object]) -> None:
-        """Do the same as `start`, but in the calling thread or task, for a process that does nothing else.
-
-        SIGTERM ends it, and another process leads at once, unless the program has a handler of its own. See
-        `coord.exit_on_sigterm`.
+        """Like `start`, but run in the calling thread or task. This calls `coord.exit_on_sigterm`.
 
         Raises:
             UsageError: If the function cannot be called this way.
             ClosedError: If the client was closed.
-            ForkedError, RequestRefused: If a request fails for good.
+            ForkedError, RequestRefused: If a request fails permanently.
         """
         self._check(function)
         exit_on_sigterm()
@@ -143,7 +139,7 @@ class Every:
         return ScheduledFunction(self, function)
 
     def history(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> list[JobRun]:
-        """The latest runs, latest first. A run is LOST if it has no end and its process does not lead any more.
+        """Return the most recent runs, newest first.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -152,9 +148,7 @@ class Every:
         return run_blocking(self._job(self._client._backend).latest(limit, client_deadline(self._client, timeout)))
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Forget all runs.
-
-        This is needed if a clock that was far ahead has recorded a run, because nothing runs until that time.
+        """Delete all stored runs. Use this if a wrong clock has recorded a run far in the future.
 
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -189,7 +183,7 @@ class Every:
                     with lost_on_close(backend, held):
                         run_blocking(job.lead(held, by, body))
             except LEADERSHIP_ENDED as end:
-                logger.info("this process does not lead %r any more: %s", self.name, end)
+                logger.info("this process does not lead %r anymore: %s", self.name, end)
 
         while True:
             run_blocking(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))
@@ -199,7 +193,7 @@ class Every:
 
 
 class ScheduledFunction(Generic[P, R]):
-    """A decorated function with its schedule. Calling it calls the function at once, in this process."""
+    """A function with a schedule. Calling it directly runs it immediately in this process."""
 
     def __init__(self, schedule: Every, function: Callable[P, R]) -> None:
         schedule._check(function)

@@ -11,9 +11,9 @@ from coord.recipes.locks.graph import LockGraph, read_graph
 
 
 def lock_graph(client: HasBackend, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
-    """The holders and waiters of all locks whose names begin with `prefix`, and the deadlocks among them.
+    """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
-    It lists all keys with that prefix. Give one if much other data is stored.
+    This lists every key with that prefix, so pass one if the store contains a lot of other data.
 
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.

@@ -62,7 +62,7 @@ class Locks(Acquirable[MultiGuard]):
     def _per_call(self, function: Callable[..., Any], guard: str | None = None) -> Callable[[Any, Any], Self]:
         templates = [CallName(name, function, guard) for name in self._templates]
 
-        def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Self:
+        def named(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
             other = copy.copy(self)
             other._names = in_order([each.fill(args, kwargs) for each in templates])
             other._set_name(b", ".join(other._names))

@@ -22,21 +22,21 @@ from coord.recipes.locks.rlock import Holds, ReentrantBase, _holds
 
 
 class ReentrantGuard(ReentrantBase, Guard):
-    """The guard of a re-entrant lock."""
+    """The guard of a reentrant lock."""
 
 
 class RLock(Acquirable[ReentrantGuard]):
-    """A lock that its owner may acquire again while it holds it: ``with client.rlock("stock"): ...``.
+    """A reentrant lock, like `threading.RLock`: ``with client.rlock("stock"): ...``.
 
-    The owner is the calling thread or task, or `owner`. Each acquire returns a guard of its own, with the same fencing
-    token. The lock is free when the last of them is released, in whatever order.
+    Each acquisition returns its own guard with the same fencing token. The lock is free when all of them have been
+    released, in any order.
 
     Args:
-        name: What is locked.
-        owner: Who acquires it; None for the calling thread or task. Callers with the same text are one owner.
+        name: The name of the lock.
+        owner: An owner name that threads and tasks can share. The default is the calling thread or task.
         ttl: Seconds after which the lock is free again if its holder dies or cannot reach the server. If the owner
             acquires it again, the first one's counts.
-        timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
+        timeout: As for `lock`.
         on_lost: Called with each guard if ownership is lost.
 
     Raises:

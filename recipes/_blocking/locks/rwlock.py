@@ -26,29 +26,29 @@ class _Side(Lock):
 
 
 class ReadLock(_Side):
-    """The read side: held by any number of readers together, while there is no writer."""
+    """The shared side of a read/write lock."""
 
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, reader_rules(self._key))
 
 
 class WriteLock(_Side):
-    """The write side: held by one writer alone."""
+    """The exclusive side of a read/write lock."""
 
     def _queue(self, backend: Backend) -> WaitQueue:
         return WaitQueue(backend, writer_rules(self._key))
 
 
 class RWLock:
-    """Many readers together or one writer: ``with client.rwlock("stock").read(): ...``, or ``.write()``.
+    """A lock for many readers or one writer: ``with client.rwlock("stock").read(): ...``.
 
-    Both sides are acquired and held like a `lock`. They are not re-entrant: a reader that asks for the write side while
-    it reads waits for itself.
+    `read()` and `write()` have the interface of `lock`. They are not reentrant, so a reader that requests the write
+    lock deadlocks.
 
     Args:
-        name: What is locked.
+        name: The name of the lock.
         ttl: Seconds after which a holder that dies or cannot reach the server loses it.
-        timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
+        timeout: As for `lock`.
         on_lost: Called with the guard if ownership is lost.
 
     Raises:
@@ -94,7 +94,7 @@ class RWLock:
         return self._write
 
     def contenders(self, *, timeout: Timeout = DEFAULT) -> list[Contender]:
-        """Readers and writers, in the order in which they asked; `holds` says which of them hold it.
+        """Return all readers and writers in queue order.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.

@@ -24,16 +24,15 @@ class Permit(Guard):
 
 
 class Semaphore(Acquirable[Permit]):
-    """A limited number of holders, first come first served: ``with client.semaphore("pool", 3) as held: ...``.
+    """A fair semaphore, like `threading.BoundedSemaphore`: ``with client.semaphore("pool", 3): ...``.
 
-    Any number of threads may use one object. Each block has a permit of its own.
+    It has the interface of `lock`, so only the holder of a permit can release it.
 
     Args:
-        name: What the permits are for.
-        value: How many there are. The first user's number is stored. Users with another number get a UsageError when
-            they ask for a permit.
+        name: The name of the semaphore.
+        value: The number of permits. Acquiring raises `UsageError` if it differs from the stored number.
         ttl: Seconds after which the permit of a holder that dies or cannot reach the server is free again.
-        timeout: Seconds that `acquire` and blocks wait. DEFAULT and None mean for ever, 0 does not wait.
+        timeout: As for `lock`.
         on_lost: Called with the guard if a permit is lost.
 
     Raises:
@@ -68,17 +67,17 @@ class Semaphore(Acquirable[Permit]):
 
     @property
     def value(self) -> int:
-        """How many permits there are, as far as this object knows."""
+        """The total number of permits, as configured on this object."""
         return self._permits
 
     def resize(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Change the number of permits for everybody. Waiters notice at once, and holders keep their permits.
+        """Change the number of permits for all clients. Current holders keep theirs.
 
-        Other objects that were made with the old number are refused from now on.
+        Objects that were created with the old number raise `UsageError` from then on.
 
         Raises:
             UsageError: If the number is invalid.
-            CallTimeout: If it was not answered in time; it may have been carried out.
+            CallTimeout: If it timed out; it may have been applied.
             RequestRefused, HistoryLost, ClosedError.
         """
         check_int(value, "value", minimum=1, maximum=MAX_PERMITS)

@@ -60,7 +60,7 @@ def test_a_process_that_was_stopped_cannot_act() -> None:
         held.put("k", "v")
 
 
-def test_what_was_given_back_is_owned_no_more_for_other_threads_either() -> None:
+def test_what_was_released_is_owned_no_more_for_other_threads_either() -> None:
     held = Lock(Place().client(), "stock").acquire()
     waiting = in_thread(lambda: held.ended.wait(60))
     until(lambda: held._waiters, "the other thread waits")
@@ -69,7 +69,7 @@ def test_what_was_given_back_is_owned_no_more_for_other_threads_either() -> None
     assert not held.lost
 
 
-def test_an_interrupt_while_its_end_is_told_does_not_keep_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupt_while_its_end_is_reported_does_not_keep_it(monkeypatch: pytest.MonkeyPatch) -> None:
     place = Place()
     held = Lock(place.client(), "stock").acquire()
 
@@ -100,7 +100,7 @@ def test_loss_is_an_event_and_a_callback() -> None:
     assert seen == [(held, "coord-on-lost")]
 
 
-def test_a_loss_after_the_release_is_told_to_nobody() -> None:
+def test_a_loss_after_the_release_is_ignored() -> None:
     client = Place().client()
     seen: list[Any] = []
     held = Lock(client, "stock", on_lost=seen.append).acquire()
@@ -179,7 +179,7 @@ def test_validity_can_be_asked_for() -> None:
 # --- form
 
 
-def test_what_it_shows() -> None:
+def test_repr() -> None:
     place = Place()
     lock = Lock(place.client(), "stock")
     held = lock.acquire()
@@ -202,7 +202,7 @@ def test_guards_refuse_pickling() -> None:
 @pytest.mark.parametrize(
     "wrong", [{"name": ""}, {"ttl": -1}, {"ttl": "10"}, {"timeout": -1}, {"timeout": "soon"}, {"ttl": True}]
 )
-def test_wrong_arguments_are_told_at_once(wrong: dict[str, Any]) -> None:
+def test_wrong_arguments_are_reported_immediately(wrong: dict[str, Any]) -> None:
     arguments: dict[str, Any] = {"name": "stock", **wrong}
     with pytest.raises(UsageError):
         Lock(Place().client(), arguments.pop("name"), **arguments)

@@ -59,7 +59,7 @@ def test_it_costs_no_request_and_the_key_is_used_again() -> None:
 
 
 @pytest.mark.parametrize("happened", [False, True])
-def test_without_an_answer_nothing_is_said(happened: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_a_response_nothing_is_said(happened: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The keeper deletes it once more, and finds no key if the first deletion was carried out."""
     place = Place()
     client = place.client()
@@ -93,7 +93,7 @@ def test_leadership() -> None:
     assert election.resign() is False
 
 
-def test_who_only_seemed_to_lead_at_its_end_works_again() -> None:
+def test_a_function_runs_again_if_resigning_reveals_a_loss() -> None:
     place = Place()
     election = Election(programs(place.client()), "stock")
     terms: list[int] = []
@@ -117,7 +117,7 @@ def test_one_of_several_names() -> None:
     assert not place.server.keys(b"till/")
 
 
-def test_of_a_re_entrant_lock_who_leaves_last_is_told() -> None:
+def test_of_a_re_entrant_lock_who_leaves_last_is_reported() -> None:
     place = Place()
     lock = RLock(place.client(), "stock")
     outer = lock.acquire()
@@ -126,7 +126,7 @@ def test_of_a_re_entrant_lock_who_leaves_last_is_told() -> None:
     assert outer.release() is False
 
 
-def test_what_another_thread_gives_back_meanwhile_is_no_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_another_thread_releases_meanwhile_is_no_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     place = Place()
     held = Lock(place.client(), "stock").acquire()
     plain = GuardBase._leave

@@ -215,7 +215,7 @@ def test_observing_reports_each_change_once() -> None:
     assert [each and each.text for each in itertools.islice(seen, 3)] == ["a", "a2", "b"]
 
 
-def test_observing_goes_on_after_a_compaction() -> None:
+def test_observing_continues_after_a_compaction() -> None:
     place = Place()
     election = Election(client_of(place), "cron")
     seen = Election(client_of(place), "cron").observe()

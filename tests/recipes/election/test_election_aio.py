@@ -56,7 +56,7 @@ def test_a_resignation_by_another_task_cancels_the_block() -> None:
     run(program())
 
 
-def test_a_block_that_resigns_or_transfers_goes_on() -> None:
+def test_a_block_that_resigns_or_transfers_continues() -> None:
     async def program() -> None:
         place = Place()
         election = AsyncElection(client_of(place), "cron")

@@ -154,7 +154,7 @@ def test_a_refused_transfer_leaves_the_leader() -> None:
 
 
 @pytest.mark.parametrize("happens", [True, False])
-def test_a_request_without_an_answer_is_repeated(happens: bool) -> None:
+def test_a_request_without_a_response_is_repeated(happens: bool) -> None:
     place = Place()
     client = client_of(place)
     election = Election(client, "cron")

@@ -70,7 +70,7 @@ def test_a_run_that_took_longer_than_the_period_leaves_nothing() -> None:
     assert keys(place) == []
 
 
-def test_after_an_exception_it_runs_again_at_once() -> None:
+def test_after_an_exception_it_runs_again_immediately() -> None:
     place = Place()
     unique = Unique(place.client(), "sync", expiry="10m")
     with pytest.raises(ValueError, match="no"):
@@ -127,7 +127,7 @@ def test_a_lost_run_is_reported_and_does_not_count() -> None:
     assert keys(place) == []
 
 
-def test_without_an_answer_it_is_not_skipped() -> None:
+def test_without_a_response_it_is_not_skipped() -> None:
     client = Place().client()
     client.troubles = [CallTimeout("late", endpoint="a:1")] * 200
     with pytest.raises(CallTimeout, match="late"):

@@ -96,7 +96,7 @@ def test_who_waits_for_whom() -> None:
     assert edges(semaphore("n", 2, "AB"), lock("m", "A")) == []
 
 
-def test_circles() -> None:
+def test_cycles() -> None:
     assert circles(lock("a", "AB"), lock("b", "BA")) == ["AB"]
     assert circles(lock("a", "AB"), lock("b", "BC"), lock("c", "CA")) == ["ACB"]
     assert circles(lock("a", "AB"), lock("b", "BC")) == []
@@ -105,16 +105,16 @@ def test_circles() -> None:
     assert circles(rwlock("a", "aB"), lock("b", "BA")) == ["AB"]
 
 
-def test_a_circle_through_a_waiter_that_holds_nothing_there() -> None:
+def test_a_cycle_through_a_waiter_that_holds_nothing_there() -> None:
     # C waits behind B, which waits for A, which waits for what C holds.
     assert circles(lock("a", "ABC"), lock("c", "CA")) == ["ACB"]
 
 
-def test_who_only_waits_for_a_circle_is_in_none() -> None:
+def test_who_only_waits_for_a_cycle_is_in_none() -> None:
     assert circles(lock("a", "ABX"), lock("b", "BA")) == ["AB"]
 
 
-def test_two_circles() -> None:
+def test_two_cycles() -> None:
     assert circles(lock("a", "AB"), lock("b", "BA"), lock("c", "CD"), lock("d", "DC")) == ["AB", "CD"]
 
 
@@ -123,7 +123,7 @@ def test_a_semaphore_is_a_deadlock_only_if_every_holder_is_stuck() -> None:
     assert circles(semaphore("s", 2, "ABC"), lock("c", "CAB")) == ["AC"]
 
 
-def test_a_wait_tells_itself() -> None:
+def test_str_of_a_wait() -> None:
     (wait,) = LockGraph(1, (lock("shop", "AB"),)).waits()
     assert str(wait) == "B 1 on h waits on 'shop' for A 1 on h"
     (either,) = LockGraph(1, (semaphore("pool", 2, "ABC"),)).waits()
@@ -160,7 +160,7 @@ class Reader:
         return graph
 
 
-def test_owners_that_say_nothing_are_told_by_their_lease() -> None:
+def test_owners_that_say_nothing_are_reported_by_their_lease() -> None:
     place = Place()
     client = place.client()
     place.server.grant(0x1F, 60)
@@ -202,7 +202,7 @@ def test_a_compaction_in_the_middle_starts_it_again(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("stored", [b"0", b"many"])
-def test_a_number_of_permits_that_is_none_hides_nobody(stored: bytes) -> None:
+def test_a_number_of_permits_that_is_invalid_hides_nobody(stored: bytes) -> None:
     place = Place()
     client = place.client()
     pool = Semaphore(client, "pool", 2)

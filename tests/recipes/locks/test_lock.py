@@ -29,7 +29,7 @@ def keys(place: Place, name: bytes = b"stock") -> list[bytes]:
 # --- taking and giving back
 
 
-def test_a_block_holds_the_lock_and_gives_it_back() -> None:
+def test_a_block_holds_the_lock_and_releases_it() -> None:
     place = Place()
     client = place.client()
     with Lock(client, "stock") as held:
@@ -59,7 +59,7 @@ def test_it_is_not_reentrant() -> None:
             lock.acquire()
 
 
-def test_release_twice_is_harmless_and_says_so() -> None:
+def test_release_twice_raises() -> None:
     place = Place()
     client = place.client()
     held = Lock(client, "stock").acquire()
@@ -83,7 +83,7 @@ def test_a_release_that_cannot_reach_the_server_is_finished_by_the_keeper() -> N
     assert keys(place) == []
 
 
-def test_a_guard_that_is_collected_while_held_gives_the_lock_back_and_warns() -> None:
+def test_a_guard_that_is_collected_while_held_releases_the_lock_and_warns() -> None:
     place = Place()
     client = place.client()
     with pytest.warns(RuntimeWarning, match=r"Lock 'stock' is released, because its guard was garbage-collected"):
@@ -132,7 +132,7 @@ def test_a_timeout_leaves_no_key() -> None:
     assert isinstance(caught.value, TimeoutError)
 
 
-def test_without_a_timeout_it_waits_for_ever() -> None:
+def test_without_a_timeout_it_waits_forever() -> None:
     place = Place()
     _held = Lock(place.client(), "stock").acquire()
     lock = Lock(place.client(), "stock", timeout=3)
@@ -206,7 +206,7 @@ def test_other_keys_do_not_block(key: bytes, caplog: pytest.LogCaptureFixture) -
     assert not caplog.records, "keys below a lock's name are what users do"
 
 
-def test_very_many_other_keys_are_told_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_very_many_other_keys_are_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     place = Place()
     place.server.txn(Txn(then=tuple(Put(b"stock/item-%03d" % number) for number in range(UNRELATED_KEYS + 1))))
     client = place.client()
@@ -219,7 +219,7 @@ def test_very_many_other_keys_are_told_once(caplog: pytest.LogCaptureFixture) ->
     assert "'stock/item-000'" in caplog.text
 
 
-def test_a_stranger_between_two_contenders_does_not_hide_the_first() -> None:
+def test_an_unrelated_key_between_two_contenders_does_not_hide_the_first() -> None:
     place = Place()
     held = Lock(place.client(), "stock").acquire()
     place.server.txn(Txn(then=(Put(b"stock/config"),)))
@@ -265,7 +265,7 @@ def test_the_stored_owner_is_json() -> None:
 REFUSED = "cannot connect: Connection refused (a:1)"
 
 
-def test_a_server_that_cannot_be_asked_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_that_cannot_be_asked_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """Who had mistyped the address was told that the lock was taken."""
     client = Place().client()
 

@@ -51,7 +51,7 @@ async def turns(count: int = 5) -> None:
         await asyncio.sleep(0)
 
 
-def test_a_block_holds_the_lock_and_gives_it_back() -> None:
+def test_a_block_holds_the_lock_and_releases_it() -> None:
     async def program() -> None:
         place = Place()
         async with AsyncLock(place.client(), "stock") as held:
@@ -79,7 +79,7 @@ def test_a_loss_cancels_the_block_and_becomes_lock_lost() -> None:
     run(program())
 
 
-def test_a_cancellation_of_somebody_else_passes() -> None:
+def test_a_cancellation_of_another_task_passes() -> None:
     async def program() -> None:
         place = Place()
         client = place.client()
@@ -102,7 +102,7 @@ def test_a_cancellation_of_somebody_else_passes() -> None:
 
 
 @pytest.mark.parametrize("loss_first", [True, False])
-def test_both_cancellations_at_once_are_a_cancellation(loss_first: bool) -> None:
+def test_both_cancellations_together_are_a_cancellation(loss_first: bool) -> None:
     async def program() -> None:
         client = Place().client()
         entered = asyncio.Event()
@@ -326,7 +326,7 @@ def test_an_interrupted_release_is_finished_by_the_keeper() -> None:
 
 
 @pytest.mark.parametrize("by", ["revoke", "delete"])
-def test_a_loss_that_nobody_noticed_is_told_when_the_block_is_left(by: str) -> None:
+def test_a_loss_that_nobody_noticed_is_reported_when_the_block_is_left(by: str) -> None:
     async def program() -> None:
         place = Place()
         lock = AsyncLock(place.client(), "stock")

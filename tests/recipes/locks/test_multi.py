@@ -19,7 +19,7 @@ def keys(place: Place) -> list[bytes]:
     return sorted(key for name in (b"a/", b"b/", b"c/") for key in place.server.keys(name))
 
 
-def test_all_of_them_are_held_and_given_back() -> None:
+def test_all_of_them_are_held_and_released() -> None:
     place = Place()
     client, other = place.client(), place.client()
     with Locks(client, "b", "a") as held:
@@ -110,7 +110,7 @@ def test_a_name_that_is_lost_while_the_next_is_waited_for_is_taken_again() -> No
         assert sorted(held.keys.values()) == keys(place)
 
 
-def test_a_dropped_guard_gives_all_of_them_back() -> None:
+def test_a_dropped_guard_releases_all_locks() -> None:
     place = Place()
     client = place.client()
     held = Locks(client, "a", "b").acquire()
@@ -122,7 +122,7 @@ def test_a_dropped_guard_gives_all_of_them_back() -> None:
 
 
 @pytest.mark.parametrize("names", [(), ("",), ("a", ""), tuple(str(number) for number in range(101))])
-def test_names_that_are_none(names: tuple[str, ...]) -> None:
+def test_names_that_are_invalid(names: tuple[str, ...]) -> None:
     client: DirectBackend = Place().client()
     with pytest.raises(UsageError):
         Locks(client, *names)

@@ -87,7 +87,7 @@ def test_a_given_owner_is_the_same_in_all_threads_of_a_client() -> None:
     assert keys(place) == []
 
 
-def test_threads_of_one_owner_that_ask_at_once_get_one_place() -> None:
+def test_threads_of_one_owner_that_ask_concurrently_get_one_place() -> None:
     """Without a gate both would queue, and the second wait for the first."""
     place = Place()
     busy = Lock(place.client(), "stock").acquire()
@@ -143,7 +143,7 @@ def test_what_was_lost_is_not_entered_again() -> None:
         assert again.fence > outer.fence
 
 
-def test_dropped_guards_give_it_back_with_the_last_one() -> None:
+def test_dropped_guards_release_it_with_the_last_one() -> None:
     place = Place()
     client = place.client()
     outer, inner = RLock(client, "stock").acquire(), RLock(client, "stock").acquire()
@@ -198,7 +198,7 @@ def test_a_loss_ends_all_blocks_of_a_task_with_one_error() -> None:
     asyncio.run(program())
 
 
-def test_a_key_that_somebody_deleted_ends_all_guards_of_its_owner() -> None:
+def test_a_key_that_another_client_deleted_ends_all_guards_of_its_owner() -> None:
     """The next one to enter joined the others without a request, beside the lock's new holder."""
     place = Place()
     client = place.client()

@@ -25,7 +25,7 @@ def test_many_read_together_and_a_writer_is_alone() -> None:
     with one.read() as first, other.read() as second:
         assert first.state is second.state is LeaseState.HELD
         assert one.write().acquire(blocking=False) is False
-        other.read().acquire(timeout=0).release()
+        other.read().acquire().release()
     with one.write() as held:
         assert held.fence > second.fence
         assert one.read().acquire(blocking=False) is False

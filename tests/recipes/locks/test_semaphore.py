@@ -60,7 +60,7 @@ def test_another_number_is_refused_and_says_what_is_stored() -> None:
     assert places(place) == []
 
 
-def test_resize_changes_it_for_everybody() -> None:
+def test_resize_changes_it_foreverybody() -> None:
     place = Place()
     pool, old = Semaphore(place.client(), "pool", 1), Semaphore(place.client(), "pool", 1)
     with pool:
@@ -82,7 +82,7 @@ def test_resize_before_the_first_use() -> None:
 
 
 @pytest.mark.parametrize("happened", [True, False])
-def test_a_resize_without_an_answer_is_made_once(happened: bool) -> None:
+def test_a_resize_without_a_response_is_made_once(happened: bool) -> None:
     place = Place()
     client = place.client()
     Semaphore(client, "pool", 1).acquire().release()
@@ -122,7 +122,7 @@ def test_a_stored_number_that_was_deleted_is_stored_again() -> None:
         assert places(place) == [held.key]
 
 
-def test_a_stored_number_that_is_none_is_told() -> None:
+def test_a_stored_number_that_is_invalid_is_reported() -> None:
     place = Place()
     place.server.put(b"coord/semaphores/pool/permits", b"many")
     with pytest.raises(UsageError, match="has many permits"):

@@ -138,7 +138,7 @@ async def async_generator(user_id: int) -> AsyncIterator[int]:
         ("nightly", {}, "nightly"),
     ],
 )
-def test_mistakes_are_told_when_it_is_decorated(name: str, options: Any, function: Any) -> None:
+def test_mistakes_are_reported_when_it_is_decorated(name: str, options: Any, function: Any) -> None:
     for decorate in (Client().synchronized, coord.synchronized):
         with pytest.raises(UsageError):
             decorate(name, **options)(function)

@@ -148,7 +148,7 @@ class OnceScenario(Contention):
             raise Violation("somebody was told that it is done, and it is not")
 
     def _is_used_up(self) -> None:
-        if self._recorded is None or self._recorded.tries != self.shape.tries:
+        if self._recorded is None or self._recorded.attempts != self.shape.tries:
             raise Violation(f"given up with tries left: {self._recorded}")
 
     def marks(self, guard: object) -> dict[bytes, int]:
