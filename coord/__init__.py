@@ -11,7 +11,7 @@
         client.put("greeting", "hello")
 
 `coord.aio` has the same functions and classes for asyncio. If no endpoint is configured, a local server is used, see
-`coord._client.server_address`.
+`coord.Client`.
 """
 
 from __future__ import annotations

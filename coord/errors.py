@@ -1,37 +1,58 @@
-"""All exceptions that coord raises.
+"""All exceptions that coord raises. Bases from the standard library are in parentheses.
 
 ::
 
     CoordError
     ├── RequestError
     │   ├── Unavailable
-    │   │   └── NoLeader
     │   ├── CallTimeout (TimeoutError)
     │   ├── OutcomeUnknown
-    │   ├── RequestRefused
-    │   │   ├── Compacted, FutureRevision
-    │   │   ├── LeaseNotFound, LeaseExists
-    │   │   ├── SpaceExceeded, RequestTooLarge
-    │   │   ├── PermissionDenied
-    │   │   ├── AuthenticationFailed
-    │   │   │   └── CertificateError
-    │   │   └── Unsupported
-    │   └── ServerBug
-    ├── LeaseLost
-    │   └── LockLost, LeadershipLost, ShardLost, JobLost
+    │   └── RequestRefused
+    │       ├── Compacted
+    │       ├── LeaseNotFound
+    │       ├── SpaceExceeded
+    │       ├── RequestTooLarge
+    │       ├── PermissionDenied
+    │       ├── AuthenticationFailed
+    │       │   └── CertificateError
+    │       └── Unsupported
     ├── UsageError (ValueError)
+    ├── ClosedError
+    ├── ForkedError
+    ├── NotConfigured
+    ├── LocalServerError
+    ├── HistoryLost
+    ├── LeaseLost
+    │   ├── LockLost
+    │   ├── LeadershipLost
+    │   ├── ShardLost
+    │   └── JobLost
     ├── WaitTimeout (TimeoutError)
-    │   └── LockTimeout, QueueEmpty, QueueFull, BarrierTimeout
-    └── …  one class for each other way in which a recipe can fail
+    │   ├── QueueEmpty (Empty, QueueEmpty)
+    │   ├── QueueFull (Full, QueueFull)
+    │   ├── LockTimeout
+    │   └── BarrierTimeout (BarrierBroken)
+    ├── BarrierBroken (BrokenBarrierError, BrokenBarrierError)
+    ├── TxnConflict
+    ├── CacheFull
+    ├── NotOwner (RuntimeError, ValueError)
+    ├── NoCandidate
+    ├── OutOfBounds (ValueError)
+    ├── AlreadyRunning
+    ├── AlreadyDone
+    ├── OnceFailed
+    ├── ConfigInvalid (ValueError)
+    ├── ConfigConflict
+    ├── RevisionNotFound (LookupError)
+    ├── MessagesMissed
+    ├── NoInstances
+    └── CheckFailed
 
-Every error has two class attributes. ``retryable`` says that the same call may succeed if it is repeated.
-``outcome_known`` is False if a write may or may not have taken effect.
+Every exception has two class attributes: ``retryable`` is True if the same call may succeed when retried, and
+``outcome_known`` is False if a write may or may not have been applied.
 
-An error is either transient (see `TRANSIENT`) or permanent. Calls that wait for a lock, a job or a change continue
-after a transient error; the client logs a warning when an outage begins and when it is over. A permanent error reaches
-the caller at once.
-
-gRPC statuses are translated to these errors in `coord._wire.status` and nowhere else.
+`Unavailable`, `CallTimeout` and `OutcomeUnknown` are transient: calls that wait for a lock, a job or a change keep
+waiting through them. Other errors are raised immediately.
 """
 
 from __future__ import annotations
@@ -110,7 +131,7 @@ class UsageError(CoordError, ValueError):
 
 
 class ClosedError(CoordError):
-    """The client, or an object made from it, was closed. Create a new one."""
+    """The client, or an object created from it, is closed."""
 
 
 class ForkedError(CoordError):
@@ -126,13 +147,13 @@ class LocalServerError(CoordError):
 
 
 class Unavailable(RequestError):
-    """No server could handle the request. It did not take effect and can be repeated."""
+    """No server was reachable, or the cluster has no leader. The request was not applied and can be retried."""
 
     retryable = True
 
 
 class CallTimeout(RequestError, TimeoutError):
-    """The call was not finished before its timeout. It did not take effect and can be repeated.
+    """The server did not respond before the timeout. The call had no effect and can be retried.
 
     Attributes:
         name: Name of the barrier, election or rate limit that was waited for.
@@ -148,7 +169,7 @@ class CallTimeout(RequestError, TimeoutError):
 
 
 class OutcomeUnknown(RequestError):
-    """A write was sent but not answered, so it may or may not have taken effect. Read before you repeat it.
+    """A write was sent but no response arrived, so it may or may not have been applied. Read before retrying.
 
     Attributes:
         name: Name of the election whose leadership was to be transferred.
@@ -160,11 +181,11 @@ class OutcomeUnknown(RequestError):
 
 
 class HistoryLost(CoordError):
-    """The cluster was replaced, or restored from a backup. Revisions and locks from before are void.
+    """The cluster was replaced or restored from a backup. Earlier revisions and locks are invalid.
 
     Attributes:
-        cluster_id: Id of the cluster that answered.
-        expected_cluster_id: Id of the cluster that was known.
+        cluster_id: ID of the cluster that responded.
+        expected_cluster_id: ID of the cluster that was known.
         revision: Revision of its response.
         seen_revision: A newer revision that was seen before.
         term: Raft term of its response.
@@ -180,11 +201,11 @@ class HistoryLost(CoordError):
 
 
 class RequestRefused(RequestError):
-    """The server refused the request. The message says why."""
+    """The server rejected the request."""
 
 
 class Compacted(RequestRefused):
-    """The requested revision was compacted and cannot be read any more. Read the current state.
+    """The requested revision has been compacted. Read the current state instead.
 
     Attributes:
         compact_revision: Oldest revision that can still be read, 0 if the server did not say.
@@ -197,7 +218,7 @@ class LeaseNotFound(RequestRefused):
     """The lease does not exist, or has expired. Grant a new one.
 
     Attributes:
-        lease: Id of the lease, 0 if unknown.
+        lease: ID of the lease, 0 if unknown.
     """
 
     lease: int = 0
@@ -212,7 +233,7 @@ class RequestTooLarge(RequestRefused):
 
 
 class PermissionDenied(RequestRefused):
-    """The user has no permission for this request. Grant it to one of the roles of the user."""
+    """The user's roles do not permit this request."""
 
 
 class AuthenticationFailed(RequestRefused):
@@ -220,7 +241,7 @@ class AuthenticationFailed(RequestRefused):
 
 
 class CertificateError(AuthenticationFailed):
-    """TLS failed: one side does not trust the certificate of the other. The message says which."""
+    """The TLS handshake failed because the client or the server rejected a certificate."""
 
 
 class Unsupported(RequestRefused):
@@ -228,11 +249,11 @@ class Unsupported(RequestRefused):
 
 
 class LeaseLost(CoordError):
-    """A lease has ended, or could not be renewed in time. Its keys are deleted, or will be soon.
+    """A lease expired, was revoked, or could not be renewed in time. Its keys have been or will be deleted.
 
     Attributes:
         cause: One of "expired", "revoked", "unreachable", "history", "closed", "forked", "withdrawn".
-        lease: Id of the lease.
+        lease: ID of the lease.
         name: Name of the lock, election or shard that was held with it.
         fence: Create revision of the key.
         remaining: Seconds for which ownership was still certain, if that was not enough.
@@ -303,7 +324,7 @@ class LockTimeout(WaitTimeout):
         name: Name of the lock, election or job.
         holder: Who held the lock then, such as "MainThread 4711 on host7"; empty if unknown.
         host: Host of the holder.
-        pid: Process id of the holder.
+        pid: Process ID of the holder.
         since: When the holder asked for the lock, in seconds since the epoch by the clock of its host.
     """
 
@@ -445,7 +466,7 @@ class ConfigInvalid(CoordError, ValueError):
 
 
 class ConfigConflict(CoordError):
-    """Somebody else changed the configuration in the meantime. Nothing was written; read it again and repeat.
+    """Another client changed the configuration in the meantime. Nothing was written; read it again and repeat.
 
     Attributes:
         fields: The fields that were changed.
@@ -488,7 +509,7 @@ class MessagesMissed(CoordError):
 
 
 class NoInstances(CoordError):
-    """No instance of the service accepts requests at present.
+    """No instance of the service accepts requests.
 
     Attributes:
         service: Name of the service.

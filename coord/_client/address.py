@@ -1,8 +1,8 @@
-"""Addresses of a cluster, the TLS settings for connections to it, and etcdctl's options for both.
+"""Parses endpoint URLs.
 
-Accepted URLs: ``host``, ``host:port``, ``http://host:port``, ``https://host:port``, ``unix:///path``,
-``etcd://a:2379,b``, ``etcds://a,b`` (the same with TLS), and comma-separated lists of these. ``user:password@`` may
-precede a host.
+Accepted forms are ``host``, ``host:port``, ``http://host:port``, ``https://host:port``, ``unix:///path``,
+``etcd://a:2379,b``, ``etcds://a,b`` (with TLS), and comma-separated lists of these. A host may be preceded by
+``user:password@``.
 """
 
 from __future__ import annotations

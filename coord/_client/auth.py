@@ -16,7 +16,7 @@ from coord._wire import methods, users
 
 
 def _change(method: methods.Method, **fields: Any) -> Call[None]:
-    """A call that changes users or roles. It is never retried, because others may have changed them meanwhile."""
+    """A call that changes users or roles. It is never retried, because others may have changed them in the meantime."""
     return Call(method, method.request(**fields), no_result, write=True)
 
 

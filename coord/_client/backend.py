@@ -1,8 +1,7 @@
-"""The backend of a client: what recipes do everything through, see `coord._core.backend`.
+"""The part of `coord._core.backend.Backend` that is independent of I/O.
 
-`BackendBase` turns the keeper, the watch stream and the connection of a client into a backend. It is written with
-``await`` and used by both clients. `BlockingBackend` never suspends, so that `coord._core.coroutines.run_blocking` can
-run a recipe in the thread of its caller. `AsyncBackend` waits on the event loop.
+`BackendBase` implements sessions, tickets, declared keys and watches on top of a keeper and a watch stream. The clients
+(see `network_backend`) and the simulator subclass it.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ class Hub(Protocol):
         ...
 
     def drop(self, tokens: Sequence[int]) -> None:
-        """End watchers. May be called during a garbage collection."""
+        """End watchers. May be called from a finalizer."""
         ...
 
     def consumed(self, token: int, size: int) -> None:
@@ -49,7 +48,7 @@ class Hub(Protocol):
         ...
 
     def lag(self) -> float:
-        """Seconds since the server last gave a sign of life."""
+        """Seconds since the server last responded."""
         ...
 
     def trouble(self) -> CoordError | None:
@@ -67,7 +66,7 @@ class HasKeeper(Protocol):
 
 
 class BackendBase:
-    """See `coord._core.backend.Backend`. Subclasses define how to wait and how to ask the server."""
+    """Implements `Backend`. Subclasses define how to wait and how to send requests."""
 
     timeout: float | None = 5.0
     """See `Backend.timeout`."""
@@ -106,7 +105,7 @@ class BackendBase:
     async def _wait(
         self, attempt: Callable[[], T | None], listen: Listen, *, until: float | None, session: Session | None = None
     ) -> T | None:
-        """Wait until `attempt` returns something; returns None if the instant `until` passed first.
+        """Wait until `attempt` returns something; returns None if `until` passed first.
 
         `listen` registers a callback that is called whenever another attempt is worthwhile.
 
@@ -203,7 +202,7 @@ class BackendBase:
         """See `Backend.claim`."""
         ledger: Ledger = ticket.ledger
         session: LeaseSession = ticket.session
-        # An answer that comes after the lease may have expired could not be used.
+        # A response that comes after the lease may have expired could not be used.
         give_up = session.proven_until if deadline is None else min(session.proven_until, deadline)
         ledger.begin_claim(ticket, give_up)
         try:
@@ -296,7 +295,7 @@ class Watching:
 
     async def next(self, *, deadline: float | None, session: Session | None = None) -> WatchBatch:
         """See `coord._core.backend.Watching.next`."""
-        # _wait returns at once with what it took, so that a cancellation cannot lose a batch.
+        # _wait returns immediately with what it took, so that a cancellation cannot lose a batch.
         got = await self._backend._wait(self._inbox.take, self._inbox.listen, until=deadline, session=session)
         if got is None:
             raise _timed_out("no event came in time", self._hub.trouble())
@@ -308,7 +307,7 @@ class Watching:
         """Wait until the server has all watchers; returns the revision after which every event will be delivered.
 
         Raises:
-            CallTimeout: If the deadline passed. The client keeps trying.
+            CallTimeout: If the deadline expired. The client keeps trying.
             CoordError: If the watch ended.
         """
         got = await self._backend._wait(lambda: self._inbox.confirmed(self._count), self._inbox.listen, until=deadline)
@@ -323,7 +322,7 @@ class Watching:
 
     @property
     def lag(self) -> float:
-        """Seconds since the server last gave a sign of life."""
+        """Seconds since the server last responded."""
         return self._hub.lag()
 
     @property

@@ -33,21 +33,21 @@ logger = logging.getLogger("coord.background")
 
 
 STOP_SECONDS: Final = 2.0
-"""Time that programs have for their cleanup when they are stopped or the client is closed."""
+"""Time that tasks have for their cleanup when they are stopped or the client is closed."""
 
 TaskFunction = Callable[[Backend], Coroutine[Any, Any, None]]
 
 
 class BackgroundTask:
-    """A background program of a blocking client. It starts at once, in a thread.
+    """A background task of a blocking client. It starts immediately, in a thread.
 
     Args:
         backend: The backend of the client.
-        program: The program.
+        task: The task.
         name: For the log and the name of the thread.
 
     Attributes:
-        outlasts_close: Closing the client and exiting wait for the program without a limit. It owns something while
+        outlasts_close: Closing the client and exiting wait for the task without a limit. It owns something while
             it runs a user's function, and revoking the leases earlier would admit a second owner.
     """
 
@@ -67,31 +67,31 @@ class BackgroundTask:
 
     @property
     def running(self) -> bool:
-        """Whether the program is running."""
+        """Whether the task is running."""
         return self._thread.is_alive()
 
     @property
     def error(self) -> BaseException | None:
-        """The error that ended the program; None while it runs, and if it returned or was stopped."""
+        """The error that ended the task; None while it runs, and if it returned or was stopped."""
         return self._error
 
     def end(self) -> None:
-        """Stop the program without waiting."""
+        """Stop the task without waiting."""
         self._stop.fire()
 
     def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
-        """Stop the program: what it waits for raises `ClosedError`. True if it ended within `timeout` seconds."""
+        """Stop the task: what it waits for raises `ClosedError`. True if it ended within `timeout` seconds."""
         self.end()
         if self._thread is not threading.current_thread():
             join(self._thread, timeout_seconds(timeout, None))
         return not self._thread.is_alive()
 
     def abandon(self) -> None:
-        """Like `end`. May be called in a garbage collection."""
+        """Like `end`. May be called from a finalizer."""
         self.end()
 
     def wait(self, *, timeout: Duration | None = None) -> None:
-        """Wait until the program has ended.
+        """Wait until the task has finished.
 
         Raises:
             WaitTimeout: If it is still running after `timeout` seconds.
@@ -119,9 +119,9 @@ class BackgroundTask:
 
 
 class BackgroundTasks:
-    """The background programs of one blocking client.
+    """The background tasks of one blocking client.
 
-    There is no lock, since a signal handler that closes the client may interrupt the thread that starts a program.
+    There is no lock, since a signal handler that closes the client may interrupt the thread that starts a task.
     """
 
     def __init__(self, backend: BlockingBackend) -> None:
@@ -148,10 +148,10 @@ class BackgroundTasks:
                 self._handles.pop(each, None)
         self._handles[handle] = None
         if self._closed:
-            handle.end()  # `close` was called meanwhile and may have missed it
+            handle.end()  # `close` was called in the meantime and may have missed it
 
     def close(self) -> None:
-        """Stop all programs and wait for a limited time. The backend is closed later, so that they can clean up."""
+        """Stop all tasks and wait for a limited time. The backend is closed later, so that they can clean up."""
         self._closed = True
         handles = tuple(self._handles)
         for handle in handles:
@@ -164,7 +164,7 @@ class BackgroundTasks:
         self._finish_work(deadline)
 
     def _finish_work(self, deadline: float | None = None) -> None:
-        """Wait for the programs that outlast the close. At `deadline`, end the waits that they may be blocked in."""
+        """Wait for the tasks that outlast the close. At `deadline`, end the waits that they may be blocked in."""
         deadline = deadline or time.monotonic() + STOP_SECONDS
         handles = [each for each in tuple(self._handles) if each.outlasts_close]
         for handle in handles:
@@ -189,11 +189,11 @@ at_exit(ExitStage.FINISH_TASKS, _finish_at_exit)
 
 
 class AsyncBackgroundTask:
-    """A background program of an asyncio client. It starts at once, in a task.
+    """A background task of an asyncio client. It starts immediately, in a task.
 
     Args:
         backend: The backend of the client.
-        program: The program.
+        task: The task.
         name: For the log and the name of the task.
 
     Attributes:
@@ -215,16 +215,16 @@ class AsyncBackgroundTask:
 
     @property
     def running(self) -> bool:
-        """Whether the program is running."""
+        """Whether the task is running."""
         return self._generation == fork.generation and not self._task.done()
 
     @property
     def error(self) -> BaseException | None:
-        """The error that ended the program; None while it runs, and if it returned or was stopped."""
+        """The error that ended the task; None while it runs, and if it returned or was stopped."""
         return self._error
 
     async def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
-        """Cancel the program. True if it has ended within `timeout` seconds."""
+        """Cancel the task. True if it has finished within `timeout` seconds."""
         if self._generation != fork.generation:
             return True  # it runs in the event loop of the parent process
         self.end()
@@ -233,13 +233,13 @@ class AsyncBackgroundTask:
         return self._task.done()
 
     def abandon(self) -> None:
-        """Stop the program without waiting. May be called in a garbage collection, in any thread."""
+        """Stop the task without waiting. May be called from a finalizer, in any thread."""
         if self._generation == fork.generation:
             with contextlib.suppress(RuntimeError):  # the loop was closed
                 self._task.get_loop().call_soon_threadsafe(self.end)
 
     async def wait(self, *, timeout: Duration | None = None) -> None:
-        """Wait until the program has ended.
+        """Wait until the task has finished.
 
         Raises:
             WaitTimeout: If it is still running after `timeout` seconds.
@@ -254,7 +254,7 @@ class AsyncBackgroundTask:
             raise self._error
 
     def end(self) -> None:
-        """Cancel the program without waiting."""
+        """Cancel the task without waiting."""
         self._stopping = True
         self._task.cancel()
 
@@ -263,7 +263,7 @@ class AsyncBackgroundTask:
             await function(backend)
         except asyncio.CancelledError:
             if not self._stopping:
-                logger.warning("the background program %r was cancelled, but not by its client", self.name)
+                logger.warning("the background task %r was cancelled, but not by its client", self.name)
             raise
         except ClosedError as error:
             if not self._stopping and not _is_closed(backend):
@@ -277,7 +277,7 @@ class AsyncBackgroundTask:
 
 
 class AsyncBackgroundTasks:
-    """The background programs of one asyncio client."""
+    """The background tasks of one asyncio client."""
 
     def __init__(self, backend: BackendBase) -> None:
         self._backend = backend
@@ -298,9 +298,9 @@ class AsyncBackgroundTasks:
         return handle
 
     async def close(self) -> None:
-        """Cancel all programs and wait for a limited time. The backend is closed later, so that they can clean up."""
+        """Cancel all tasks and wait for a limited time. The backend is closed later, so that they can clean up."""
         self._closed = True
-        # A program that closes its own client is not cancelled, since that would interrupt the close. The next time it
+        # A task that closes its own client is not cancelled, since that would interrupt the close. The next time it
         # waits, it gets ClosedError.
         caller = asyncio.current_task()
         handles = [each for each in self._handles if each.running and each._task is not caller]
@@ -319,11 +319,11 @@ class AsyncBackgroundTasks:
 
 def _log_overdue(handle: BackgroundTask | AsyncBackgroundTask) -> None:
     consequence = "; waiting for it" if handle.outlasts_close else ""
-    logger.warning("the background program %r has not ended in time%s", handle.name, consequence)
+    logger.warning("the background task %r did not stop in time%s", handle.name, consequence)
 
 
 def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]) -> TaskFunction:
-    """A program that calls `callback` with each new state of the connection, in order."""
+    """A task that calls `callback` with each new state of the connection, in order."""
     events: deque[Health] = deque()
     remove = monitor.listen(lambda: events.append(monitor.health))
 
@@ -345,20 +345,20 @@ def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]
 
 
 def _is_closed(backend: Backend) -> bool:
-    """Whether the client was closed. Then a program ends with ClosedError, and that is no failure."""
+    """Whether the client was closed. Then a task ends with ClosedError, and that is not a failure."""
     return isinstance(backend, BackendBase) and backend.closed
 
 
 def _log_failure(name: str, error: BaseException) -> None:
     if isinstance(error, ClosedError) and is_exiting():
-        logger.info("the background program %r ended with the process: %s", name, error)
+        logger.info("the background task %r ended with the process: %s", name, error)
     else:
-        logger.error("the background program %r failed", name, exc_info=error)
+        logger.error("the background task %r failed", name, exc_info=error)
 
 
 def _check_process(generation: int) -> None:
     if generation != fork.generation:
-        raise ForkedError("the background program runs in the parent process")
+        raise ForkedError("the background task runs in the parent process")
 
 
 def _state(running: bool, error: BaseException | None) -> str:

@@ -45,10 +45,10 @@ class Call(NamedTuple, Generic[T]):
         method: Its row in the table of methods.
         request: The request message.
         read: Converts the response message to the result.
-        write: The call must not be repeated if it may have been carried out, since carrying it out twice could have
+        write: The call must not be repeated if it may have been applied, since applying it twice could have
             another effect.
         linearizable: The revision of the response is not older than that of any write acknowledged before.
-        done_error: If a repeated call fails with this error, an earlier attempt was carried out.
+        done_error: If a repeated call fails with this error, an earlier attempt was applied.
     """
 
     method: Method
@@ -59,10 +59,10 @@ class Call(NamedTuple, Generic[T]):
     done_error: type[CoordError] | None = None
 
     def raise_unless_done(self, error: CoordError) -> None:
-        """Raise the error of the call, unless it proves that an earlier attempt was carried out.
+        """Raise the error of the call, unless it proves that an earlier attempt was applied.
 
         Raises:
-            OutcomeUnknown: If an earlier attempt may have been carried out and no server answers now.
+            OutcomeUnknown: If an earlier attempt may have been applied and no server answers now.
             CoordError: `error` in all other cases.
         """
         if self.done_error is None or not error.facts.get("unanswered"):

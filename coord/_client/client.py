@@ -1,8 +1,6 @@
-"""The client: `AsyncClient` for asyncio. `Client`, for threads, is generated from it.
+"""The client. `Client` is generated from `AsyncClient`.
 
-A client has the calls of etcd, here and in the objects behind `lease`, `auth` and `maintenance`, and all recipes, which
-it inherits from `coord.recipes.AsyncRecipes`. Calls use its connection. Recipes use its `backend`, which also has the
-watches and the keeper of its leases.
+Its own methods use the connection directly. The recipes, which it inherits, use its backend.
 """
 
 from __future__ import annotations
@@ -52,14 +50,14 @@ from coord.ops import Get, Order, Target
 from coord.recipes._methods import AsyncRecipes
 
 SESSION_TTL: Final = 10.0
-"""Default time to live of a session in seconds. The leases of a client that crashed expire after that."""
+"""Default TTL of a session in seconds. The leases of a client that crashed expire after that."""
 
 PAGE_SIZE: Final = 1000
 """Default number of keys that `scan` reads at once. Usually that is well below a megabyte and 10 ms for the server."""
 
 
 class ClientBase:
-    """Shared by `AsyncClient` and `Client`: arguments and state."""
+    """State shared by `AsyncClient` and `Client`."""
 
     _core: Core
     _place: server_address.ServerAddress
@@ -78,8 +76,7 @@ class ClientBase:
 
     def __reduce__(self) -> Any:
         raise TypeError(
-            f"a {type(self).__name__} has connections and leases and cannot be pickled or copied; pass its URL instead,"
-            " and connect there"
+            f"{type(self).__name__} cannot be pickled or copied; pass its URL and create a new client instead"
         )
 
     def __del__(self) -> None:
@@ -88,7 +85,7 @@ class ClientBase:
 
     @property
     def namespace(self) -> bytes:
-        """The prefix that is put before every key."""
+        """The prefix of all keys."""
         return self._namespace
 
     @property
@@ -108,10 +105,10 @@ class ClientBase:
 
     @property
     def health(self) -> Health:
-        """Whether the servers answer, for readiness probes. Reading it never blocks.
+        """The connection state, for readiness probes. Never blocks.
 
-        It is updated by the calls, lease renewals and watches of this client. While it is not `ok`, reading it also
-        sends a request in the background, so that an idle client recovers.
+        Calls, lease renewals and watches keep it up to date. While it is not `ok`, reading it also sends a request in
+        the background, so that an idle client can recover.
         """
         health = self._history.monitor.health
         if not health.ok and not self.closed and not (self._probe and self._probe.is_alive()):
@@ -121,19 +118,20 @@ class ClientBase:
 
 
 class AsyncClient(ClientBase, AsyncRecipes):
-    """A client of an etcd cluster or of coord's own server, with etcd's calls, watches, sessions and all recipes.
+    """A client for etcd or the bundled server, with key-value calls, watches, sessions and all recipes.
 
-    It connects when it is first used. Use it as a context manager, or close it. A blocking client may be shared by all
-    threads. An asyncio client is for the event loop in which it is first used: make one for each ``asyncio.run``.
+    It connects on first use. Use it as a context manager, or call `close`. A blocking client is thread-safe. An asyncio
+    client is bound to the event loop that first uses it, so create one per ``asyncio.run``.
 
-    Keys and values are text, which is stored as UTF-8, or bytes. Results have bytes. The `timeout` of a call includes
-    connecting and all retries. It is a number of seconds or a timedelta. With None a call waits forever, and with 0 it
-    makes one attempt, which may take a second.
+    Keys and values are bytes or str, which is encoded as UTF-8. Results contain bytes. A call's `timeout` covers
+    connecting and all retries. It is a number of seconds, a timedelta or a string such as ``"30s"``. None waits
+    forever, and 0 makes a single attempt of up to one second.
 
     Args:
-        url: The URL of the cluster, see `coord._client.server_address`; several in a list or separated by commas. None
-            uses the environment, or else the local server. With endpoints from the environment, ``ETCDCTL_USER``,
-            ``ETCDCTL_CACERT`` and etcdctl's other variables are the defaults of `user`, `password` and `tls`.
+        url: One or more endpoints, as a list or separated by commas: ``http://``, ``https://``, ``unix://``,
+            ``etcd://a,b``, ``memory://`` or ``embedded://PATH``. Defaults to ``COORD_ENDPOINTS``, then
+            ``ETCDCTL_ENDPOINTS``, then the local server. If the endpoints come from the environment, etcdctl's
+            variables also provide the defaults for `user`, `password` and `tls`.
         namespace: A prefix for all keys, including those of recipes. Results have the keys without it. If `url` is
             None, the default is ``COORD_NAMESPACE``.
         timeout: The default timeout of all calls.
@@ -183,11 +181,11 @@ class AsyncClient(ClientBase, AsyncRecipes):
         await self.close()
 
     async def close(self) -> None:
-        """Close the client: stop background tasks, deregister instances, revoke the leases and end all calls.
+        """Stop background tasks, deregister instances, revoke leases and cancel all calls. Idempotent.
 
-        Calls that wait raise `ClosedError`. Writes that were sent and not answered raise `OutcomeUnknown`. This takes a
-        few seconds at most, whatever the servers do, and continues if it is interrupted. Only a running function of
-        `every` or `leader_only` is awaited without a limit. Closing again is harmless.
+        Pending calls raise `ClosedError`, or `OutcomeUnknown` if they have sent a write. Closing takes a few seconds at
+        most, even if the servers are unreachable, and continues if it is interrupted. The exception is a running
+        `every` or `run_while_leader` function, which is awaited without a timeout.
         """
         try:
             if self._tasks is not None:
@@ -212,9 +210,9 @@ class AsyncClient(ClientBase, AsyncRecipes):
         serializable: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> KeyValue | None:
-        """Read one key; None if it does not exist.
+        """Return a key, or None if it does not exist.
 
-        With `serializable` one member answers from its own state, which may be old, without asking the leader.
+        With `serializable`, a member responds from its local state, which may be stale.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -252,7 +250,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return await self.read(request, timeout=timeout)
 
     async def read(self, request: ops.Get, *, timeout: Timeout = DEFAULT) -> RangeResult:
-        """Like `range`, for a request that was made with `coord.ops`, which has all filters of etcd.
+        """Like `range`, for a request that was created with `coord.ops`, which has all filters of etcd.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -305,7 +303,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         """Write one key.
 
         Raises:
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             LeaseNotFound: If the lease does not exist.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
@@ -313,10 +311,10 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return await self.write(request, timeout=timeout)
 
     async def write(self, request: ops.Put, *, timeout: Timeout = DEFAULT) -> PutResult:
-        """Like `put`, for a request that was made with `coord.ops`.
+        """Like `put`, for a request that was created with `coord.ops`.
 
         Raises:
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         return await self._caller.run(calls.put(request, self._namespace), timeout)
@@ -331,10 +329,10 @@ class AsyncClient(ClientBase, AsyncRecipes):
         previous: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> DeleteResult:
-        """Delete one key or a range. It is no error if there is none.
+        """Delete a key or a range. Deleting a missing key is not an error.
 
         Raises:
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         request = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
@@ -349,7 +347,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
 
         Raises:
             Compacted: If `revision` has already been compacted.
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         await self._caller.run(calls.compact(revision, physical=physical), timeout)
@@ -370,7 +368,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         progress: bool = False,
         timeout: Duration | None = None,
     ) -> AsyncWatch:
-        """Watch a key or a range: ``async for batch in client.watch("cfg/", prefix=True): …``.
+        """Watch a key or a range: ``async with client.watch("cfg/", prefix=True) as watch: ...``.
 
         Args:
             key: The key, or the start of the range.
@@ -396,9 +394,9 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return AsyncWatch(self._backend, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
 
     async def session(self, ttl: Duration = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
-        """A lease that is kept alive until the client closes. Callers with the same `ttl` share it.
+        """Return a lease that is renewed until the client is closed. Calls with the same `ttl` share one.
 
-        Keys put with ``lease=session.lease`` live as long as this client does.
+        Keys written with ``lease=session.lease`` exist as long as this client does.
 
         Raises:
             UsageError: If `ttl` is invalid.
@@ -433,7 +431,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return backend
 
     def _background(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
-        """Run a program, a coroutine function that takes the backend, in the background until the client is closed.
+        """Run a coroutine function that takes the backend as a background task, until the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
@@ -443,10 +441,10 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return tasks.start(function, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:
-        """Call `callback` with the new `health` whenever the state of the connection changes.
+        """Call `callback` with the new `health` whenever the connection state changes.
 
-        It is called for one change after the other: in asyncio on the event loop, where it may be a coroutine function,
-        otherwise in a thread of its own. Its exceptions are logged. A forked child has no listeners.
+        Callbacks run in order: in a separate thread for a blocking client, and on the event loop for an asyncio client,
+        where they may be coroutine functions. Exceptions are logged. A forked child does not inherit listeners.
 
         Returns:
             A function that removes the callback.
@@ -459,7 +457,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
     # --- the cluster
 
     async def status(self, endpoint: str | None = None, *, timeout: Timeout = DEFAULT) -> ServerStatus:
-        """The status of one endpoint; by default of the one that calls go to.
+        """Return the status of an endpoint, by default the one in use.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -468,7 +466,7 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return await self._caller.run(calls.status(chosen.address), timeout, endpoint=chosen)
 
     async def members(self, *, linearizable: bool = True, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
-        """The members of the cluster.
+        """Return the members of the cluster.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -476,10 +474,10 @@ class AsyncClient(ClientBase, AsyncRecipes):
         return await self._caller.run(calls.members(linearizable=linearizable), timeout)
 
     async def leader(self, *, timeout: Timeout = DEFAULT) -> str:
-        """The endpoint of the leader.
+        """Return the address of the cluster's leader.
 
         Raises:
-            Unavailable: If there is none at present, or no member publishes its address.
+            Unavailable: If there is none, or no member publishes its address.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return (await self._caller.leader(timeout)).address
@@ -511,7 +509,7 @@ class AsyncClientTxn(TxnBuilder):
         """Send the transaction. The result is true if all conditions held, and has one result for each operation.
 
         Raises:
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         return await self._caller.run(calls.txn(self.op, self._caller.namespace), timeout)

@@ -217,7 +217,7 @@ class LocalServer:
             try:
                 probe.connect(str(self.socket_path))
             except TimeoutError:
-                # The backlog is full, so there is a server. Whether it answers is checked by the caller's own timeout.
+                # The backlog is full, so there is a server. Whether it responds is checked by the caller's own timeout.
                 return True
             except OSError as error:
                 if error.errno in (errno.ENOENT, errno.ECONNREFUSED, errno.ENOTDIR):
@@ -228,7 +228,7 @@ class LocalServer:
             return True
 
     def _listener(self) -> int:
-        """Return the id of the process that listens on the socket, 0 if unknown."""
+        """Return the ID of the process that listens on the socket, 0 if unknown."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
             probe.settimeout(1.0)
             try:
@@ -286,7 +286,7 @@ class LocalServer:
 
         If an earlier call has started one that is not ready yet, wait for that. A call with a short timeout must not
         kill
-        it: otherwise a series of such calls would kill each other's servers for ever.
+        it: otherwise a series of such calls would kill each other's servers forever.
         """
         log = _Log(self.directory / "server.log")
         child = _children.get(self.directory)

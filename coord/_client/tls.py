@@ -51,10 +51,10 @@ def file_stamps(tls: Tls) -> tuple[int, ...]:
 
 
 def ssl_context(tls: Tls) -> ssl.SSLContext:
-    """A new `ssl.SSLContext` from the present files.
+    """A new `ssl.SSLContext` from the current files.
 
     Raises:
-        UsageError: If a file cannot be read, or is no valid certificate or key.
+        UsageError: If a file cannot be read, or is not a valid certificate or key.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])

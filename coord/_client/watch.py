@@ -1,4 +1,4 @@
-"""Watches as users see them: `Watch` for blocking code and `AsyncWatch` for asyncio, based on `WatchReader`."""
+"""The public watch class, and the reader that handles compaction for it."""
 
 from __future__ import annotations
 

@@ -1,18 +1,18 @@
 """The interface between recipes and clients.
 
-The algorithm of a recipe is a program: an ``async def`` that awaits only the methods of a `Backend`. There are three
+The algorithm of a recipe is a coroutine: an ``async def`` that awaits only the methods of a `Backend`. There are three
 backends: of the blocking client (its methods never suspend), of the asyncio client, and of the simulator, which has a
 virtual clock. All pass the same tests, see tests/support/backend_contract.py.
 
 **Waiting.** Each waiting method ends as soon as one of these happens: its event; its deadline (`CallTimeout`); the loss
-of the given session (`LeaseLost`); closing of the client (`ClosedError`); an interrupt or a cancellation. So a program
-never has to wait for two things at once and needs no concurrency.
+of the given session (`LeaseLost`); closing of the client (`ClosedError`); an interrupt or a cancellation. So a
+coroutine never has to wait for two things and needs no concurrency.
 
 **Deadlines** are instants of `Backend.now`. None means no limit. If the deadline has passed, no request is sent.
 
-**Cleaning up.** A program that created a `Ticket` must call `Backend.withdraw` in ``except BaseException``, unless it
+**Cleaning up.** A coroutine that created a `Ticket` must call `Backend.withdraw` in ``except BaseException``, unless it
 has passed the ticket to a guard with `Backend.hold`. `withdraw` cannot be interrupted and takes a limited time. If the
-server does not answer, the keeper continues until the key is deleted.
+server does not respond, the keeper continues until the key is deleted.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ class Session(Protocol):
 
     @property
     def lease(self) -> int:
-        """Id of the lease."""
+        """ID of the lease."""
         ...
 
     @property
     def ttl(self) -> float:
-        """Granted time to live in seconds."""
+        """Granted TTL in seconds."""
         ...
 
     @property
@@ -114,13 +114,13 @@ class Ticket(Protocol):
 
 
 class Watching(Protocol):
-    """A watch of one or more targets. The events of a target are received in order, all of a revision at once."""
+    """A watch of one or more targets. The events of a target are received in order, one whole revision at a time."""
 
     async def next(self, *, deadline: float | None, session: Session | None = None) -> WatchBatch:
         """Wait for the next revision that changes one of the targets.
 
         Raises:
-            CallTimeout: If the deadline passed.
+            CallTimeout: If the deadline expired.
             LeaseLost: If `session` was lost.
             Compacted: If the next events were compacted. Read the current state and watch from its revision.
             ClosedError: If the client was closed.
@@ -144,10 +144,10 @@ class Declared(Protocol):
     def key(self) -> bytes: ...
 
     async def settled(self, *, deadline: float | None) -> int:
-        """Wait until the latest value is stored with a valid lease, and return the id of the lease.
+        """Wait until the latest value is stored with a valid lease, and return the ID of the lease.
 
         Raises:
-            CallTimeout: If the deadline passed. The keeper continues to try.
+            CallTimeout: If the deadline expired. The keeper continues to try.
             ClosedError: If the client was closed, or `withdraw` was called.
             CoordError: If the server refuses the key or its lease. The keeper tries again if that may help.
         """
@@ -170,7 +170,7 @@ class Declared(Protocol):
 
 
 class Backend(Protocol):
-    """All operations that the programs of recipes may use. A backend belongs to one client."""
+    """All operations that the coroutines of recipes may use. A backend belongs to one client."""
 
     @property
     def timeout(self) -> float | None:
@@ -183,18 +183,18 @@ class Backend(Protocol):
 
     @property
     def healthy(self) -> bool:
-        """False while the servers do not answer, see `coord._core.model.Health`. Reading it makes no request."""
+        """False while the servers do not respond, see `coord._core.model.Health`. Reading it makes no request."""
         ...
 
     @property
     def history_lost_at(self) -> float:
-        """The instant at which the client last detected `HistoryLost`; minus infinity if it never did."""
+        """The time at which the client last detected `HistoryLost`; minus infinity if it never did."""
         ...
 
     def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` when the client is closed, or when the background program that uses this backend is stopped.
+        """Call `callback` when the client is closed, or when the background task that uses this backend is stopped.
 
-        It is called at once if that has happened already. It must not block.
+        It is called immediately if that has happened already. It must not block.
 
         Returns:
             A function that removes the callback.
@@ -205,7 +205,7 @@ class Backend(Protocol):
         """Read keys. Failed attempts are repeated until the deadline.
 
         Raises:
-            CallTimeout: If the deadline passed.
+            CallTimeout: If the deadline expired.
             Unavailable: If no endpoint could be reached before the deadline.
             RequestRefused: If the server refused the request.
             HistoryLost: If the cluster was replaced or went back in time.
@@ -217,13 +217,13 @@ class Backend(Protocol):
         """Commit a transaction. An attempt is repeated only if it certainly had no effect.
 
         Raises:
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             CoordError: As in `range`.
         """
         ...
 
     async def sleep(self, *, until: float, session: Session | None = None) -> None:
-        """Wait until the instant `until`.
+        """Wait until `until`.
 
         Raises:
             LeaseLost: If `session` was lost.
@@ -232,7 +232,7 @@ class Backend(Protocol):
         ...
 
     async def session(self, ttl: float, *, deadline: float | None) -> Session:
-        """Return the session of the client with this time to live. It is created if there is none.
+        """Return the session of the client with this TTL. It is created if there is none.
 
         Raises:
             CoordError: As in `range`.
@@ -240,7 +240,7 @@ class Backend(Protocol):
         ...
 
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
-        """Grant a lease that nobody renews, for `ttl` seconds or a little longer; returns its id.
+        """Grant a lease that is never renewed, for `ttl` seconds or a little longer; returns its id.
 
         Raises:
             CoordError: As in `range`.
@@ -290,7 +290,7 @@ class Backend(Protocol):
         raised.
 
         Returns:
-            False if one of the keys did not exist any more. True if all existed, or if that is unknown.
+            False if one of the keys did not exist anymore. True if all existed, or if that is unknown.
         """
         ...
 
@@ -299,17 +299,17 @@ class Backend(Protocol):
         ...
 
     def limit(self, ticket: Ticket, until: float, over: Callable[[], None]) -> bool:
-        """Withdraw the ticket of a guard at the instant `until`, unless the guard does so earlier.
+        """Withdraw the ticket of a guard at `until`, unless the guard does so earlier.
 
         The keeper then calls `over` on its thread; it must not block. Another call replaces the limit.
 
         Returns:
-            False if the guard does not own the ticket any more.
+            False if the guard does not own the ticket anymore.
         """
         ...
 
     def spent(self, ticket: Ticket, *, sent: float) -> None:
-        """Record that a transaction of the caller, sent at the instant `sent`, has deleted the key of the ticket."""
+        """Record that a transaction of the caller, sent at `sent`, has deleted the key of the ticket."""
         ...
 
     def watch(self, targets: Sequence[WatchTarget], *, from_revision: int) -> Watching:

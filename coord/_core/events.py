@@ -1,7 +1,4 @@
-"""What clients and recipes report to metrics, traces and logs.
-
-`add_listener` registers a function that gets each event. Without one, a call costs a single test of `listeners`.
-"""
+"""Events for metrics, tracing and logging, and their delivery. Without listeners, an event costs one check."""
 
 from __future__ import annotations
 
@@ -69,7 +66,7 @@ class Acquired:
 
 @dataclass(frozen=True, slots=True)
 class Released:
-    """What was acquired was given up.
+    """A lock, permit, leadership, shard or job was released.
 
     Attributes:
         kind, name, fence: As in `Acquired`.
@@ -86,7 +83,7 @@ class Released:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """What was acquired was lost before it was released.
+    """A lock, permit, leadership, shard or job was lost before it was released.
 
     Attributes:
         kind, name, fence: As in `Acquired`.
@@ -125,13 +122,13 @@ _postponed: Final[deque[tuple[AnyEvent, tuple[Listener, ...]]]] = deque()
 
 
 def add_listener(function: Listener) -> Callable[[], None]:
-    """Call `function` with each event of all clients and recipes of this process; see `coord.events`.
+    """Call `function` with every event of all clients and recipes in this process; see `coord.events`.
 
-    It is called at once, in the thread or task in which the event happens, which may be the thread that renews the
-    leases. So it must not block. Its exceptions are logged.
+    It runs synchronously in the thread or task where the event occurs, which may be the thread that renews leases, so
+    it must not block. Its exceptions are logged.
 
     Returns:
-        A function that removes the listener. Calling it again is harmless.
+        A function that removes the listener. Idempotent.
     """
     listener = partial(function)  # its own identity: the same function may be added twice
     listeners.append(listener)
@@ -166,22 +163,22 @@ EmitEnd = Callable[[type[Released] | type[Lost], str], None]
 
 
 def emit_acquired(kind: str, name: str, fence: int, waited: float) -> EmitEnd:
-    """Tell of an acquisition. The result tells the same listeners, once, how it ended.
+    """Emit `Acquired`, and return a function that emits the matching `Released` or `Lost` once.
 
-    It gets the type of the event and its last field.
+    That function takes the event's class and last field, and notifies the same listeners.
     """
     told, began, untold = tuple(listeners), now(), [True]
     _call(Acquired(kind, name, fence, waited), told)
 
     def emit_end(event: type[Released] | type[Lost], how: str) -> None:
         try:
-            untold.pop()  # of two threads at once only one succeeds
+            untold.pop()  # only one of two racing threads succeeds
         except IndexError:
             return
         ended = event(kind, name, fence, now() - began, how)
         if how == "dropped":
             # A garbage collection may interrupt a listener that holds a lock. So this event is told with the next one:
-            # the keeper deletes the key at once.
+            # the keeper deletes the key immediately.
             _postponed.append((ended, told))
         else:
             _call(ended, told)
@@ -190,4 +187,4 @@ def emit_acquired(kind: str, name: str, fence: int, waited: float) -> EmitEnd:
 
 
 def emit_nothing(_event: type[Released] | type[Lost], _how: str) -> None:
-    """Do nothing: there was no listener when it was acquired, and none learns how it ended."""
+    """Stand in for the result of `emit_acquired` when there are no listeners."""

@@ -27,7 +27,7 @@ def to_bytes(value: str | bytes | bytearray | memoryview) -> bytes:
 
 
 def as_text(name: bytes) -> str:
-    """A key or name for messages. Bytes that are no UTF-8 are escaped."""
+    """A key or name for messages. Bytes that are not UTF-8 are escaped."""
     return name.decode("utf-8", "backslashreplace")
 
 

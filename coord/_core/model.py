@@ -18,9 +18,9 @@ class Header(NamedTuple):
     """Metadata of a response.
 
     Attributes:
-        cluster_id: Id of the cluster.
-        member_id: Id of the member that answered.
-        revision: Revision of the store when the member answered, 0 if etcd did not say.
+        cluster_id: ID of the cluster.
+        member_id: ID of the member that responded.
+        revision: Revision of the store when the member responded, 0 if etcd did not say.
         term: Raft term.
     """
 
@@ -39,7 +39,7 @@ class KeyValue(NamedTuple):
         create_revision: Revision in which the key was created. A key that is deleted and put again has a new one.
         mod_revision: Revision of the last put.
         version: Number of puts since the key was created, starting at 1.
-        lease: Id of the lease that the key is attached to, 0 if there is none.
+        lease: ID of the lease that the key is attached to, 0 if there is none.
     """
 
     key: bytes
@@ -137,7 +137,7 @@ class TxnResult:
 
 
 class Joined(NamedTuple):
-    """Result of `coord._core.ops.Join`.
+    """Result of `Join`.
 
     Attributes:
         fence: Create revision of the key, which this request or an earlier one created; 0 if the key does not exist.
@@ -206,9 +206,9 @@ class LeaseInfo:
     """The state of a lease.
 
     Attributes:
-        id: Id of the lease.
+        id: ID of the lease.
         remaining: Seconds until it expires, -1 if it does not exist.
-        granted: Its time to live in seconds.
+        granted: Its TTL in seconds.
         keys: The attached keys, if they were requested.
     """
 
@@ -244,7 +244,7 @@ class ServerStatus:
         version: Version of the server.
         db_size: Size of the database on disk in bytes.
         db_size_in_use: Used part of it in bytes.
-        leader: Member id of the leader, 0 if there is none.
+        leader: Member ID of the leader, 0 if there is none.
         raft_index: Committed Raft index.
         raft_term: Current Raft term.
         raft_applied_index: Applied Raft index.
@@ -329,7 +329,7 @@ class LeaseState(enum.Enum):
 class ConnectionState(enum.Enum):
     """The state of a client's connection to the cluster.
 
-    NEW: No request was made yet. CONNECTED: The servers answer. SUSPENDED: No server has answered for 3 seconds; the
+    NEW: No request was made yet. CONNECTED: The servers respond. SUSPENDED: No server has responded for 3 seconds; the
     client continues to try. LOST: A lease of this client was lost, and its locks with it. RECONNECTED: The servers
     answer again after SUSPENDED or LOST.
     """
@@ -346,7 +346,7 @@ class Health:
     """The state of a client's connection.
 
     Attributes:
-        state: The present state.
+        state: The current state.
         since: When this state began, in seconds since the epoch.
         error: The reason for SUSPENDED or LOST, otherwise None.
     """
@@ -374,7 +374,7 @@ DEFAULT = Default.DEFAULT
 """The default of all `timeout` parameters: the client's timeout for requests, no limit for waiting operations."""
 
 LONGEST_TTL: Final = 9_000_000_000
-"""The longest time to live of a lease that etcd grants, in seconds."""
+"""The longest TTL of a lease that etcd grants, in seconds."""
 
 LONGEST_TIMEOUT: Final = 1e9
 """Longer timeouts, in seconds, mean no limit: gRPC counts nanoseconds and hangs when they overflow."""

@@ -194,7 +194,7 @@ def get(
 def put(
     key: str | bytes, value: str | bytes = b"", *, lease: int = 0, previous: bool = False, keep_lease: bool = False
 ) -> Put:
-    """Create a write. With `keep_lease` the key stays attached to its present lease.
+    """Create a write. With `keep_lease` the key stays attached to its current lease.
 
     Raises:
         UsageError: If the key is empty, or both `lease` and `keep_lease` are given.
@@ -274,7 +274,7 @@ def mod_revision(key: str | bytes) -> Subject:
 
 
 def lease_of(key: str | bytes) -> Subject:
-    """The id of the lease that a key is attached to, 0 if there is none."""
+    """The ID of the lease that a key is attached to, 0 if there is none."""
     return Subject(_checked_key(key), Attribute.LEASE)
 
 

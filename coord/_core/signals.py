@@ -15,14 +15,14 @@ EXIT_CODE: Final = 128 + signal.SIGTERM
 
 
 def exit_on_sigterm() -> None:
-    """Make SIGTERM end the program like `sys.exit`, so that ``with`` blocks are left and locks are released.
+    """Make SIGTERM raise `SystemExit`, so that ``with`` blocks exit and locks are released.
 
-    By default SIGTERM ends a Python program at once, and its locks remain until their leases expire. After this call it
-    raises `SystemExit` with status 143 in the main thread. If an event loop runs there, `asyncio.run` first cancels all
-    tasks, waits for their end, and then raises `SystemExit`. Another SIGTERM does not interrupt the clean-up.
+    By default SIGTERM kills a Python process immediately, and its locks remain until their leases expire. After this
+    call it raises `SystemExit` with status 143 in the main thread. Under `asyncio.run`, all tasks are cancelled and
+    awaited first. A second SIGTERM does not interrupt the cleanup.
 
-    Call it when the program starts. It has no effect in other threads, or if SIGTERM already has a handler.
-    `coord.service`, ``leader_only(…).run()`` and ``every(…).run()`` call it themselves.
+    Call it at startup. It has no effect outside the main thread, or if SIGTERM already has a handler. `coord.service`
+    and the ``run()`` methods of scheduled jobs call it automatically.
     """
     if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _leave)
@@ -78,7 +78,7 @@ class BeforeSigterm:
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
     def remove(self) -> None:
-        """Restore the program's own handler, unless another one was installed meanwhile."""
+        """Restore the program's own handler, unless another one was installed in the meantime."""
         if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == self._handle:
             signal.signal(signal.SIGTERM, self._handler)
 

@@ -84,14 +84,14 @@ class AsyncMailbox:
         self.call(self._wake)
 
     def call(self, work: Callable[[], object]) -> None:
-        """Call `work` in the thread of the event loop; at once if this is that thread."""
+        """Call `work` in the thread of the event loop; immediately if this is that thread."""
         if threading.get_ident() == self._thread:
             work()
             return
         try:
             self._loop.call_soon_threadsafe(work)
         except RuntimeError:
-            return  # the loop was closed, so nothing waits there any more
+            return  # the loop was closed, so nothing waits there anymore
 
     def _wake(self) -> None:
         self._posted = True
@@ -216,7 +216,7 @@ async def async_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwarg
 
 
 async def shielded(cleanup: Coroutine[Any, Any, T]) -> T:
-    """Await `cleanup` to its end, even if the caller is cancelled meanwhile. It must take a limited time.
+    """Await `cleanup` to its end, even if the caller is cancelled in the meantime. It must take a limited time.
 
     A cancellation is raised afterwards, and the result is lost then.
     """

@@ -256,7 +256,7 @@ def lease_info(message: rpc_pb2.LeaseTimeToLiveResponse, namespace: bytes = b"")
 
 
 def lease_ids(message: rpc_pb2.LeaseLeasesResponse) -> tuple[int, ...]:
-    """Convert the ids of all leases."""
+    """Convert the IDs of all leases."""
     return tuple([lease.ID for lease in message.leases])
 
 

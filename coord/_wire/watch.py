@@ -19,7 +19,7 @@ class WatchReply:
 
     Attributes:
         header: Metadata. All fields are 0 if the response reports a compaction.
-        watch_id: Id of the watcher; -1 for all watchers, or if none was created.
+        watch_id: ID of the watcher; -1 for all watchers, or if none was created.
         created: Whether this is the response to a create request.
         canceled: Whether the watcher has ended or, together with `created`, was not created.
         compact_revision: If not 0, the requested revision was compacted and this is the oldest one available.

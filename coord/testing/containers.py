@@ -21,7 +21,7 @@ class EtcdContainer:
 
     Args:
         image: An image that runs etcd and accepts its environment variables.
-        ready_seconds: How long `start` waits until etcd answers, without the time to pull the image.
+        ready_seconds: How long `start` waits until etcd responds, without the time to pull the image.
 
     Example::
 
@@ -48,10 +48,10 @@ class EtcdContainer:
         return f"http://{self._container.get_container_host_ip()}:{self._container.get_exposed_port(CLIENT_PORT)}"
 
     def start(self) -> Self:
-        """Start the container and wait until etcd answers.
+        """Start the container and wait until etcd responds.
 
         Raises:
-            Unavailable: If etcd did not answer in time. The message contains the end of its log.
+            Unavailable: If etcd did not respond in time. The message contains the end of its log.
             docker.errors.DockerException: If the container engine does not find the image.
         """
         self._container.start()

@@ -1,7 +1,7 @@
 """A proxy between clients and a server, which can simulate a broken or slow network.
 
 It forwards bytes between sockets without knowing the protocol. So clients see what they see of a real network problem:
-no answer, or a closed connection.
+no response, or a closed connection.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Proxy:
         target: Path of the Unix socket of the server.
 
     Attributes:
-        reply_bytes: Number of forwarded bytes of replies, by the process id of the client.
+        reply_bytes: Number of forwarded bytes of replies, by the process ID of the client.
     """
 
     def __init__(self, path: str, target: str) -> None:
@@ -55,7 +55,7 @@ class Proxy:
         self._rate = 0
         self._changed = asyncio.Event()  # belongs to the loop that first waits for it
         self._connections: set[asyncio.Task[Any]] = set()
-        self._writers: dict[asyncio.StreamWriter, int] = {}  # with the process id of their client
+        self._writers: dict[asyncio.StreamWriter, int] = {}  # with the process ID of their client
         self._ready: Future[None] = Future()
         self._stop: asyncio.Event | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -157,7 +157,7 @@ class Proxy:
         except OSError:  # the server is not running
             writer.transport.abort()
             return
-        if self._stop is None or self._stop.is_set():  # `stop` was called meanwhile
+        if self._stop is None or self._stop.is_set():  # `stop` was called in the meantime
             writer.transport.abort()
             server_writer.transport.abort()
             return
@@ -190,7 +190,7 @@ class Proxy:
 
 
 def _client_pid(writer: asyncio.StreamWriter) -> int:
-    """Return the process id of the client; 0 if it has ended or, over TCP, is not a child of this process."""
+    """Return the process ID of the client; 0 if it has ended or, over TCP, is not a child of this process."""
     connection: socket.socket = writer.get_extra_info("socket")
     if connection.family == socket.AF_UNIX:
         size = struct.calcsize("3i")

@@ -153,7 +153,7 @@ class FaultyServer:
     def lose_reply(self) -> None:
         """Execute the next write, of any client, but drop its response.
 
-        The client gets a connection error at once and cannot know whether the write took effect.
+        The client gets a connection error immediately and cannot know whether the write took effect.
         """
         self._replies.lose_next()
 
@@ -223,7 +223,7 @@ class _Authentication:
         """Check the token of a call, see `coord.server.transport.handler_table.Authorizer`.
 
         Raises:
-            Refused: If there is no valid token.
+            Refused: If there is not a valid token.
         """
         if row.method.path.startswith("/etcdserverpb.") and row.method is not methods.AUTHENTICATE:
             token = ctx.metadata.get("token")

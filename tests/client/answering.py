@@ -1,4 +1,4 @@
-"""A server on a socket whose answers a test decides; HTTP/2 by a library of others."""
+"""A server on a socket whose responses a test decides; HTTP/2 by a library of others."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Connection:
 
     Attributes:
         requests: how many of it came whole.
-        given_up: streams that the client wants no answer on.
+        given_up: streams that the client wants no response on.
         ended: released when the connection has ended.
     """
 
@@ -143,7 +143,7 @@ class Answering:
         answer: called with each request's connection and stream; says nothing unless a test wants it.
         greets: False for one that takes connections and says nothing.
         goes: True for one that says goodbye with its greeting.
-        converses: True for one that answers each message, and not the end of a request.
+        converses: True for one that responds each message, and not the end of a request.
         deaf: True for one that reads and does nothing with it.
         at_once: calls that it takes on one connection.
         asked: posted after each request, and each that is given up.

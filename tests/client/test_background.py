@@ -1,4 +1,4 @@
-"""Background programs: started, stopped, and their errors reported. No server is needed."""
+"""Background tasks: started, stopped, and their errors reported. No server is needed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ PATIENCE = 20.0
 
 
 class TaskFunction:
-    """A program that waits forever, fails, or returns."""
+    """A task that waits forever, fails, or returns."""
 
     def __init__(self, error: BaseException | None = None, *, forever: bool = True) -> None:
         self.error = error
@@ -88,7 +88,7 @@ def test_an_error_is_on_the_handle_and_in_the_log(backend: BlockingBackend, capl
     assert "broken" in repr(handle)
 
 
-def test_closing_the_backend_under_a_program_is_no_failure(backend: BlockingBackend) -> None:
+def test_closing_the_backend_under_a_task_is_not_a_failure(backend: BlockingBackend) -> None:
     program = TaskFunction()
     handle = BackgroundTasks(backend).start(program, name="follow")
     assert program.began.wait(PATIENCE)
@@ -103,7 +103,7 @@ def test_a_closed_error_of_something_else_is_a_failure(backend: BlockingBackend)
         handle.wait(timeout=PATIENCE)
 
 
-def test_a_program_that_ends_with_the_process_is_no_error(
+def test_a_task_that_ends_with_the_process_is_no_error(
     backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The keeper is closed at exit, before the client is; see tests/e2e/client/test_exit.py."""
@@ -120,7 +120,7 @@ def test_a_program_that_ends_with_the_process_is_no_error(
 
 
 @pytest.mark.parametrize("ends", [True, False])
-def test_a_program_that_does_not_stop_is_logged_unless_theis_exiting(
+def test_a_task_that_does_not_stop_is_logged_unless_theis_exiting(
     backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, ends: bool
 ) -> None:
     monkeypatch.setattr(background, "is_exiting", lambda: ends)
@@ -133,7 +133,7 @@ def test_a_program_that_does_not_stop_is_logged_unless_theis_exiting(
     programs = BackgroundTasks(backend)
     handle = programs.start(busy, name="busy")
     programs.close()
-    assert ("has not ended in time" in caplog.text) is not ends
+    assert ("did not stop in time" in caplog.text) is not ends
     enough.set()
     handle.wait(timeout=PATIENCE)
 
@@ -145,7 +145,7 @@ def test_nothing_starts_after_closing(backend: BlockingBackend) -> None:
         programs.start(TaskFunction(), name="late")
 
 
-def test_a_program_may_stop_itself(backend: BlockingBackend) -> None:
+def test_a_task_may_stop_itself(backend: BlockingBackend) -> None:
     programs = BackgroundTasks(backend)
     handles: list[BackgroundTask] = []
     ready = threading.Event()
@@ -160,7 +160,7 @@ def test_a_program_may_stop_itself(backend: BlockingBackend) -> None:
     handles[0].wait(timeout=PATIENCE)
 
 
-def test_a_program_may_close_its_client(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_task_may_close_its_client(caplog: pytest.LogCaptureFixture) -> None:
     client = Client("127.0.0.1:1")
 
     async def close(_backend: Backend) -> None:
@@ -168,12 +168,12 @@ def test_a_program_may_close_its_client(caplog: pytest.LogCaptureFixture) -> Non
 
     client._background(close, name="close").wait(timeout=PATIENCE)
     assert client.closed
-    assert "has not ended in time" not in caplog.text
+    assert "did not stop in time" not in caplog.text
 
 
 def test_an_interrupted_close_still_closes_the_client(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(_tasks: BackgroundTasks) -> None:
-        raise KeyboardInterrupt  # while it waits for the program
+        raise KeyboardInterrupt  # while it waits for the task
 
     client = Client("127.0.0.1:1")
     handle = client._background(TaskFunction(), name="follow")
@@ -184,7 +184,7 @@ def test_an_interrupted_close_still_closes_the_client(monkeypatch: pytest.Monkey
     handle.wait(timeout=PATIENCE)
 
 
-def test_programs_in_tasks(caplog: pytest.LogCaptureFixture) -> None:
+def test_tasks_in_tasks(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
         backend = AsyncBackend(AsyncConnection(SETTINGS))
         programs = AsyncBackgroundTasks(backend)
@@ -215,7 +215,7 @@ def test_programs_in_tasks(caplog: pytest.LogCaptureFixture) -> None:
     assert "broken" in caplog.text
 
 
-def test_a_task_may_close_its_client() -> None:
+def test_a_task_may_close_its_asyncio_client() -> None:
     """If it were cancelled, the client would stay half open and renew its leases."""
 
     async def main() -> None:
@@ -230,7 +230,7 @@ def test_a_task_may_close_its_client() -> None:
     asyncio.run(main())
 
 
-def test_closing_an_asyncio_backend_under_a_program_is_no_failure() -> None:
+def test_closing_an_asyncio_backend_under_a_task_is_not_a_failure() -> None:
     async def main() -> None:
         backend = AsyncBackend(AsyncConnection(SETTINGS))
         handle = AsyncBackgroundTasks(backend).start(TaskFunction(), name="follow")
@@ -242,8 +242,8 @@ def test_closing_an_asyncio_backend_under_a_program_is_no_failure() -> None:
     asyncio.run(main())
 
 
-def test_a_forked_child_cannot_start_programs_if_the_server_is_in_the_parent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The backend is looked up for each program, since it refuses."""
+def test_a_forked_child_cannot_start_tasks_if_the_server_is_in_the_parent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The backend is looked up for each task, since it refuses."""
 
     def refuse(_client: Client) -> None:
         raise ForkedError("the server stayed in the parent process")

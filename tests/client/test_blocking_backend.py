@@ -37,7 +37,7 @@ def wait(backend: BlockingBackend, seconds: float) -> None:
     run_blocking(backend.sleep(until=backend.now() + seconds))
 
 
-def test_a_wait_that_holds_up_a_loop_warns_once(backend: BlockingBackend) -> None:
+def test_a_wait_that_blocks_a_loop_warns_once(backend: BlockingBackend) -> None:
     """Somebody waited for a lock inside of a web framework's `async def`, and nothing else was served meanwhile."""
 
     async def main() -> None:
@@ -53,13 +53,13 @@ def test_a_wait_that_holds_up_a_loop_warns_once(backend: BlockingBackend) -> Non
         asyncio.run(main())
 
 
-def test_a_wait_without_a_loop_is_nobodys_business(backend: BlockingBackend) -> None:
+def test_a_wait_without_a_loop_does_not_warn(backend: BlockingBackend) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         wait(backend, LONG * 2)
 
 
-def test_waits_that_end_in_vain_say_why(backend: BlockingBackend) -> None:
+def test_waits_that_time_out_report_the_cause(backend: BlockingBackend) -> None:
     refused = r"in time: cannot connect: .*\(127\.0\.0\.1:1\)$"
     with pytest.raises(CallTimeout, match=refused):
         run_blocking(backend.session(10, deadline=backend.now() + 1))
@@ -71,8 +71,8 @@ def test_waits_that_end_in_vain_say_why(backend: BlockingBackend) -> None:
         run_blocking(watch.confirmed(deadline=backend.now() + LONG))
 
 
-def test_a_server_that_accepts_connections_and_does_not_answer_is_told_of() -> None:
-    """A web framework answers 503 then, and 409 if somebody else has the lock."""
+def test_a_server_that_accepts_connections_and_does_not_answer_is_reported() -> None:
+    """A web framework answers 503 then, and 409 if a caller else has the lock."""
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
         connect(f"http://127.0.0.1:{silent.getsockname()[1]}") as client,

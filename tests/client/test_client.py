@@ -93,7 +93,7 @@ def test_state() -> None:
     assert repr(client) == "<Client closed namespace='/n/'>"
 
 
-def test_it_does_not_travel() -> None:
+def test_a_client_cannot_be_pickled_or_copied() -> None:
     with Client("a:1") as client:
         for travel in (pickle.dumps, copy.copy, copy.deepcopy):
             with pytest.raises(TypeError, match="cannot be pickled or copied"):

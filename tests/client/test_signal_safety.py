@@ -49,8 +49,8 @@ def in_a_thread(work: Any, *arguments: Any) -> None:
 
 
 @pytest.mark.parametrize("elsewhere", [False, True])
-def test_an_answer_in_the_midst_of_another(elsewhere: bool) -> None:
-    """The handler's call waited for ever for a lock that its own thread held."""
+def test_a_response_during_another(elsewhere: bool) -> None:
+    """The handler's call waited forever for a lock that its own thread held."""
     for interrupt in everywhere(history):
         known = History()
         answer(known, known.mark, 5)
@@ -69,7 +69,7 @@ def test_an_answer_in_the_midst_of_another(elsewhere: bool) -> None:
         assert known.mark == Mark(0, 1, 9 if interrupt.happened else 7, 2)
 
 
-def test_a_loss_in_the_midst_of_its_own_report_is_reported_once() -> None:
+def test_a_loss_during_its_own_report_is_reported_once() -> None:
     for interrupt in everywhere(history):
         known = History()
         answer(known, known.mark, 5)
@@ -169,7 +169,7 @@ def test_a_renewal_that_is_interrupted_by_another_or_by_the_close(responding: An
         assert not made._open_connectors()
 
 
-def test_a_login_in_the_midst_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_login_during_another(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Connection, "_exchange", lambda *_: SimpleNamespace(token="t"))
     for interrupt in everywhere(connections):
         connection = Connection(Settings((A,), user="u", password="p"))
@@ -183,7 +183,7 @@ def test_a_login_in_the_midst_of_another(monkeypatch: pytest.MonkeyPatch) -> Non
         connection.close()
 
 
-def test_a_first_call_in_the_midst_of_a_childs_first_call() -> None:
+def test_a_first_call_during_a_childs_first_call() -> None:
     for interrupt in everywhere(connections):
         connection = Connection(Settings((A,)))
         connection.core.generation = fork.generation - 1

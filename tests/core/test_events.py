@@ -42,7 +42,7 @@ def ownership(seen: list[AnyEvent]) -> list[tuple[str, ...]]:
     return words
 
 
-def test_a_call_is_told_with_its_error(client, seen):
+def test_a_call_is_reported_with_its_error(client, seen):
     client.put("k", "v")
     with pytest.raises(coord.RequestRefused) as refused:
         client.put("k", "v", lease=7)
@@ -69,14 +69,14 @@ def test_failed_attempts_are_told(seen):
         ("leadership", "a", lambda client: client.election("a").lead()),
     ],
 )
-def test_ownership_is_told(client, seen, kind: str, name: str, take: Callable[[coord.Client], coord.Guard]):
+def test_ownership_is_reported(client, seen, kind: str, name: str, take: Callable[[coord.Client], coord.Guard]):
     with take(client) as held:
         assert ownership(seen) == [("acquired", kind, name)]
     assert ownership(seen)[1:] == [("released", kind, name, "released")]
     assert {each.fence for each in seen if isinstance(each, Acquired | Released)} == {held.fence}
 
 
-def test_the_wait_is_told(client, seen):
+def test_the_wait_is_reported(client, seen):
     first = client.lock("a").acquire()
     waiting = threading.Thread(target=lambda: client.lock("a").acquire().release())
     waiting.start()
@@ -87,7 +87,7 @@ def test_the_wait_is_told(client, seen):
     assert 0 < short < long
 
 
-def test_each_guard_of_a_reentrant_lock_is_told(client, seen):
+def test_each_guard_of_a_reentrant_lock_is_reported(client, seen):
     lock = client.rlock("a")
     with lock, lock:
         pass
@@ -101,7 +101,7 @@ def test_a_lock_whose_key_was_deleted_is_lost(client, seen):
     assert ownership(seen)[1:] == [("lost", "lock", "a", "revoked")]
 
 
-def test_a_lost_lease_is_told_once(client, seen):
+def test_a_lost_lease_is_reported_once(client, seen):
     held = client.lock("a", ttl=1).acquire()
     client.lease.revoke(held.lease)
     assert held.lost.wait(20)
@@ -110,7 +110,7 @@ def test_a_lost_lease_is_told_once(client, seen):
     assert ownership(seen)[1:] == [("lost", "lock", "a", "expired")]
 
 
-def test_what_is_held_when_the_client_closes_is_told(seen):
+def test_what_is_held_when_the_client_closes_is_reported(seen):
     with coord.connect("memory://") as client:
         held = client.lock("a").acquire()
     assert ownership(seen)[1:] == [("lost", "lock", "a", "closed")]
@@ -118,7 +118,7 @@ def test_what_is_held_when_the_client_closes_is_told(seen):
     assert len(ownership(seen)) == 2
 
 
-def test_a_dropped_guard_is_told(client, seen):
+def test_a_dropped_guard_is_reported(client, seen):
     with pytest.warns(RuntimeWarning, match="dropped"):
         client.lock("a").acquire()
     until(lambda: ownership(seen)[1:] == [("released", "lock", "a", "dropped")], "the keeper deletes the key")
@@ -180,7 +180,7 @@ def test_a_listener_is_removed_once():
     assert events.listeners == before
 
 
-def test_a_removed_listener_is_told_nothing(client):
+def test_a_removed_listener_is_reported_nothing(client):
     found: list[AnyEvent] = []
     remove = coord.add_listener(found.append)
     with client.lock("a"):

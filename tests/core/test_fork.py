@@ -79,7 +79,7 @@ def test_the_thread_that_forks_may_use_the_resolver() -> None:
 
 
 def test_no_thread_of_a_child_finds_the_parents_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Several threads may use the client for the first time at once, and they check its generation."""
+    """Several threads may use the client for the first time concurrently, and they check its generation."""
     connection = Connection(Settings((Endpoint("127.0.0.1:1"),)))
     parents = connection._pool(Endpoint("127.0.0.1:1"))
     found: list[object] = []

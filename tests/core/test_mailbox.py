@@ -58,7 +58,7 @@ def test_a_post_to_a_closed_loop_is_harmless() -> None:
     thread.join()
 
 
-def test_an_event_calls_its_listeners_once_and_later_ones_at_once() -> None:
+def test_an_event_calls_its_listeners_once_and_later_ones_immediately() -> None:
     event = OneShotEvent()
     called: list[str] = []
     event.listen(lambda: called.append("early"))

@@ -33,7 +33,7 @@ class AnyClient:
         return made
 
     def do(self, result: Any) -> Any:
-        """What a call returns, whichever client it was made with."""
+        """What a call returns, whichever client it was created with."""
         if self._runner is None:
             return result
         if inspect.isasyncgen(result) or isinstance(result, AsyncIterator):

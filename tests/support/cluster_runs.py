@@ -1,9 +1,9 @@
-"""The recipes' tests on a cluster whose members are killed and restarted meanwhile (--servers=cluster).
+"""The recipes' tests on a cluster whose members are killed and restarted in the meantime (--servers=cluster).
 
 Which tests: those of the modules of tests/conformance that `import coord`, as users do. The others import parts of it,
 or write messages by themselves: they are about the wire, and about one server.
 
-**A write without an answer.** Whoever writes while the member that it is connected to is killed is told
+**A write without a response.** Whoever writes while the member that it is connected to is killed is told
 `OutcomeUnknown`, as promised. Recipes find out by themselves what became of theirs; but a test's own plain write (or
 the one it makes under a lock it holds, or a transaction of its own that others' writes hide: docs/recipes/stm.md) ends
 the test, which is then played again, with new keys. Nothing else is.
@@ -50,7 +50,7 @@ def is_about_recipes(path: Path) -> bool:
 
 
 def is_own_write(error: BaseException) -> bool:
-    """Whether the test's own write, and no recipe's, ended without an answer."""
+    """Whether the test's own write, and no recipe's, ended without a response."""
     if isinstance(error, BaseExceptionGroup):
         return all(is_own_write(each) for each in error.exceptions)
     frames = [(frame.filename, frame.name) for frame in traceback.extract_tb(error.__traceback__)]
@@ -60,7 +60,7 @@ def is_own_write(error: BaseException) -> bool:
 
 
 class Misfortune:
-    """The plugin: chooses the tests, plays them again where a write had no answer, and counts."""
+    """The plugin: chooses the tests, plays them again where a write had no response, and counts."""
 
     def __init__(self) -> None:
         self._raised: BaseException | None = None
@@ -127,7 +127,7 @@ class Misfortune:
                 self._told = FaultyCluster.suffered.copy()
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        """What the cluster suffered, and what passed meanwhile."""
+        """What the cluster suffered, and what passed in the meantime."""
         counted = counts(terminalreporter.stats)
         if counted["passed"] or counted["failed"]:
             suffered = ", ".join(f"{what} {counted[what]}" for what in MISFORTUNES)

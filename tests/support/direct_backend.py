@@ -1,4 +1,4 @@
-"""A backend without network, threads or loop: every request is done at once, and waiting moves the clock.
+"""A backend without network, threads or loop: every request is done immediately, and waiting moves the clock.
 
 So programs run on it to their end, blocking and under asyncio alike, and a test says what happens while one waits.
 """
@@ -30,11 +30,11 @@ T = TypeVar("T")
 
 
 class Stuck(AssertionError):
-    """A program would wait for ever."""
+    """A program would wait forever."""
 
 
 class DirectHub(SimHub):
-    """Watches whose events arrive as soon as somebody looks."""
+    """Watches whose events arrive as soon as a caller looks."""
 
     def __init__(self, server: SimServer) -> None:
         super().__init__(server, lambda watcher: None)
@@ -104,7 +104,7 @@ class DirectBackend(BackendBase):
         return self.place.clock.now()
 
     def keep(self) -> None:
-        """One turn of the keeper, everything answered at once."""
+        """One turn of the keeper, everything answered immediately."""
         for _ in range(10):
             requests = self._own_keeper.poll(self.now())
             if not requests:

@@ -36,7 +36,7 @@ _WHOLE_SECONDS: Final = 60.0
 class FaultyCluster(ServerProcess):
     """A cluster that tests take for one server: its endpoint names all members.
 
-    What is done to the server is done to all members at once, except `restart` and `crash`, which the leader alone
+    What is done to the server is done to all members together, except `restart` and `crash`, which the leader alone
     suffers, as it would in a cluster that is well kept.
 
     Attributes:

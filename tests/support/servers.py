@@ -178,7 +178,7 @@ class ServerProcess:
 
     @property
     def pid(self) -> int:
-        """Process id of the running server."""
+        """Process ID of the running server."""
         assert self.process is not None
         return self.process.pid
 
@@ -188,10 +188,10 @@ class ServerProcess:
         return self.process is not None and self.process.poll() is None
 
     def start(self, *, flags: Sequence[str] | None = None, wait: bool = True) -> ServerProcess:
-        """Start (again), with other extra flags if given, and wait until it answers.
+        """Start (again), with other extra flags if given, and wait until it responds.
 
         Raises:
-            ServerFailed: it ended or did not answer in time.
+            ServerFailed: it ended or did not respond in time.
         """
         assert not self.running
         if flags is not None:
@@ -212,7 +212,7 @@ class ServerProcess:
             f"--data-dir={self.data_dir}",
             f"--listen-client-urls={self.endpoint}",
             f"--advertise-client-urls={self.endpoint}",
-            # Ids of members and clusters are made from the peer URLs: two servers of a test must not share them.
+            # IDs of members and clusters are made from the peer URLs: two servers of a test must not share them.
             f"--listen-peer-urls={self.peer_url}",
             f"--initial-advertise-peer-urls={self.peer_url}",
         ]

@@ -197,7 +197,7 @@ class History:
         self._watchers.append((path, *self._pair.begin("GET", path)))
 
     def _expire(self) -> None:
-        """Let a key or a directory expire. Nothing is written meanwhile: the servers check at different times."""
+        """Let a key or a directory expire. Nothing is written in the meantime: the servers check at different times."""
         key = self._key()
         while "node" not in (answer := self._pair.ask("PUT", key, "ttl=0&prevExist=true")).json:
             key = self._key()

@@ -45,19 +45,20 @@ from coord.recipes._blocking._methods import Recipes
 
 
 class Client(ClientBase, Recipes):
-    """A client of an etcd cluster or of coord's own server, with etcd's calls, watches, sessions and all recipes.
+    """A client for etcd or the bundled server, with key-value calls, watches, sessions and all recipes.
 
-    It connects when it is first used. Use it as a context manager, or close it. A blocking client may be shared by all
-    threads. An asyncio client is for the event loop in which it is first used: make one for each ``asyncio.run``.
+    It connects on first use. Use it as a context manager, or call `close`. A blocking client is thread-safe. An asyncio
+    client is bound to the event loop that first uses it, so create one per ``asyncio.run``.
 
-    Keys and values are text, which is stored as UTF-8, or bytes. Results have bytes. The `timeout` of a call includes
-    connecting and all retries. It is a number of seconds or a timedelta. With None a call waits forever, and with 0 it
-    makes one attempt, which may take a second.
+    Keys and values are bytes or str, which is encoded as UTF-8. Results contain bytes. A call's `timeout` covers
+    connecting and all retries. It is a number of seconds, a timedelta or a string such as ``"30s"``. None waits
+    forever, and 0 makes a single attempt of up to one second.
 
     Args:
-        url: The URL of the cluster, see `coord._client.server_address`; several in a list or separated by commas. None
-            uses the environment, or else the local server. With endpoints from the environment, ``ETCDCTL_USER``,
-            ``ETCDCTL_CACERT`` and etcdctl's other variables are the defaults of `user`, `password` and `tls`.
+        url: One or more endpoints, as a list or separated by commas: ``http://``, ``https://``, ``unix://``,
+            ``etcd://a,b``, ``memory://`` or ``embedded://PATH``. Defaults to ``COORD_ENDPOINTS``, then
+            ``ETCDCTL_ENDPOINTS``, then the local server. If the endpoints come from the environment, etcdctl's
+            variables also provide the defaults for `user`, `password` and `tls`.
         namespace: A prefix for all keys, including those of recipes. Results have the keys without it. If `url` is
             None, the default is ``COORD_NAMESPACE``.
         timeout: The default timeout of all calls.
@@ -107,11 +108,11 @@ class Client(ClientBase, Recipes):
         self.close()
 
     def close(self) -> None:
-        """Close the client: stop background tasks, deregister instances, revoke the leases and end all calls.
+        """Stop background tasks, deregister instances, revoke leases and cancel all calls. Idempotent.
 
-        Calls that wait raise `ClosedError`. Writes that were sent and not answered raise `OutcomeUnknown`. This takes a
-        few seconds at most, whatever the servers do, and continues if it is interrupted. Only a running function of
-        `every` or `leader_only` is awaited without a limit. Closing again is harmless.
+        Pending calls raise `ClosedError`, or `OutcomeUnknown` if they have sent a write. Closing takes a few seconds at
+        most, even if the servers are unreachable, and continues if it is interrupted. The exception is a running
+        `every` or `run_while_leader` function, which is awaited without a timeout.
         """
         try:
             if self._tasks is not None:
@@ -136,9 +137,9 @@ class Client(ClientBase, Recipes):
         serializable: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> KeyValue | None:
-        """Read one key; None if it does not exist.
+        """Return a key, or None if it does not exist.
 
-        With `serializable` one member answers from its own state, which may be old, without asking the leader.
+        With `serializable`, a member responds from its local state, which may be stale.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -176,7 +177,7 @@ class Client(ClientBase, Recipes):
         return self.read(request, timeout=timeout)
 
     def read(self, request: ops.Get, *, timeout: Timeout = DEFAULT) -> RangeResult:
-        """Like `range`, for a request that was made with `coord.ops`, which has all filters of etcd.
+        """Like `range`, for a request that was created with `coord.ops`, which has all filters of etcd.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -229,7 +230,7 @@ class Client(ClientBase, Recipes):
         """Write one key.
 
         Raises:
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             LeaseNotFound: If the lease does not exist.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
@@ -237,10 +238,10 @@ class Client(ClientBase, Recipes):
         return self.write(request, timeout=timeout)
 
     def write(self, request: ops.Put, *, timeout: Timeout = DEFAULT) -> PutResult:
-        """Like `put`, for a request that was made with `coord.ops`.
+        """Like `put`, for a request that was created with `coord.ops`.
 
         Raises:
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         return self._caller.run(calls.put(request, self._namespace), timeout)
@@ -255,10 +256,10 @@ class Client(ClientBase, Recipes):
         previous: bool = False,
         timeout: Timeout = DEFAULT,
     ) -> DeleteResult:
-        """Delete one key or a range. It is no error if there is none.
+        """Delete a key or a range. Deleting a missing key is not an error.
 
         Raises:
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         request = ops.delete(key, prefix=prefix, from_key=from_key, range_end=range_end, previous=previous)
@@ -273,7 +274,7 @@ class Client(ClientBase, Recipes):
 
         Raises:
             Compacted: If `revision` has already been compacted.
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         self._caller.run(calls.compact(revision, physical=physical), timeout)
@@ -294,7 +295,7 @@ class Client(ClientBase, Recipes):
         progress: bool = False,
         timeout: Duration | None = None,
     ) -> Watch:
-        """Watch a key or a range: ``for batch in client.watch("cfg/", prefix=True): …``.
+        """Watch a key or a range: ``with client.watch("cfg/", prefix=True) as watch: ...``.
 
         Args:
             key: The key, or the start of the range.
@@ -320,9 +321,9 @@ class Client(ClientBase, Recipes):
         return Watch(self._backend, spec, on_compacted=on_compacted, timeout=timeout, opening=self._timeout)
 
     def session(self, ttl: Duration = SESSION_TTL, *, timeout: Timeout = DEFAULT) -> Session:
-        """A lease that is kept alive until the client closes. Callers with the same `ttl` share it.
+        """Return a lease that is renewed until the client is closed. Calls with the same `ttl` share one.
 
-        Keys put with ``lease=session.lease`` live as long as this client does.
+        Keys written with ``lease=session.lease`` exist as long as this client does.
 
         Raises:
             UsageError: If `ttl` is invalid.
@@ -357,7 +358,7 @@ class Client(ClientBase, Recipes):
         return backend
 
     def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:
-        """Run a program, a coroutine function that takes the backend, in the background until the client is closed.
+        """Run a coroutine function that takes the backend as a background task, until the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
@@ -367,10 +368,10 @@ class Client(ClientBase, Recipes):
         return tasks.start(function, name=name)
 
     def add_listener(self, callback: Callable[[Health], object]) -> Callable[[], None]:
-        """Call `callback` with the new `health` whenever the state of the connection changes.
+        """Call `callback` with the new `health` whenever the connection state changes.
 
-        It is called for one change after the other: in asyncio on the event loop, where it may be a coroutine function,
-        otherwise in a thread of its own. Its exceptions are logged. A forked child has no listeners.
+        Callbacks run in order: in a separate thread for a blocking client, and on the event loop for an asyncio client,
+        where they may be coroutine functions. Exceptions are logged. A forked child does not inherit listeners.
 
         Returns:
             A function that removes the callback.
@@ -383,7 +384,7 @@ class Client(ClientBase, Recipes):
     # --- the cluster
 
     def status(self, endpoint: str | None = None, *, timeout: Timeout = DEFAULT) -> ServerStatus:
-        """The status of one endpoint; by default of the one that calls go to.
+        """Return the status of an endpoint, by default the one in use.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -392,7 +393,7 @@ class Client(ClientBase, Recipes):
         return self._caller.run(calls.status(chosen.address), timeout, endpoint=chosen)
 
     def members(self, *, linearizable: bool = True, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
-        """The members of the cluster.
+        """Return the members of the cluster.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -400,10 +401,10 @@ class Client(ClientBase, Recipes):
         return self._caller.run(calls.members(linearizable=linearizable), timeout)
 
     def leader(self, *, timeout: Timeout = DEFAULT) -> str:
-        """The endpoint of the leader.
+        """Return the address of the cluster's leader.
 
         Raises:
-            Unavailable: If there is none at present, or no member publishes its address.
+            Unavailable: If there is none, or no member publishes its address.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return (self._caller.leader(timeout)).address
@@ -435,7 +436,7 @@ class ClientTxn(TxnBuilder):
         """Send the transaction. The result is true if all conditions held, and has one result for each operation.
 
         Raises:
-            OutcomeUnknown: If it was sent and no answer came.
+            OutcomeUnknown: If it was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         return self._caller.run(calls.txn(self.op, self._caller.namespace), timeout)

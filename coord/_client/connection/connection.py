@@ -1,7 +1,6 @@
-"""Calls and streams to a cluster: choose an endpoint, connect, log in, send, and try again where that is safe.
+"""Unary calls and streams to a cluster: connect, log in, send, and retry where that is safe.
 
-`AsyncConnection` is for the tasks of one event loop; `Connection`, for threads, is generated from it. They only do the
-input and output. `coord._client.connection.endpoints` decides what comes next.
+`Connection` is generated from `AsyncConnection`. Both only do I/O; the decisions are made in `state`.
 """
 
 from __future__ import annotations
@@ -81,7 +80,7 @@ class _Owner:
             return
         with fork.reset_lock:
             if self.core.generation == fork.generation:
-                return  # another thread was faster
+                return  # another thread got there first
             for pool in tuple(self._pools.values()):
                 pool.close()
             self._reset()
@@ -130,13 +129,13 @@ class AsyncConnection(_AsyncOwner):
 
         Args:
             call: What to send, and how to read the response.
-            deadline: Instant of `coord._core.clock.now` at which all attempts end; None for no limit.
+            deadline: Time of `coord._core.clock.now` at which all attempts end; None for no limit.
             once: Make a single attempt.
             endpoint: Ask only this endpoint.
 
         Raises:
-            OutcomeUnknown: If a write was sent and no answer came.
-            CallTimeout: If the deadline passed.
+            OutcomeUnknown: If a write was sent but no response arrived.
+            CallTimeout: If the deadline expired.
             Unavailable: If no endpoint could be reached before the deadline.
             RequestRefused: If the server refused the request.
             HistoryLost: If the cluster was replaced or went back in time.
@@ -175,8 +174,8 @@ class AsyncConnection(_AsyncOwner):
         Args:
             method: Row of the method table.
             request: The message of a server stream; None for a stream with any number of requests.
-            deadline: Instant by which it must be connected and logged in.
-            until: Instant at which the stream ends; None for no limit.
+            deadline: Time by which it must be connected and logged in.
+            until: Time at which the stream ends; None for no limit.
             metadata: Sent besides the token.
             endpoint: Open it only there.
             waker: A post to it ends `AsyncStream.receive` too.
@@ -210,7 +209,7 @@ class AsyncConnection(_AsyncOwner):
         return AsyncStream(self, method, opened, pool, pending.login_generation)
 
     async def close(self) -> None:
-        """End all calls and streams with `ClosedError`. Closing again is harmless.
+        """End all calls and streams with `ClosedError`. Idempotent.
 
         Raises:
             UsageError: If it was used in another event loop, which still runs.
@@ -404,7 +403,7 @@ class AsyncStream:
             raise self._broke(broken) from broken
 
     async def receive(self, until: float | None = None) -> Any:
-        """Return the next response, None if none came before the instant `until` or the waker was posted.
+        """Return the next response, None if none came before `until` or the waker was posted.
 
         Raises:
             StreamEnded: If there are no more.
@@ -438,7 +437,7 @@ class AsyncStream:
             return
 
     def cancel(self) -> None:
-        """End the stream. Cancelling again is harmless."""
+        """End the stream. Idempotent."""
         self._raw.cancel()
 
     def _broke(self, broken: Broken) -> CoordError:

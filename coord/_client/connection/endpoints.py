@@ -19,7 +19,7 @@ REST_LIMIT: Final = 30.0
 
 @dataclass(slots=True)
 class _Rest:
-    """How often in a row an endpoint failed, and the instant until which it is avoided."""
+    """How often in a row an endpoint failed, and the time until which it is avoided."""
 
     failures: int = 0
     until: float = 0.0
@@ -29,8 +29,8 @@ class Endpoints:
     """The known endpoints, and which one to use. The caller holds a lock, and a signal handler may interrupt it.
 
     The first choice is random, so that clients spread over the members. A client then stays with its endpoint while it
-    answers: connections are expensive, and a member that answered knows the newest revision. An endpoint that failed is
-    avoided for a time that doubles with each further failure, unless there is no other.
+    answers: connections are expensive, and a member that responded knows the newest revision. An endpoint that failed
+    is avoided for a time that doubles with each further failure, unless there is no other.
 
     Attributes:
         current: The endpoint in use; None before the first choice and after a failure.
@@ -63,7 +63,7 @@ class Endpoints:
         """Choose the endpoint for the next attempt.
 
         Args:
-            now: The present instant.
+            now: The current instant.
             avoid: Endpoints that failed in this call, used only if there is no other.
         """
         current, rests = self.current, self._rests
@@ -76,14 +76,14 @@ class Endpoints:
         return chosen
 
     def worked(self, endpoint: Endpoint) -> None:
-        """The endpoint answered."""
+        """The endpoint responded."""
         rest = self._rests.get(endpoint)
         if rest is not None:
             rest.failures = 0
             rest.until = 0.0
 
     def failed(self, endpoint: Endpoint, now: float) -> None:
-        """The endpoint did not answer."""
+        """The endpoint did not respond."""
         rest = self._rests.get(endpoint)
         if rest is None:
             return
@@ -97,6 +97,6 @@ class Endpoints:
 
     def others(self, endpoint: Endpoint, now: float, avoid: Collection[Endpoint] = ()) -> bool:
         """Whether another endpoint is worth a try."""
-        # A copy, because this is called without the lock. A stale answer only shifts a deadline.
+        # A copy, because this is called without the lock. A stale response only shifts a deadline.
         rests = tuple(self._rests.items())
         return any(rest.until <= now and e != endpoint and e not in avoid for e, rest in rests)

@@ -22,7 +22,7 @@ SUSPENDED_SECONDS: Final = 3.0
 
 
 class HealthMonitor:
-    """Tracks and logs whether the servers answer. Shared by all connections of a client. Thread-safe.
+    """Tracks and logs whether the servers respond. Shared by all connections of a client. Thread-safe.
 
     Attributes:
         health: The current state.

@@ -75,7 +75,7 @@ class Login:
         return [present] if self.last_password in (None, present) else [present, str(self.last_password)]
 
     def needed(self, now: float) -> bool:
-        """Whether a token must be fetched before the next request. If not, the present one counts as used."""
+        """Whether a token must be fetched before the next request. If not, the current one counts as used."""
         if self.user is None or self._disabled:
             return False
         if self.metadata is None or now >= self._expires or now - self._used >= TOKEN_IDLE_LIMIT:
@@ -84,7 +84,7 @@ class Login:
         return False
 
     def accepted(self, token: str, now: float, wall: float) -> None:
-        """The server issued a token; `wall` is the present time in seconds since the epoch."""
+        """The server issued a token; `wall` is the current time in seconds since the epoch."""
         self.metadata = (("token", token),)
         self.generation += 1
         self._disabled = False
@@ -108,7 +108,7 @@ class Login:
 
 
 def jwt_expiry(token: str) -> float | None:
-    """When a JWT expires, in seconds since the epoch; None if the token is no JWT or has no expiry."""
+    """When a JWT expires, in seconds since the epoch; None if the token is not a JWT or has no expiry."""
     parts = token.split(".")
     if len(parts) != 3:
         return None

@@ -21,7 +21,7 @@ DELAY_FIRST: Final = 0.025  # seconds before an endpoint is tried again
 DELAY_LIMIT: Final = 1.0  # maximum seconds between attempts: a restarted server is found this quickly
 ATTEMPT_MINIMUM: Final = 0.25  # minimum seconds of an attempt while there are other endpoints to try
 TIME_LEFT_MINIMUM: Final = 0.02  # no further attempt if fewer seconds are left
-MAX_LOGINS: Final = 2  # for one call; a concurrent change of users can invalidate the first new token at once
+MAX_LOGINS: Final = 2  # for one call; a concurrent change of users can invalidate the first new token immediately
 
 
 @dataclass(frozen=True, slots=True)

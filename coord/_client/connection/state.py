@@ -42,14 +42,14 @@ class Pending:
 
     Attributes:
         call: What is sent.
-        deadline: Instant at which the call ends; None for no limit.
+        deadline: Time at which the call ends; None for no limit.
         once: Whether only one attempt may be made.
         pinned: The only endpoint that may be asked; None for any.
         history: What was known of the cluster before the first attempt.
-        started: Instant at which the call began.
+        started: Time at which the call began.
         endpoint: The endpoint of the latest attempt; None before the first one.
         tried: The failed attempts; None before the first failure.
-        login_generation: Identifies the token that the present attempt uses.
+        login_generation: Identifies the token that the current attempt uses.
     """
 
     call: Call[Any]
@@ -117,7 +117,7 @@ def read_response(method: Method, answer: bytes | Status, endpoint: Endpoint) ->
 
 
 def no_answer(broken: Broken, endpoint: Endpoint) -> Failed:
-    """The failure of an attempt whose connection broke before the answer."""
+    """The failure of an attempt whose connection broke before the response."""
     return Failed(Failure(broken.status, endpoint, broken.sent, broken))
 
 
@@ -146,7 +146,7 @@ class Core:
         self.login = Login(self.settings.user, self.settings.password)
         self.rng = rng
         self._endpoints = Endpoints(endpoints, rng)
-        self._lock = threading.RLock()  # re-entrant: a signal handler may make a call while its thread holds it
+        self._lock = threading.RLock()  # reentrant: a signal handler may make a call while its thread holds it
 
     def reset_after_fork(self) -> None:
         """Start again in a forked child: another thread of the parent may have held the lock."""
@@ -161,7 +161,7 @@ class Core:
 
     @property
     def forgotten(self) -> bool:
-        """Whether it was made in this process and is still open."""
+        """Whether it was created in this process and is still open."""
         return not self.closed and self.generation == fork.generation
 
     def check_open(self) -> None:
@@ -196,7 +196,7 @@ class Core:
             self._endpoints.failed(endpoint, now())
 
     def worked(self, endpoint: Endpoint) -> None:
-        """A connection was made to the endpoint, or it answered after a failure."""
+        """A connection was made to the endpoint, or it responded after a failure."""
         with self._lock:
             self._endpoints.worked(endpoint)
 
@@ -239,7 +239,7 @@ class Core:
         return pending.attempts.connect_until(instant, others=self._others(pending, endpoint, instant))
 
     def answer_until(self, pending: Pending, endpoint: Endpoint) -> float | None:
-        """The deadline for the answer to the next attempt."""
+        """The deadline for the response to the next attempt."""
         instant = now()
         return pending.attempts.until(instant, others=self._others(pending, endpoint, instant))
 
@@ -274,8 +274,8 @@ class Core:
         """Decide what to do after a failed attempt.
 
         Raises:
-            ClosedError: If the connection was closed and the request was not carried out.
-            OutcomeUnknown: If the connection was closed and the request may have been carried out.
+            ClosedError: If the connection was closed and the request was not applied.
+            OutcomeUnknown: If the connection was closed and the request may have been applied.
             CoordError: If the call ends with this failure.
         """
         instant = now()
@@ -329,7 +329,7 @@ class Core:
             self._monitor.answered(now(), self._addresses(", "))
 
     def silent(self, error: CoordError) -> None:
-        """A call or stream got no answer."""
+        """A call or stream got no response."""
         if not self.closed:
             self._monitor.failed(error, now(), self._addresses(", "))
 

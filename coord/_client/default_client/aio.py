@@ -39,8 +39,8 @@ def default_client() -> AsyncClient:
     It has the settings of the newest client given to any `use_as_default`, else those of `coord.configure`, else those
     of the environment.
 
-    Close the client at the end of the loop to release its locks and leases at once. Otherwise they are released when
-    the interpreter exits, or when the default client of another loop is created later.
+    Close the client at the end of the loop to release its locks and leases immediately. Otherwise they are released
+    when the interpreter exits, or when the default client of another loop is created later.
 
     Raises:
         RuntimeError: If no event loop runs.
@@ -123,7 +123,7 @@ class AsyncDefaultClient(AsyncRecipes):
         return self._client().timeout
 
     def _background(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
-        """See `AsyncClient.background`."""
+        """See `AsyncClient._background`."""
         return self._client()._background(function, name=name)
 
 

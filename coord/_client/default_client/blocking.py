@@ -257,7 +257,7 @@ class DefaultClient(Recipes):
         return self._client().timeout
 
     def _background(self, function: TaskFunction, *, name: str) -> BackgroundTask:
-        """See `Client.background`."""
+        """See `Client._background`."""
         return self._client()._background(function, name=name)
 
 

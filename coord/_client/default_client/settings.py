@@ -25,7 +25,7 @@ class DefaultClientChoice(Generic[C]):
     """The result of `use_as_default`: makes a client the default until the ``with`` block ends.
 
     Without a ``with`` block the client stays the default. So this cannot be a generator: if its result is not used, a
-    generator is closed at once, and the program would silently connect to the server of the environment.
+    generator is closed immediately, and the program would silently connect to the server of the environment.
 
     Attributes:
         client: The client.

@@ -71,7 +71,7 @@ class SecureExchange(Exchange[C]):
         return self._to_server.read()
 
     def ping(self) -> bytes:
-        """Return a ping, which the server has to answer."""
+        """Return a ping, which the server has to respond."""
         return self._encrypt(super().ping())
 
     def receive(self, data: bytes) -> bytes:
@@ -258,7 +258,7 @@ class _Lookup:
 
     @property
     def stale(self) -> bool:
-        """True if the answer is too old for a new connection."""
+        """True if the response is too old for a new connection."""
         return self.answer is not None and now() - self._ended > _LOOKUP_VALID_SECONDS
 
     def _ask(self) -> None:

@@ -43,10 +43,10 @@ KEEPALIVE_SECONDS: Final = 10.0
 """Silence during a call after which the server is sent a PING. etcd refuses clients that do so every 5 s."""
 
 KEEPALIVE_TIMEOUT_SECONDS: Final = 5.0
-"""Time for the answer to that PING."""
+"""Time for the response to that PING."""
 
 IDLE_SECONDS: Final = 10.0
-"""A connection that was unused for longer is not used again: a firewall may have forgotten it without a word."""
+"""A connection that was unused for longer is not used again: a firewall may have forgotten it silently."""
 
 RECEIVE_BYTES: Final = 1 << 16
 """Size of a read. Python allocates this much each time; from 128 KiB on, the C library maps new pages for it, which
@@ -112,7 +112,7 @@ Metadata = tuple[tuple[str, str], ...]
 
 
 class Broken(Exception):
-    """A call got no answer.
+    """A call got no response.
 
     Attributes:
         status: Why.
@@ -158,7 +158,7 @@ def reason(error: Exception) -> str:
 
 
 def connect_deadline(until: float | None) -> float:
-    """The instant by which the server must have answered the first bytes, for a call that ends at `until`."""
+    """The time by which the server must have answered the first bytes, for a call that ends at `until`."""
     limit = now() + CONNECT_SECONDS
     return limit if until is None else min(limit, until)
 
@@ -171,7 +171,7 @@ def not_connected(why: str, until: float | None, *, timed_out: bool) -> Broken:
 
 
 def check_health(answer: bytes | Status) -> None:
-    """Check the answer to `HEALTH_CHECK`, which a proxy may give for a server that it cannot reach.
+    """Check the response to `HEALTH_CHECK`, which a proxy may give for a server that it cannot reach.
 
     Raises:
         Broken: If there is no server behind the connection.
@@ -181,7 +181,7 @@ def check_health(answer: bytes | Status) -> None:
 
 
 def health_check_failed(broken: Broken, until: float | None) -> Broken:
-    """The error of a call that ends at `until`, whose `HEALTH_CHECK` got no answer."""
+    """The error of a call that ends at `until`, whose `HEALTH_CHECK` got no response."""
     timed_out = broken.status is TIMED_OUT
     return not_connected(DEAD_SERVER if timed_out else broken.status.text, until, timed_out=timed_out)
 
@@ -196,7 +196,7 @@ class Headers:
         self._known: dict[tuple[str, Metadata | None, int | None], bytes] = {}
 
     def of(self, path: str, until: float | None, metadata: Metadata | None) -> bytes:
-        """The headers of a call to the method at `path` that ends at the instant `until`."""
+        """The headers of a call to the method at `path` that ends at `until`."""
         seconds = None if until is None else max(1, math.ceil(until - now()))
         found = self._known.get((path, metadata, seconds))
         if found is None:
@@ -216,7 +216,7 @@ class UnaryCall:
 
     Attributes:
         answer: The response message, or the status that came instead; None until then.
-        sent: Whether the whole request was handed out to be sent. Before that the server cannot carry it out.
+        sent: Whether the whole request was handed out to be sent. Before that the server cannot apply it.
         stream_id: 0 before the call begins.
         open_ended: Whether more requests may follow.
         unsent: The part of the request that the server's windows have no room for.
@@ -246,7 +246,7 @@ class UnaryCall:
         self.parts.append(data)
 
     def result(self, status: Status) -> bytes | Status:
-        """The answer of a call that ended with `status`."""
+        """The response of a call that ended with `status`."""
         if status.code:
             return status
         whole = b"".join(self.parts)
@@ -317,7 +317,7 @@ class Exchange(Generic[C]):
 
     Attributes:
         established: Whether the server has sent its settings.
-        calls: The calls under way, by stream.
+        calls: The calls in progress, by stream.
         exhausted: Whether no further call can begin on this connection.
     """
 
@@ -380,13 +380,13 @@ class Exchange(Generic[C]):
         return self._flush()
 
     def cancel(self, call: C) -> bytes:
-        """End a call whose answer nobody waits for."""
+        """End a call whose response nobody waits for."""
         if call.answer is None:
             self._end(call, Status(statuses.CANCELLED, "the call was cancelled"), reset=True)
         return self._flush()
 
     def ping(self) -> bytes:
-        """Ask the server for a sign of life."""
+        """Ask the server for a response."""
         return _PING
 
     def receive(self, data: bytes) -> bytes:
@@ -422,7 +422,7 @@ class Exchange(Generic[C]):
 
     @property
     def waiting(self) -> list[C]:
-        """All calls without an answer."""
+        """All calls without a response."""
         return [*self.calls.values(), *self._queue]
 
     @property
@@ -598,7 +598,7 @@ def _without_padding(payload: bytes) -> bytes:
 
 
 def _read_headers(headers: Sequence[Header]) -> Status | None:
-    """The status in these headers; None for those at the beginning of an answer."""
+    """The status in these headers; None for those at the beginning of a response."""
     given = dict(headers)
     code = given.get(b"grpc-status")
     if code is not None:

@@ -1,8 +1,8 @@
 """HTTP/2 for asyncio: all calls and streams of an event loop share one connection to each endpoint.
 
 The socket is read by callbacks of the loop, not by an asyncio transport. That one reports an error if the loop ends
-before the client was closed, as it does with default clients, and after a long pause it reads the answers in parts, so
-that calls time out whose answers have come.
+before the client was closed, as it does with default clients, and after a long pause it reads the responses in parts,
+so that calls time out whose responses have come.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _BLOCKED_SECONDS: Final = 0.01
 """A timer that is later than this says that the loop was blocked."""
 
 _GRACE_SECONDS: Final = 1.0
-"""More time for the answers of calls that timed out while the loop was blocked, at most."""
+"""More time for the responses of calls that timed out while the loop was blocked, at most."""
 
 AsyncWaker = AsyncMailbox
 """Ends a task's wait for a response; the counterpart of `coord._client.http2.transport_threads.Waker`."""
@@ -65,7 +65,7 @@ class AsyncPool:
         endpoint: Where they go.
         closed: Set by `close`.
         ready: Whether the last call was answered. If not, the server is checked before the next one.
-        used: Instant of the last answer.
+        used: Time of the last response.
     """
 
     def __init__(self, endpoint: Endpoint, tls: Tls | None = None) -> None:
@@ -74,7 +74,7 @@ class AsyncPool:
         self.used = 0.0
         self._dialer = Dialer(endpoint, tls)
         self._connection: SharedConnection | None = None  # for new calls
-        self._open: set[SharedConnection] = set()  # with those before it, on which calls are under way
+        self._open: set[SharedConnection] = set()  # with those before it, on which calls are in progress
         self._connecting: asyncio.Task[SharedConnection] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._generation = fork.generation
@@ -91,7 +91,7 @@ class AsyncPool:
         """See `coord._client.http2.transport_threads.Pool.call`.
 
         Raises:
-            Broken: If there was no answer.
+            Broken: If no response arrived.
             ClientClosed: If the pool was closed and nothing was sent.
         """
         headers = self._dialer.headers.of(path, until, metadata)
@@ -104,7 +104,7 @@ class AsyncPool:
         return answer
 
     async def connect(self, until: float | None) -> None:
-        """Make sure that the server answers, on the present or a new connection.
+        """Make sure that the server responds, on the current or a new connection.
 
         Raises:
             Broken: If it does not.
@@ -128,7 +128,7 @@ class AsyncPool:
         """Like `call`, for a method with a stream of requests.
 
         Raises:
-            Broken: If there was no answer.
+            Broken: If no response arrived.
             ClientClosed: If the pool was closed and nothing was sent.
         """
         stream = await self.stream(path, None, deadline=until, until=until, metadata=metadata)
@@ -163,7 +163,7 @@ class AsyncPool:
         )
 
     def drop_idle(self) -> None:
-        """A connection broke: make new calls on another one. Those under way may end."""
+        """A connection broke: make new calls on another one. Those in progress may end."""
         if self._connection is not None:
             self._retire(self._connection)
 
@@ -273,14 +273,14 @@ class SharedConnection:
         """Whether it accepts calls. Also notices that the server closed it before the loop does."""
         if self._ended or self._retired or self._exchange.exhausted or self._closed_by_server.poll(0):
             return False
-        # A firewall may have forgotten an idle connection without a word.
+        # A firewall may have forgotten an idle connection silently.
         return bool(self._exchange.calls) or self._loop.time() - self._heard < IDLE_SECONDS
 
     async def call(self, headers: bytes, message: bytes, until: float | None) -> bytes | Status:
         """Send a request and return the response message, or the status that the server sent instead.
 
         Raises:
-            Broken: If there was no answer. Other calls go on if it was only late.
+            Broken: If no response arrived. Other calls go on if it was only late.
         """
         call = _TaskCall(self._loop)
         self.start(call, headers, message)
@@ -377,7 +377,7 @@ class SharedConnection:
             self.retire()
 
     def _expire(self, call: _TaskCall, due: float) -> None:
-        """The time of a call is over. If the loop was blocked, its answer may have come and not been read."""
+        """The time of a call is over. If the loop was blocked, its response may have come and not been read."""
         late = self._loop.time() - due
         if late < _BLOCKED_SECONDS:
             call.fail(TIMED_OUT)
@@ -399,7 +399,7 @@ class SharedConnection:
         self._keepalive = self._loop.call_later(wait, self._keep_alive)
 
     def _write(self, data: bytes) -> None:
-        """Send the first data of a turn of the loop at once, and the rest of that turn together."""
+        """Send the first data of a turn of the loop immediately, and the rest of that turn together."""
         if not data or self._ended:
             return
         self._outgoing.append(data)
@@ -484,14 +484,14 @@ class AsyncRawStream:
         return None
 
     def cancel(self) -> None:
-        """End the stream. Cancelling again is harmless."""
+        """End the stream. Idempotent."""
         self._connection.cancel(self._stream)
         if self._stream.failure is None:
             self._stream.fail(Status(statuses.CANCELLED, "the stream was cancelled"))
 
 
 class _TaskCall(UnaryCall):
-    """A call whose answer a task waits for."""
+    """A call whose response a task waits for."""
 
     __slots__ = ("future", "timer")
 
@@ -506,7 +506,7 @@ class _TaskCall(UnaryCall):
             self.future.set_result(self.answer or b"")
 
     def fail(self, why: Status) -> None:
-        """End the call without an answer."""
+        """End the call without a response."""
         if not self.future.done():
             self.future.set_exception(Broken(why, sent=self.sent))
 

@@ -2,7 +2,7 @@
 
 So no thread depends on another one, a signal handler may make a call while its thread is in the middle of one, and a
 call that is abandoned ends with its connection. `Pool` keeps the connections for the next calls. There are no locks:
-each step that two threads could take at once is one atomic operation.
+each step that two threads could take concurrently is one atomic operation.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class Pool:
         endpoint: Where they go.
         closed: Set by `close`.
         ready: Whether the last call was answered. If not, the server is checked before the next one.
-        used: Instant of the last answer.
+        used: Time of the last response.
     """
 
     def __init__(self, endpoint: Endpoint, tls: Tls | None = None) -> None:
@@ -85,10 +85,10 @@ class Pool:
         self.closed = self.ready = False
         self.used = 0.0
         self._dialer = Dialer(endpoint, tls)
-        # Weak, because an interrupt may come before anybody else refers to a connection.
+        # Weak, because an interrupt may come before anything else refers to a connection.
         self._connectors: set[weakref.ref[Connector]] = set()
         self._idle: deque[PooledConnection] = deque()  # the one used last is taken first
-        # Open streams that are not in use, with the instant of their last use and the metadata they were opened with.
+        # Open streams that are not in use, with the time of their last use and the metadata they were opened with.
         self._idle_streams: deque[tuple[float, Metadata | None, RawStream]] = deque()
 
     def call(self, path: str, message: bytes, until: float | None, metadata: Metadata | None) -> bytes | Status:
@@ -97,11 +97,11 @@ class Pool:
         Args:
             path: Of the method.
             message: The request.
-            until: Instant at which to give up; None for no limit.
+            until: Time at which to give up; None for no limit.
             metadata: Headers of the caller.
 
         Raises:
-            Broken: If there was no answer.
+            Broken: If no response arrived.
             ClientClosed: If the pool was closed and nothing was sent.
         """
         headers = self._dialer.headers.of(path, until, metadata)
@@ -117,7 +117,7 @@ class Pool:
         return answer
 
     def connect(self, until: float | None) -> None:
-        """Make sure that the server answers, on a new or an idle connection.
+        """Make sure that the server responds, on a new or an idle connection.
 
         Raises:
             Broken: If it does not.
@@ -145,14 +145,14 @@ class Pool:
         ``etcd grpc-proxy`` ignores a lease renewal if the stream ends with it.
 
         Raises:
-            Broken: If there was no answer.
+            Broken: If no response arrived.
             ClientClosed: If the pool was closed and nothing was sent.
         """
         while self._idle_streams:
             try:
                 used, known, stream = self._idle_streams.pop()
             except IndexError:
-                break  # another thread was faster
+                break  # another thread got there first
             if known == metadata and now() - used < IDLE_SECONDS:
                 try:
                     answer = self._ask(stream, message, until, metadata)
@@ -171,7 +171,7 @@ class Pool:
         stream.send(message)
         answer = stream.receive(until)
         if answer is None:
-            stream.cancel()  # a late answer would be taken for that of the next request
+            stream.cancel()  # a late response would be taken for that of the next request
             self.drop_idle()
             raise Broken(TIMED_OUT, sent=True)
         if isinstance(answer, bytes):
@@ -258,11 +258,11 @@ class PooledConnection:
     """An HTTP/2 connection, used by one thread at a time.
 
     Attributes:
-        connector: Has the socket. Aborting it ends the call under way.
+        connector: Has the socket. Aborting it ends the call in progress.
         exchange: The protocol.
         readable: Polls the socket for input.
-        used: Instant at which the last call ended.
-        heard: Instant from which the server's silence counts.
+        used: Time at which the last call ended.
+        heard: Time from which the server's silence counts.
         exhausted: Whether no further call can be made.
     """
 
@@ -308,7 +308,7 @@ class PooledConnection:
         """Send a request and return the response message, or the status that the server sent instead.
 
         Raises:
-            Broken: If there was no answer. The connection is exhausted then, as after any other exception.
+            Broken: If no response arrived. The connection is exhausted then, as after any other exception.
         """
         self.exhausted = True
         self.heard = now()
@@ -441,10 +441,10 @@ class RawStream:
         """Open it.
 
         Args:
-            connection: Not used by anybody else.
+            connection: Not used by anything else.
             headers: Of the request.
             message: The only request of a server stream; None if any number may be sent.
-            until: Instant at which the stream ends; None for no limit.
+            until: Time at which the stream ends; None for no limit.
             waker: A post to it ends `receive`.
 
         Raises:
@@ -475,7 +475,7 @@ class RawStream:
     def receive(self, until: float | None = None) -> bytes | Status | None:
         """Return the next response, or the status after the last one.
 
-        Returns None if nothing came before the instant `until`, or if the waker was posted.
+        Returns None if nothing came before `until`, or if the waker was posted.
 
         Raises:
             Broken: If the connection ended, or the time of the stream is over.
@@ -491,7 +491,7 @@ class RawStream:
         return message
 
     def cancel(self) -> None:
-        """End the stream. Cancelling again is harmless."""
+        """End the stream. Idempotent."""
         self._connection.connector.close()
 
     def _send(self, data: bytes) -> None:
@@ -545,14 +545,14 @@ class Connector:
         self.closed = False
 
     def __del__(self) -> None:
-        if not getattr(self, "closed", True):  # an interrupt came before anybody else referred to it
+        if not getattr(self, "closed", True):  # an interrupt came before anything else referred to it
             self.close()
 
     def find(self, address: Address, until: float | None) -> list[SocketAddress]:
         """Wait until the address was looked up.
 
         Raises:
-            TimedOut: If the resolver did not answer in time.
+            TimedOut: If the resolver did not respond in time.
             OSError: If there is no such host.
         """
         while (places := address.look(self._mailbox)) is None:
@@ -565,7 +565,7 @@ class Connector:
         """Connect to the first address that accepts.
 
         Raises:
-            OSError: If none did before the instant `until`.
+            OSError: If none did before `until`.
         """
         for left in range(len(places), 0, -1):
             family, place = places[-left]
@@ -587,7 +587,7 @@ class Connector:
         raise no_host(NO_ADDRESS)
 
     def abort(self) -> None:
-        """End what is under way, in whatever thread."""
+        """End what is in progress, in whatever thread."""
         if self.generation != fork.generation:
             self.close()
             return

@@ -21,7 +21,7 @@ class AsyncLeases:
 
         Raises:
             RequestRefused: If a lease with this `id` already exists.
-            OutcomeUnknown: If there was no answer, and an `id` was given.
+            OutcomeUnknown: If no response arrived, and an `id` was given.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return await self._caller.run(calls.grant(math.ceil(ttl_seconds(ttl)), id), timeout)
@@ -31,7 +31,7 @@ class AsyncLeases:
 
         Raises:
             LeaseNotFound: If the lease does not exist or has expired.
-            OutcomeUnknown: If there was no answer.
+            OutcomeUnknown: If no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         await self._caller.run(calls.revoke(lease), timeout)
@@ -55,7 +55,7 @@ class AsyncLeases:
         return await self._caller.run(call, timeout)
 
     async def list(self, *, timeout: Timeout = DEFAULT) -> tuple[int, ...]:
-        """Return the ids of all leases of the cluster.
+        """Return the IDs of all leases of the cluster.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.

@@ -4,7 +4,7 @@ Registrations, group members and configuration recover from a lost lease in this
 
 `Declaration` is the state machine of one key, without I/O. It compares the wanted value with what is known to be in the
 store, and makes one request at a time: puts, at the end perhaps a last put that is called the farewell, and the
-deletion. A put whose answer was lost may arrive later and replace a newer value. When it no longer can, the latest
+deletion. A put whose response was lost may arrive later and replace a newer value. When it no longer can, the latest
 value is put once more.
 """
 
@@ -37,7 +37,7 @@ from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
 
 logger = logging.getLogger("coord.keeper")
 
-REQUEST_SECONDS = 5.0  # time limit of each put or deletion
+REQUEST_SECONDS = 5.0  # timeout of each put or deletion
 
 _FOREVER: Final = float("inf")
 
@@ -84,7 +84,7 @@ class Declaration:
         self._last_put = -_FOREVER  # when it was sent
         self._next_request = -_FOREVER
         self._in_flight: Request | None = None  # only one: if two overtook each other, the older value would stay
-        self._late_until = -_FOREVER  # until then a put without an answer may reach the server
+        self._late_until = -_FOREVER  # until then a put without a response may reach the server
         self._revision = 0  # no answered put of ours made a later revision
         self._farewell: bytes | None = None  # the last value, to be put before the deletion
         self._farewell_due = False
@@ -111,7 +111,7 @@ class Declaration:
 
     @property
     def may_be_overwritten(self) -> bool:
-        """Whether an earlier put, whose answer was lost, may have replaced the latest value or may still do so."""
+        """Whether an earlier put, whose response was lost, may have replaced the latest value or may still do so."""
         return self._late_until > -_FOREVER
 
     def subscribe(self, callback: Callable[[], None]) -> Callable[[], None]:
@@ -126,7 +126,7 @@ class Declaration:
             return self._listeners.add(callback)
 
     def update(self, value: bytes) -> None:
-        """Replace the value. The keeper puts it as soon as the server answers and the pace allows.
+        """Replace the value. The keeper puts it as soon as the server responds and the pace allows.
 
         Raises:
             ClosedError: If the client was closed, or the key was withdrawn.
@@ -222,7 +222,7 @@ class Declaration:
             return _FOREVER
         if self._stored != self._version:
             return self._next_request
-        # The value is stored, but a late put may replace it. It is put once more when no late put can arrive any more.
+        # The value is stored, but a late put may replace it. It is put once more when no late put can arrive anymore.
         return max(self._late_until, self._next_request) if self._late_until > -_FOREVER else _FOREVER
 
     def poll(self, now: float, requests: list[Request]) -> None:
@@ -318,7 +318,7 @@ class Declaration:
         if found is not None:
             self._revision = max(self._revision, found.mod_revision)
             if found.value != self._farewell:
-                return  # It is a put of ours whose answer was lost, so the farewell must be put again.
+                return  # It is a put of ours whose response was lost, so the farewell must be put again.
         self._farewell_due = False
 
     def _deletion_done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
@@ -327,7 +327,7 @@ class Declaration:
             return
         found = self._found_ours(result) if isinstance(result, TxnResult) and not result.succeeded else None
         if found is not None:
-            # It is a put of ours whose answer was lost. If it replaced the farewell, that must be put again.
+            # It is a put of ours whose response was lost. If it replaced the farewell, that must be put again.
             self._revision = max(self._revision, found.mod_revision)
             self._farewell_due = self._farewell is not None and found.value != self._farewell
             self._next_request = -_FOREVER

@@ -1,8 +1,7 @@
-"""The keeper of a client: renews its leases, keeps declared keys in place and deletes keys that nobody uses any more.
+"""The keeper renews a client's leases, maintains its declared keys and deletes keys that have no owner.
 
-`Keeper` is a state machine without I/O. It owns the sessions (`coord._client.leases.renewal`), the declared keys
-(`coord._client.leases.declarations`) and the `Ledger`, which knows every other key that the client may have in the
-store. A driver sends its requests: `coord._client.leases.thread`, or the simulator in the tests.
+`Keeper` is a state machine without I/O that combines the sessions (`renewal`), the declared keys (`declarations`) and
+the `Ledger`. Its requests are sent by `KeeperThread`, or by the simulator in tests.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ Outcome = LeaseSession | CoordError
 
 
 def random_lease_id() -> int:
-    """A positive lease id of 63 random bits, which no other client has."""
+    """A positive lease ID of 63 random bits, which no other client has."""
     return secrets.randbits(63) or 1
 
 
@@ -42,8 +41,8 @@ class Keeper:
 
     **For the driver.** Call `poll`, and send all requests that it returns at once and in parallel: one after the other,
     a slow request would delay a renewal. Give each up at its `deadline`. Report each exactly once with `on_done`, with
-    its result (see `Request` in `coord._client.leases.renewal`) or with a `CoordError` whose type says whether the
-    request may have been carried out. Poll again at `next_wake`, or as soon as `wake` is called.
+    its result (see `Request` in `coord._client.leases.requests`) or with a `CoordError` whose type says whether the
+    request may have been applied. Poll again at `next_wake`, or as soon as `wake` is called.
 
     **Threads.** `poll`, `on_done` and `close` belong to the one thread of the driver. All callbacks run there too,
     without the lock. Everything else may be called from any thread.
@@ -51,9 +50,9 @@ class Keeper:
     Args:
         wake: Makes the driver poll. It is called from any thread and during a garbage collection, where a `Waker` works
             and a `threading.Condition` does not.
-        lock: A re-entrant lock; None if there is only one thread.
+        lock: A reentrant lock; None if there is only one thread.
         clock: The clock on which leases are measured.
-        lease_ids: Chooses the id of a new lease.
+        lease_ids: Chooses the ID of a new lease.
         on_lease_lost: Gets the error of every lease that was lost and not given up on purpose; must not block.
 
     Attributes:
@@ -84,7 +83,7 @@ class Keeper:
     # --- sessions, in any thread
 
     def live(self, ttl: float) -> LeaseSession | None:
-        """The live session with this time to live, if there is one."""
+        """The live session with this TTL, if there is one."""
         seconds, now = math.ceil(ttl), self._context.clock()
         with self._context.lock:
             for session in self._sessions:
@@ -93,9 +92,9 @@ class Keeper:
         return None
 
     def request_session(self, ttl: float, callback: Callable[[Outcome], None]) -> Callable[[], None]:
-        """Request a session with this time to live.
+        """Request a session with this TTL.
 
-        `callback` is called once, on the keeper's thread: with a live session, or with an error that is no temporary
+        `callback` is called once, on the keeper's thread: with a live session, or with an error that is not a temporary
         one. While no server can be reached it is not called.
 
         Returns:
@@ -133,13 +132,13 @@ class Keeper:
         return session
 
     def last_error(self, ttl: float) -> CoordError | None:
-        """Why no session with this time to live was granted yet; part of the error if a caller gives up waiting."""
+        """Why no session with this TTL was granted yet; part of the error if a caller times out."""
         requested_ttl = math.ceil(ttl)
         errors = (each.last_error for each in self._sessions if each.requested_ttl == requested_ttl)
         return next((error for error in errors if error), None)
 
     def lease_expired(self, lease: int) -> None:
-        """A server said that this lease does not exist. Its session is LOST at once, with the cause "expired"."""
+        """A server said that this lease does not exist. Its session is LOST immediately, with the cause "expired"."""
         with self._context.lock:
             for session in self._sessions:
                 if session.lease == lease:
@@ -147,7 +146,7 @@ class Keeper:
             self._context.wake()
 
     def no_server(self, error: CoordError) -> None:
-        """No server answers, and none can be started because of `error`: report it to all who wait for a session."""
+        """No server responds, and none can be started because of `error`: report it to all who wait for a session."""
         if isinstance(error, TRANSIENT):
             return
         with self._context.lock:

@@ -18,7 +18,7 @@ from coord.ops import Delete, Txn
 _FOREVER: Final = float("inf")
 
 
-DELETE_SECONDS = 2.0  # time limit of each deletion by the keeper
+DELETE_SECONDS = 2.0  # timeout of each deletion by the keeper
 BATCH_LIMIT = 64  # deletions in one transaction; etcd refuses more than 128 operations
 
 CONFIRM_FIRST = 0.1  # seconds from a deletion, which a late claim may follow, to its repetition
@@ -34,13 +34,13 @@ class Ledger:
 
     A ticket is entered before its claim, the transaction that creates its key, is sent. It is removed when the deletion
     of the key was acknowledged, or when its lease is gone. So no key stays behind once the server can be reached,
-    however a call ends: by an error, a cancellation, a lost answer, or a guard that nobody refers to any more.
+    however a call ends: by an error, a cancellation, a lost response, or a garbage-collected guard.
 
-    **Late claims.** A claim whose answer was lost may reach the server after the deletion of its key. Therefore the
+    **Late claims.** A claim whose response was lost may reach the server after the deletion of its key. Therefore the
     deletion is repeated with growing pauses, and once when a working server no longer accepts the claim. A server that
-    was frozen executes what waits for it when it continues: an etcd server carried out two of forty claims that it
+    was frozen executes what waits for it when it continues: an etcd server applied two of forty claims that it
     found after twelve seconds, and nobody could take those locks as long as the client lived. So the deletion is
-    repeated some more times, for which nobody waits.
+    repeated a few more times in the background.
 
     **Reuse of keys.** A key is normally used once, so that no late request can touch the key of another call. Where a
     recipe allows it, a key is used again if its claims and its only deletion were answered, since then no request that
@@ -56,7 +56,7 @@ class Ledger:
         self._serial = 0
         self._tickets: dict[bytes, Ticket] = {}
         self._deleting: dict[bytes, Ticket] = {}  # keys to be deleted by the keeper, also those to be deleted once more
-        self._limited: dict[bytes, Ticket] = {}  # tickets that expire at an instant
+        self._limited: dict[bytes, Ticket] = {}  # tickets that expire at a time
         self._reusable: dict[bytes, list[bytes]] = {}  # keys that may be used again, by what they begin with
         self._collected: deque[bytes] = deque()  # keys of tickets whose holder was garbage collected
         self._backoff = Backoff(first=0.1, limit=2.0)
@@ -91,12 +91,12 @@ class Ledger:
         """Must be called before each claim is sent. The sender gives up at `give_up`."""
         with self._context.lock:
             ticket.claimed = True
-            # A claim may be repeated while an earlier one is in flight. The answer to one does not settle the other.
+            # A claim may be repeated while an earlier one is in flight. The response to one does not settle the other.
             ticket.late_until = max(ticket.late_until, ticket.pending_until)
             ticket.pending_until = give_up + SERVER_REQUEST_TIMEOUT
 
     def end_claim(self, ticket: Ticket) -> None:
-        """The last claim was answered, or is known not to have been carried out: it is no longer in flight."""
+        """The last claim was answered, or is known not to have been applied: it is no longer in flight."""
         ticket.pending_until = -_FOREVER
 
     def hold(self, ticket: Ticket, guard: object) -> None:

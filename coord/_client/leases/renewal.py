@@ -1,15 +1,11 @@
-"""One lease that is kept alive: the state machine behind `coord._core.backend.Session`.
+"""Lease renewal: the state machine of one session, without I/O.
 
-A `LeaseSession` requests a lease, renews it at half its TTL, and finally revokes it. It does no
-I/O: `LeaseSession.poll` returns the requests that are due, and `LeaseSession.done` takes their results.
-`coord._client.leases.keeper` drives it.
+A `LeaseSession` requests a lease, renews it at half its TTL, and finally revokes it. The keeper calls `poll` to get the
+requests that are due, and `done` with their results.
 
-The local clock decides whether the lease still exists. Its time to live counts from the moment at which the last
-acknowledged renewal was *sent*. The server started to count later, so a lease that is HELD here exists there. This
-holds as long as the two clocks differ in speed by less than the safety margin.
-
-The second half of this module has what a session shares with the other state machines of a keeper: the requests, the
-pauses between attempts, and `KeeperContext`.
+The local clock decides whether the lease is still valid. The TTL counts from when the last acknowledged renewal was
+*sent*. The server started counting later, so a lease that is HELD here also exists there, provided that the clocks
+drift apart by less than the safety margin.
 """
 
 from __future__ import annotations
@@ -39,7 +35,7 @@ class Phase(enum.Enum):
 
     REQUESTED = "requested"  # not granted yet, and nobody uses it
     LIVE = "live"  # granted and renewed
-    LOST = "lost"  # may have expired, or was given up; it is being revoked, so that its keys are deleted at once
+    LOST = "lost"  # may have expired, or was given up; it is being revoked, so that its keys are deleted immediately
     GONE = "gone"  # the server has no such lease
 
 
@@ -49,12 +45,12 @@ class LeaseSession:
     Attributes:
         lease: Lease id.
         phase: Its phase, for the keeper and the ledger.
-        proven_until: The instant until which the lease is known to exist; minus infinity once it is lost.
-        requested_ttl: The time to live that was asked for, in seconds.
+        proven_until: The time until which the lease is known to exist; minus infinity once it is lost.
+        requested_ttl: The TTL that was asked for, in seconds.
         waiters: Who waits for the lease to be granted, with the callback that gets the session or the error. None
             instead of a callback is for a declared key: it looks for its session by itself, and keeps waiting after
             a refusal.
-        last_error: Why the last request failed; part of the error if a caller gives up waiting.
+        last_error: Why the last request failed; part of the error if a caller times out.
     """
 
     def __init__(self, context: KeeperContext, lease: int, requested_ttl: int, now: float) -> None:
@@ -71,7 +67,7 @@ class LeaseSession:
         self._unsure_from = -_FOREVER
         self._grant_in_flight = False  # a grant was sent and its result is not known
         self._grant_abandoned = False  # the grant was given up, so no key was ever attached to the lease
-        self._must_confirm = False  # the answer to the grant came so late that a renewal must confirm the lease first
+        self._must_confirm = False  # the response to the grant came so late that a renewal must confirm the lease first
         self._listeners = Listeners()
         self._backoff = Backoff(first=min(0.1, requested_ttl / 20), limit=min(1.0, requested_ttl / 8))
 
@@ -82,7 +78,7 @@ class LeaseSession:
 
     @property
     def ttl(self) -> float:
-        """Granted time to live in seconds."""
+        """Granted TTL in seconds."""
         return self._ttl
 
     @property
@@ -133,7 +129,7 @@ class LeaseSession:
     def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` once, on the keeper's thread, when the state becomes LOST.
 
-        If it is LOST already, the callback is called at once in this thread. It must not block.
+        If it is LOST already, the callback is called immediately in this thread. It must not block.
 
         Returns:
             A function that removes the callback.
@@ -184,7 +180,7 @@ class LeaseSession:
         if isinstance(request, Revoke):
             self._revoke_done(error, now)
         elif self.phase not in (Phase.REQUESTED, Phase.LIVE):
-            pass  # A session that was lost stays lost, whatever a late answer says.
+            pass  # A session that was lost stays lost, whatever a late response says.
         elif isinstance(request, Grant):
             self._grant_done(request, result, error, now)
         elif error is None and isinstance(result, int) and result > 0:
@@ -207,10 +203,10 @@ class LeaseSession:
             self.request_failed(error, now)
 
     def _abandon_grant(self, now: float) -> None:
-        """Give this lease id up because the grant has no answer. The keeper requests another one if somebody waits.
+        """Give this lease id up because the grant has no response. The keeper requests another one if a caller waits.
 
         Each id is requested only once. A second grant of the same id could arrive after the lease had ended. It would
-        bring the lease back, and with it a key of a late claim that nobody expects any more.
+        bring the lease back, and with it a key of a late claim that no caller expects anymore.
         """
         self.last_error = self.last_error or OutcomeUnknown("the answer to a lease grant never came")
         self._grant_in_flight = False
@@ -222,7 +218,7 @@ class LeaseSession:
     def _renewed(self, sent: float, ttl: int, now: float) -> None:
         """The server granted or renewed the lease for `ttl` seconds; the request was sent at `sent`."""
         if now >= sent + ttl - safety_margin(ttl):
-            # The answer took so long that the lease may have expired meanwhile. A renewal will tell.
+            # The response took so long that the lease may have expired in the meantime. A renewal will tell.
             self._must_confirm = True
             self._next_request = now
             return
@@ -254,7 +250,7 @@ class LeaseSession:
         if self.phase is not Phase.LOST:
             return
         if error is None or isinstance(error, LeaseNotFound) or self._grant_abandoned:
-            # A lease whose grant had no answer has no keys. One attempt is enough; if the lease exists, it expires.
+            # A lease whose grant had no response has no keys. One attempt is enough; if the lease exists, it expires.
             self.phase = Phase.GONE
             return
         self.last_error = error
@@ -263,7 +259,7 @@ class LeaseSession:
     def expired(self, now: float) -> None:
         """The server has no such lease. This is final, since each id is requested only once.
 
-        If somebody still waits for the grant, the keeper requests another lease for them.
+        If a caller still waits for the grant, the keeper requests another lease for them.
         """
         if self.phase is Phase.LIVE:
             self.lose("expired", now)
@@ -320,5 +316,5 @@ class LeaseSession:
 
 
 def safety_margin(ttl: float) -> float:
-    """Seconds before the end of the time to live at which a lease counts as lost."""
+    """Seconds before the end of the TTL at which a lease counts as lost."""
     return min(MARGIN_LIMIT, ttl * MARGIN_FRACTION)

@@ -20,7 +20,7 @@ class KeeperContext:
     """Shared by the keeper, its ledger, its sessions and its declarations.
 
     Attributes:
-        lock: A re-entrant lock around every change; any context manager if there is only one thread.
+        lock: A reentrant lock around every change; any context manager if there is only one thread.
         clock: The clock on which leases are measured.
         wake: Makes the keeper's thread poll. May be called from any thread and during a garbage collection.
         next_poll: When the keeper's thread polls next unless it is woken.
@@ -100,7 +100,7 @@ class Grant(Request):
 
 @dataclass(slots=True, eq=False)
 class Renew(Request):
-    """Send one keep-alive for `lease`. The result is the new time to live, 0 or less if the lease does not exist."""
+    """Send one keep-alive for `lease`. The result is the new TTL, 0 or less if the lease does not exist."""
 
     lease: int
 

@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 
 INLINE_SECONDS: Final = 1.0
-"""Time limit of a request that is sent by the keeper's own thread, where it delays everything else."""
+"""Timeout of a request that is sent by the keeper's own thread, where it delays everything else."""
 
 WRITES_MAX: Final = 16
 """Most requests in flight, not counting renewals."""
@@ -33,7 +33,7 @@ Done = Callable[[Any, CoordError | None], None]
 class RequestSender:
     """Sends the requests of one keeper, each in a worker thread, so that none waits for another one.
 
-    The connection chooses the endpoint, logs in and reads the answer. It is not shared with the calls of the client.
+    The connection chooses the endpoint, logs in and reads the response. It is not shared with the calls of the client.
     Each request is tried once, since the keeper decides itself when to repeat it.
 
     Args:
@@ -49,7 +49,7 @@ class RequestSender:
         self._renewals, self._writes = _Workers(None), _Workers(WRITES_MAX)
 
     def send(self, call: Call[T], deadline: float, done: Done) -> None:
-        """Start one attempt. It ends at `deadline`, an instant of `coord._core.clock.now`. For one thread only."""
+        """Start one attempt. It ends at `deadline`, a time of `coord._core.clock.now`. For one thread only."""
         workers = self._renewals if call.method is methods.LEASE_KEEP_ALIVE else self._writes
         if not workers.submit(partial(self._attempt, call, deadline, done)):
             self._attempt(call, min(deadline, clock.now() + INLINE_SECONDS), done)

@@ -1,1 +1,1 @@
-"""Watches: the public classes, the stream that they share, and its protocol."""
+"""The gRPC stream that all watches of a client share."""

@@ -1,9 +1,9 @@
 """Runs the watch stream of a client, which all of its watches share.
 
-`BlockingHub` runs the program in a thread, `AsyncHub` in a task. It carries out the actions of the state machine in
+`BlockingHub` runs the task in a thread, `AsyncHub` in a task. It executes the actions of the state machine in
 `coord._client.watch_stream.machine`, and gives it the responses and the time.
 
-Only this program calls the state machine. Readers append their calls to a queue (`_queued_steps`) and wake the program.
+Only this task calls the state machine. Readers append their calls to a queue (`_queued_steps`) and wake the task.
 So they need no lock, and a watch can be opened in a signal handler and ended by the garbage collector.
 """
 
@@ -144,7 +144,7 @@ class _Hub:
             self._queued_steps.append(lambda _now: self._machine.on_history_lost(error))
             self._wake()
 
-    # --- the program
+    # --- the task
 
     async def _follow(self) -> None:
         """Serve the watches until there are none, or until the client is closed."""
@@ -195,7 +195,7 @@ class _Hub:
     async def _revive(self) -> CoordError | None:
         """Start the local server if the client has one that does not run; a watch may be the first use of the client.
 
-        Returns the error if that fails before any server has answered. Later failures are outages, which watches
+        Returns the error if that fails before any server has responded. Later failures are outages, which watches
         survive.
         """
         try:
@@ -264,7 +264,7 @@ class _Hub:
         return actions
 
     def _add(self, token: int, spec: WatchSpec, now: float) -> list[Action]:
-        # Without an inbox the watcher has failed meanwhile.
+        # Without an inbox the watcher has failed in the meantime.
         return self._machine.add(token, spec, now) if token in self._inboxes else []
 
     def _remove(self, token: int, now: float) -> list[Action]:
@@ -313,7 +313,7 @@ class BlockingHub(_Hub):
         self._thread: threading.Thread | None = None
 
     def close(self) -> None:
-        """End all watches and the thread. Closing again is harmless."""
+        """End all watches and the thread. Idempotent."""
         self.abandon()
         thread = self._thread
         if thread is not None and thread is not threading.current_thread():
@@ -332,7 +332,7 @@ class BlockingHub(_Hub):
             try:
                 run_blocking(self._follow())
             except BaseException as error:
-                # A bug in coord. Readers must not wait forever for a thread that has ended.
+                # A bug in coord. Readers must not wait forever for a thread that has finished.
                 lost = RequestError(f"the watch stream failed: {error!r}")
                 lost.__cause__ = error
                 self._finish(lost)
@@ -356,7 +356,7 @@ class AsyncHub(_Hub):
     _task: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
-        """End all watches and the task. Closing again is harmless."""
+        """End all watches and the task. Idempotent."""
         self.abandon()
         task = self._task
         if task is None or task is asyncio.current_task():

@@ -2,7 +2,7 @@
 
 `WatchMachine` decides what to send, when to reopen the stream and from which revision, what to deliver, and what has
 failed. It knows nothing of threads, event loops, sockets or protobuf. Each input takes the current time and returns the
-actions that the caller has to carry out in order; see `coord._client.watch_stream.hub`.
+actions that the caller has to execute in order; see `coord._client.watch_stream.hub`.
 
 What a watcher is guaranteed, across restarts, failovers and lost connections:
 
@@ -116,7 +116,7 @@ class CloseStream:
     """Cancel the stream and ignore everything that it still brings.
 
     Attributes:
-        dead: The endpoint did not answer; prefer another one.
+        dead: The endpoint did not respond; prefer another one.
     """
 
     dead: bool = False
@@ -283,7 +283,7 @@ def to_message(action: SendCreate | SendCancel, namespace: bytes) -> rpc_pb2.Wat
 
 
 def history_request(question: Verify, namespace: bytes) -> calls.Call[TxnResult]:
-    """The read that answers `question`."""
+    """The read that responds `question`."""
     if question.change is None:
         return calls.txn(Txn(then=(Get(question.key, count_only=True),)), namespace)
     key, revision = question.change.item.key, question.change.item.mod_revision
@@ -363,7 +363,7 @@ class WatchMachine:
         self._idle_since = 0.0
         self._retry_at = 0.0
         self._failures = 0
-        self._answered = False  # the present stream has brought a reply
+        self._answered = False  # the current stream has brought a reply
         self._logins = 0  # logins since the last success
         self._reauthenticate = False
         self._cluster_id = 0
@@ -451,7 +451,7 @@ class WatchMachine:
         if reply.created:
             return self._on_created(reply, now)
         watcher = self._by_id.get(reply.watch_id)
-        if watcher is None:  # cancelled meanwhile, or a reply to a progress request
+        if watcher is None:  # cancelled in the meantime, or a reply to a progress request
             return []
         if reply.canceled:
             del self._by_id[reply.watch_id]
@@ -475,7 +475,7 @@ class WatchMachine:
         return failed
 
     def on_verified(self, kept: bool | None, now: float) -> list[Action]:
-        """The result of `Verify`: whether the store still has the history; None if there was no answer."""
+        """The result of `Verify`: whether the store still has the history; None if there was no response."""
         if kept is None:  # open a new stream, which verifies it again
             return [CloseStream(), *self._restart(now)] if self._stream is _Stream.OPEN else []
         if kept:

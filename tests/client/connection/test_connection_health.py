@@ -57,7 +57,7 @@ def test_an_outage_is_a_suspension_and_a_reconnection() -> None:
     assert (told.monitor.health.ok, told.monitor.health.error) == (True, None)
 
 
-def test_a_lease_that_ends_in_an_outage_is_lost_until_there_is_an_answer() -> None:
+def test_a_lease_that_ends_in_an_outage_is_lost_until_there_is_a_response() -> None:
     told = Reports()
     told.answer()
     told.outage(SUSPENDED_SECONDS)

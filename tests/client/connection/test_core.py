@@ -24,7 +24,7 @@ REFUSED = wire_status.unreached("Connection refused")
 
 
 def closing(*, write: bool) -> tuple[Core, Pending]:
-    """A connection that is closed while a call is under way."""
+    """A connection that is closed while a call is in progress."""
     core = Core(Settings((ENDPOINT,)), None)
     pending = core.begin(Call(methods.KV_PUT, None, id, write=write), None, once=False, pinned=None)
     core.closed = True
@@ -111,7 +111,7 @@ def asking(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) ->
 
 
 def test_an_outage_is_logged_once_and_its_end_once(asking: Asking) -> None:
-    """A lock without a limit waited for ever, and nobody knew for what."""
+    """A lock without a limit waited forever, and nobody knew for what."""
     asking.fail_for(3)
     assert not asking.said, "a server that restarts is there again sooner"
     asking.fail_for(60)
@@ -128,7 +128,7 @@ def test_an_outage_is_logged_once_and_its_end_once(asking: Asking) -> None:
     assert len(asking.said) == 4
 
 
-def test_an_outage_is_told_once_for_all_connections_of_a_client(asking: Asking) -> None:
+def test_an_outage_is_reported_once_for_all_connections_of_a_client(asking: Asking) -> None:
     keepers = Core(asking.core.settings, asking.core.history)
     for _ in range(10):
         asking.fail()
@@ -145,12 +145,12 @@ def test_rare_calls_that_all_fail_are_an_outage(asking: Asking) -> None:
     assert asking.core.history.monitor.health.state is ConnectionState.SUSPENDED
 
 
-def test_a_member_that_is_away_is_no_outage(asking: Asking) -> None:
+def test_a_member_that_is_unreachable_is_not_an_outage(asking: Asking) -> None:
     for _ in range(10):
         asking.fail_for(2)
         answered(asking.core, 1, None)
         asking.fail_for(2)
-        asking.fail(status=statuses.COMPACTED)  # to be refused is an answer, too
+        asking.fail(status=statuses.COMPACTED)  # to be refused is a response, too
     for _ in range(10):
         asking.fail(pinned=ENDPOINT)
         asking.clock.advance(1)

@@ -92,7 +92,7 @@ def test_delays_grow_with_jitter_up_to_a_limit() -> None:
         longest = min(DELAY_LIMIT, longest * 2)
 
 
-def test_another_endpoint_is_tried_at_once() -> None:
+def test_another_endpoint_is_tried_immediately() -> None:
     call = Call()
     assert call.fail(REFUSED, fresh=True).delay == 0
     assert call.attempts.avoid == {A}
@@ -152,7 +152,7 @@ def test_one_attempt_only() -> None:
         Call(once=True).fail(REFUSED)
 
 
-def test_a_stale_token_is_replaced_at_once() -> None:
+def test_a_stale_token_is_replaced_immediately() -> None:
     """The request was not executed, so a write can be sent again too, even with a single attempt."""
     call = Call(write=True, once=True)
     for _ in range(MAX_LOGINS):
@@ -222,7 +222,7 @@ def test_a_default_without_a_limit() -> None:
     assert retry.limits(DEFAULT, None, 100.0) == (None, False)
 
 
-def test_failures_know_whether_there_was_an_answer() -> None:
+def test_failures_know_whether_there_was_a_response() -> None:
     assert Failure(statuses.COMPACTED, A).answered
     assert Failure(Status(12, "no health service"), A).answered
     assert not Failure(RESET, A).answered

@@ -32,7 +32,7 @@ async def asked(server: Answering) -> None:
     assert await asyncio.to_thread(server.asked.wait, SECONDS)
 
 
-def test_a_write_that_is_under_way_when_the_client_is_closed(server: Answering) -> None:
+def test_a_write_that_is_in_progress_when_the_client_is_closed(server: Answering) -> None:
     client = Client(server.address)
     got: list[Any] = []
 
@@ -69,8 +69,8 @@ async def read(client: AsyncClient) -> None:
         pass
 
 
-def test_a_reader_is_told_that_the_client_was_closed(server: Answering) -> None:
-    """A bare cancellation is no failure to a task group: a backup that was never written looked like a success."""
+def test_a_reader_is_reported_that_the_client_was_closed(server: Answering) -> None:
+    """A bare cancellation is not a failure to a task group: a backup that was never written looked like a success."""
 
     async def main() -> None:
         client = AsyncClient(server.address)

@@ -183,7 +183,7 @@ def test_answers_that_are_none(body: bytes, last: list[tuple[str, str]], answer:
     assert server.request.answer == b"answer"
 
 
-def test_an_answer_that_ends_with_its_message() -> None:
+def test_a_response_that_ends_with_its_message() -> None:
     server = Server()
     call = server.ask()
     server.h2.send_headers(call, START)
@@ -201,7 +201,7 @@ def test_a_page_of_somebody_else() -> None:
     assert any(isinstance(each, h2.events.StreamReset) for each in server.events)
 
 
-def test_hints_before_an_answer() -> None:
+def test_hints_before_a_response() -> None:
     server = Server()
     call = server.ask()
     server.h2.send_headers(call, [(":status", "103"), ("link", "x")])
@@ -229,7 +229,7 @@ def test_a_call_that_is_reset(code: int, meaning: int) -> None:
     assert server.request.answer is answer
 
 
-def test_many_at_once() -> None:
+def test_many_concurrent_calls() -> None:
     server = Server()
     asked = []
     for size in (10, 100_000, 20):
@@ -244,7 +244,7 @@ def test_many_at_once() -> None:
     assert not server.client.waiting
 
 
-def test_more_at_once_than_the_server_takes() -> None:
+def test_more_immediately_than_the_server_takes() -> None:
     """The others wait for their turn, also for good."""
     server = Server()
     server.h2.update_settings({h2.settings.SettingCodes.MAX_CONCURRENT_STREAMS: 2})
@@ -268,7 +268,7 @@ def test_more_at_once_than_the_server_takes() -> None:
 
 
 def test_room_that_comes_in_small_pieces() -> None:
-    """Each piece was shared out at once, in frames that became ever smaller."""
+    """Each piece was shared out immediately, in frames that became ever smaller."""
     server = Server()
     asked = []
     for _ in range(20):
@@ -294,7 +294,7 @@ def test_a_request_that_is_given_up(size: int) -> None:
 
 
 def test_a_server_that_goes() -> None:
-    """What it took it answers; what it did not take can be done elsewhere, even if it must not be done twice."""
+    """What it took it responds; what it did not take can be done elsewhere, even if it must not be done twice."""
     server = Server()
     call = server.ask()
     server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(call, frames.NO_ERROR)))

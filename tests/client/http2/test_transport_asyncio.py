@@ -68,7 +68,7 @@ def test_many_tasks_share_a_connection(server: Answering) -> None:
     run(server, main)
 
 
-def test_more_than_a_server_takes_at_once(server: Answering) -> None:
+def test_more_than_a_server_takes_immediately(server: Answering) -> None:
     server.at_once = 10
 
     async def main(calls: AsyncPool) -> None:
@@ -104,7 +104,7 @@ def test_a_server_that_takes_connections_and_says_nothing(server: Answering, mon
 
 
 def test_a_call_that_takes_too_long_and_one_beside_it(server: Answering) -> None:
-    """It costs nobody else the answer, nor the next one a new connection."""
+    """It costs nobody else the response, nor the next one a new connection."""
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
 
@@ -199,7 +199,7 @@ def test_a_server_that_goes_as_it_greets(server: Answering) -> None:
 
 
 def test_a_connection_that_ends_before_the_call_that_waited_for_it(server: Answering) -> None:
-    """Its request was given to a connection that nobody read any more, and waited for ever."""
+    """Its request was given to a connection that nobody read anymore, and waited forever."""
 
     async def main(calls: AsyncPool) -> None:
         await calls.connect(None)
@@ -212,7 +212,7 @@ def test_a_connection_that_ends_before_the_call_that_waited_for_it(server: Answe
     run(server, main)
 
 
-def test_an_answer_before_a_connection_that_broke(server: Answering) -> None:
+def test_a_response_before_a_connection_that_broke(server: Answering) -> None:
     """What could not be sent behind it is no reason to throw it away."""
 
     def answer(connection: Connection, stream_id: int) -> None:
@@ -234,7 +234,7 @@ def test_an_answer_before_a_connection_that_broke(server: Answering) -> None:
     run(server, main)
 
 
-def test_an_answer_that_came_while_the_loop_was_blocked(server: Answering) -> None:
+def test_a_response_that_came_while_the_loop_was_blocked(server: Answering) -> None:
     """The loop reads a part of it, and then looks at the clock."""
     server.answer = lambda connection, stream_id: connection.say(stream_id, b"x" * 4_000_000)
 

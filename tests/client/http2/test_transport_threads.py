@@ -96,7 +96,7 @@ def test_threads_have_connections_of_their_own(server: Answering, calls: Pool) -
 
 
 def test_connections_that_nobody_needs_any_more(server: Answering, calls: Pool) -> None:
-    """A burst leaves none behind; and what forwards connections forgets silent ones, without a word."""
+    """A burst leaves none behind; and what forwards connections forgets silent ones, silently."""
     pipes = [calls._connect(now() + 20) for _ in range(5)]
     for each in pipes:
         calls._give_back(each)
@@ -110,7 +110,7 @@ def test_connections_that_nobody_needs_any_more(server: Answering, calls: Pool) 
 
 
 def test_a_connection_that_was_closed_meanwhile(server: Answering, calls: Pool) -> None:
-    """A request on it might have been carried out, for all that anybody knows."""
+    """A request on it might have been applied, for all that anybody knows."""
     call(calls)
     server.connections[0].end()
     (idle,) = calls._idle
@@ -226,7 +226,7 @@ def test_a_server_that_says_goodbye_to_a_request(server: Answering, calls: Pool)
     assert call(calls) == b""
 
 
-def test_an_answer_is_not_lost_with_the_connection(server: Answering, calls: Pool) -> None:
+def test_a_response_is_not_lost_with_the_connection(server: Answering, calls: Pool) -> None:
     """What the client says to a PING behind it can meet a closed connection."""
 
     def answer(connection: Connection, stream_id: int) -> None:
@@ -266,7 +266,7 @@ def test_a_server_that_goes_as_it_greets(server: Answering, calls: Pool) -> None
 
 
 def test_a_request_that_was_sent_whole(server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is sent last may be an answer to a PING, and fail; the write was carried out three times."""
+    """What is sent last may be a response to a PING, and fail; the write was applied three times."""
     send = PooledConnection.send
 
     def failing(self: PooledConnection, data: bytes, until: float | None) -> None:
@@ -335,7 +335,7 @@ def test_a_socket_file_that_is_not_there(tmp_path: Path) -> None:
         call(Pool(Endpoint(f"unix:{tmp_path}/none")))
 
 
-def test_a_call_in_the_midst_of_another(server: Answering) -> None:
+def test_a_call_during_another(server: Answering) -> None:
     """A signal's handler that uses the client."""
     for interrupt in everywhere(transport_threads):
         calls = Pool(server.endpoint)
@@ -363,7 +363,7 @@ def test_an_interrupt_anywhere_leaves_no_connection_open(server: Answering) -> N
         calls.close()
 
 
-def test_a_pool_that_is_closed_in_the_midst_of_a_call(server: Answering) -> None:
+def test_a_pool_that_is_closed_during_a_call(server: Answering) -> None:
     for interrupt in everywhere(Pool, PooledConnection):
         calls = Pool(server.endpoint)
 
@@ -387,7 +387,7 @@ def test_the_server_hears_of_the_end_though_a_child_has_the_socket(server: Answe
     os.close(copy)
 
 
-def test_a_child_that_is_forked_in_the_midst_of_a_call(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
     """By a signal's handler. It must not read what its parent waits for, nor end the connection."""
     calls = Pool(server.endpoint)
     parents = calls._connect(None)

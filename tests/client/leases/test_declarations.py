@@ -56,7 +56,7 @@ def test_a_key_is_put_under_the_shared_session() -> None:
     assert driver.session(10).lease == lease
 
 
-def test_a_live_session_is_used_at_once() -> None:
+def test_a_live_session_is_used_immediately() -> None:
     driver = ManualDriver()
     session = driver.session(10)
     driver.keeper.declare(b"k", b"1", 10)
@@ -259,7 +259,7 @@ def test_withdrawing_deletes_only_our_own_key() -> None:
     assert not driver.poll()
 
 
-def test_withdrawing_a_key_that_was_never_put_ends_at_once() -> None:
+def test_withdrawing_a_key_that_was_never_put_ends_immediately() -> None:
     driver = ManualDriver()
     declaration = driver.keeper.declare(b"k", b"1", 10)
     declaration.withdraw()

@@ -32,7 +32,7 @@ def deleted(commit: Commit) -> list[bytes]:
 
 
 def deletions_during(driver: ManualDriver, seconds: float) -> list[Commit]:
-    """Let time pass, with an answer to each request; returns the deletions."""
+    """Let time pass, with a response to each request; returns the deletions."""
     commits: list[Commit] = []
     end = driver.clock.now() + seconds
     while driver.clock.now() < end:
@@ -55,7 +55,7 @@ def test_keys_begin_with_the_name_and_are_unique() -> None:
     assert keys == [b"n/%x-%x" % (session.lease, number) for number in (1, 2, 3)]
 
 
-def test_a_ticket_whose_claim_was_never_sent_is_removed_at_once() -> None:
+def test_a_ticket_whose_claim_was_never_sent_is_removed_immediately() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
     assert not driver.keeper.ledger.release(ticket, driver.clock.now())
@@ -269,7 +269,7 @@ def test_a_deletion_of_the_caller_is_repeated_too_if_a_claim_may_arrive_late() -
     assert ticket.owner is TicketOwner.NOBODY
 
 
-def test_the_answer_to_a_second_claim_does_not_settle_the_first() -> None:
+def test_the_response_to_a_second_claim_does_not_settle_the_first() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
     first = driver.clock.now() + 5

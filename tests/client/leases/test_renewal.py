@@ -1,4 +1,4 @@
-"""Sessions of the keeper: shared by time to live, renewed in time, and lost for good when that fails."""
+"""Sessions of the keeper: shared by TTL, renewed in time, and lost for good when that fails."""
 
 from __future__ import annotations
 
@@ -252,7 +252,7 @@ def test_after_a_loss_the_next_session_is_a_new_one() -> None:
     assert old.state is LeaseState.LOST
 
 
-def test_a_grant_that_was_not_carried_out_is_repeated() -> None:
+def test_a_grant_that_was_not_applied_is_repeated() -> None:
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
@@ -351,7 +351,7 @@ def test_a_refused_grant_is_reported() -> None:
 
 
 def test_the_time_of_one_attempt_is_limited_for_a_long_time_to_live() -> None:
-    """Otherwise, with a time to live of an hour, an endpoint that hangs would be given up after seven minutes."""
+    """Otherwise, with a TTL of an hour, an endpoint that hangs would be given up after seven minutes."""
     driver = ManualDriver()
     driver.keeper.request_session(3600, lambda outcome: None)
     grant = driver.take(Grant)

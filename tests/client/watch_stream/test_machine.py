@@ -222,7 +222,7 @@ def test_a_watcher_refused_in_its_confirmation_fails_and_the_next_is_created() -
     assert following == SendCreate(b"b", b"", 0)
 
 
-def test_a_refusal_by_permission_fails_at_once_without_a_user() -> None:
+def test_a_refusal_by_permission_fails_immediately_without_a_user() -> None:
     stream = machine()
     stream.add(1, WatchSpec(b"a"), 0.0)
     stream.on_open(0.0)
@@ -334,7 +334,7 @@ def test_a_silent_stream_gets_a_heartbeat() -> None:
     assert stream.next_wake() == HEARTBEAT_SECONDS
     [question] = stream.tick(HEARTBEAT_SECONDS)
     assert isinstance(question, SendCreate)
-    assert question.range_end == question.key  # an empty range: always refused at once, kept by nobody
+    assert question.range_end == question.key  # an empty range: always refused immediately, kept by nobody
     assert stream.on_reply(refused(statuses.WATCH_EMPTY_RANGE), HEARTBEAT_SECONDS + 1) == []
     assert stream.next_wake() == 2 * HEARTBEAT_SECONDS + 1
 

@@ -152,7 +152,7 @@ class Run:
                     self.done.append(reader)
                 case Verify():
                     pass
-        if any(isinstance(action, Verify) for action in actions):  # asked after all others were carried out
+        if any(isinstance(action, Verify) for action in actions):  # asked after all others were applied
             self.do(self.machine.on_verified(self.rng.choice([True, None]), self.now))
 
     def step(self) -> None:

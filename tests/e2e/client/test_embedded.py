@@ -85,7 +85,7 @@ def test_a_server_with_a_path_keeps_everything(tmp_path: Path) -> None:
     assert found.header.cluster_id == first.cluster_id
 
 
-def test_history_does_not_grow_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_does_not_grow_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(config, "REVISIONS_KEPT", 10)
     monkeypatch.setattr(RevisionPolicy, "interval_s", 0.02)
     with EmbeddedServer() as server:
@@ -146,7 +146,7 @@ def test_one_that_failed_can_be_started_again(tmp_path: Path, monkeypatch: pytes
 
 
 def test_it_writes_again_when_the_disk_has_room_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody is there to take its alarm back, and whoever waited for a lock waited for ever."""
+    """Nobody is there to take its alarm back, and whoever waited for a lock waited forever."""
 
     def refused(url: str) -> bool:
         try:
@@ -205,7 +205,7 @@ def test_a_program_that_forgets_to_stop_it_ends_all_the_same(tmp_path: Path) -> 
 
 
 def test_a_program_that_forgets_to_close_gives_its_locks_back_before_its_server_stops(tmp_path: Path) -> None:
-    """The server went first, so the lock was held for its time to live at the next start."""
+    """The server went first, so the lock was held for its TTL at the next start."""
     program = (
         "import coord, sys\n"
         "client = coord.connect('embedded://' + sys.argv[1])\n"
@@ -219,7 +219,7 @@ def test_a_program_that_forgets_to_close_gives_its_locks_back_before_its_server_
         assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_forked_child_is_told_that_the_server_stayed_behind() -> None:
+def test_a_forked_child_is_reported_that_the_server_stayed_behind() -> None:
     with EmbeddedServer() as server:
         child = os.fork()
         if not child:

@@ -139,7 +139,7 @@ def test_a_replaced_server_is_a_lost_history_for_watch_and_session() -> None:
 
 
 def test_a_cache_notices_a_restored_server_that_has_passed_the_old_revision() -> None:
-    """Configuration and caches showed what was stored no more, for ever."""
+    """Configuration and caches showed what was stored no more, forever."""
     with make_server("bundled") as server, make_server("bundled") as copy:
         with coord.connect(server.start().endpoint) as admin:
             admin.put("t/route", "night")

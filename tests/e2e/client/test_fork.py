@@ -67,7 +67,7 @@ def run(server: ServerProcess, program: str, *, seconds: float = 60) -> None:
 
 
 def test_blocking_client_connects_anew(forked_server: ServerProcess) -> None:
-    """In several children at once, while the parent goes on with the connection it has."""
+    """In several children concurrently, while the parent goes on with the connection it has."""
     run(
         forked_server,
         """
@@ -268,7 +268,7 @@ with coord.connect(endpoint) as client, client.lock("mine") as held:
 
 
 def test_what_the_parent_follows_is_followed_in_the_child(forked_server: ServerProcess) -> None:
-    """Opened again when the child first looks, by many threads at once as well."""
+    """Opened again when the child first looks, by many threads concurrently as well."""
     run(
         forked_server,
         """

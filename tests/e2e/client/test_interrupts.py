@@ -1,4 +1,4 @@
-"""Ctrl-C between any two steps of a lock, not only where it waits: nothing may be held for ever by nobody.
+"""Ctrl-C between any two steps of a lock, not only where it waits: nothing may be held forever by nobody.
 
 Python delivers a signal when it enters a function and when it returns from a built-in one. A profiler is called at just
 these moments, and what it raises arrives as an interrupt would.

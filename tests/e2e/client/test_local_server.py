@@ -68,7 +68,7 @@ def pid_of(server: LocalServer) -> int:
 
 
 @pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
-def test_twenty_processes_started_at_once_share_one_server(local: LocalServer) -> None:
+def test_twenty_processes_started_immediately_share_one_server(local: LocalServer) -> None:
     actors = [python(PUT, f"key-{number:02}") for number in range(20)]
     for actor in actors:
         with actor:
@@ -81,7 +81,7 @@ def test_twenty_processes_started_at_once_share_one_server(local: LocalServer) -
 
 
 def servers_of(server: LocalServer) -> list[int]:
-    """Process ids of all servers of the directory, by their command lines."""
+    """Process IDs of all servers of the directory, by their command lines."""
     found = []
     for entry in Path("/proc").iterdir():
         try:
@@ -237,7 +237,7 @@ BLOCKING: dict[str, Callable[[coord.Client], object]] = {
 
 @pytest.mark.filterwarnings("ignore::coord.LocalServerNotice")
 def test_waiting_operations_fail_if_the_directory_cannot_be_created(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Programs of a system user without a home waited for ever, and said nothing."""
+    """Programs of a system user without a home waited forever, and said nothing."""
     monkeypatch.setenv("COORD_LOCAL", "1")
     monkeypatch.setenv("COORD_LOCAL_DIR", "/dev/null/coord")
     with coord.connect(timeout=None) as client:

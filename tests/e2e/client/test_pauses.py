@@ -1,4 +1,4 @@
-"""A server that is stopped and goes on: leases whose holders could not renew meanwhile are still alive."""
+"""A server that is stopped and goes on: leases whose holders could not renew in the meantime are still alive."""
 
 from __future__ import annotations
 

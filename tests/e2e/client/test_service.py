@@ -84,7 +84,7 @@ with coord.connect(endpoint, timeout=20) as client:
 """
 
 
-def test_an_instance_is_taken_out_before_its_command_is_told_to_end(server: ServerProcess, prefix: bytes) -> None:
+def test_an_instance_is_taken_out_before_its_command_is_reported_to_end(server: ServerProcess, prefix: bytes) -> None:
     program = (sys.executable, "-c", SERVES_UNTIL_SIGTERM, server.endpoint, prefix.decode())
     with command("--endpoints", server.endpoint, "register", prefix.decode(), "10.0.0.7:80", "--", *program) as actor:
         actor.wait_for("serving 1")

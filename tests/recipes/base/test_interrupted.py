@@ -102,7 +102,7 @@ class Handler:
 
 
 class Client(DirectBackend, Recipes):  # pyright: ignore[reportIncompatibleVariableOverride]  # a property there
-    """Its background programs run when the test says so."""
+    """Its background tasks run when the test says so."""
 
     def __init__(self, place: Place) -> None:
         super().__init__(place, 1)

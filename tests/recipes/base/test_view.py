@@ -1,4 +1,4 @@
-"""The background program of live views. The views themselves are tested with their recipes."""
+"""The background task of live views. The views themselves are tested with their recipes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A configuration without threads: the test decides when the background program receives events."""
+"""A configuration without threads: the test decides when the background task receives events."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Settings:
 
 
 class Client(DirectBackend):
-    """A client that does not run its background programs. The test runs their steps."""
+    """A client that does not run its background tasks. The test runs their steps."""
 
     timeout = 5.0
 

@@ -19,7 +19,7 @@ from tests.support.direct_backend import DirectBackend, Place, Stuck
 
 
 class Client(DirectBackend):
-    """A client whose background programs are run at once."""
+    """A client whose background tasks are run at once."""
 
     timeout: float | None = 5.0
 

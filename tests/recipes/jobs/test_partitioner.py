@@ -62,7 +62,7 @@ def test_a_new_member_gets_its_share_and_nothing_else_moves() -> None:
 
 
 class Member:
-    """A client whose background programs, which release shards, run when the test calls `release`."""
+    """A client whose background tasks, which release shards, run when the test calls `release`."""
 
     def __init__(self, place: Place, number: int) -> None:
         self.client = Client(place, number)
@@ -79,7 +79,7 @@ def opened(place: Place, number: int, shards: int = 4, **options: Any) -> tuple[
 
 
 def catch_up(part: Partitioner | AsyncPartitioner) -> list[ShardChange[Any]]:
-    """Process all events, as the background program would."""
+    """Process all events, as the background task would."""
     following: Any = part._following
     changes: list[ShardChange[Any]] = []
     while True:
@@ -91,7 +91,7 @@ def catch_up(part: Partitioner | AsyncPartitioner) -> list[ShardChange[Any]]:
 
 
 def close(part: Partitioner) -> None:
-    """Leave the group, as the background program does when it is stopped."""
+    """Leave the group, as the background task does when it is stopped."""
     following: Any = part._following
     run_blocking(following.follower.leave())
     part.close()

@@ -297,7 +297,7 @@ def test_other_functions_run_in_threads_and_may_return_coroutines() -> None:
 
 
 class Handle:
-    """A background program that never runs."""
+    """A background task that never runs."""
 
     def __init__(self, program: Any) -> None:
         self.stopped = False

@@ -161,7 +161,7 @@ def test_other_keys_below_a_service(key: str) -> None:
 
 
 class Client(DirectBackend):
-    """A client whose background programs never run."""
+    """A client whose background tasks never run."""
 
     def __init__(self) -> None:
         super().__init__(Place(), 1)

@@ -232,7 +232,7 @@ class Moved(Client):
         if threading.current_thread() is not threading.main_thread():
             self.turn.acquire()
             if self.stopping:
-                raise ClosedError("the background program was stopped")
+                raise ClosedError("the background task was stopped")
         return await super()._wait(*arguments, **options)
 
 

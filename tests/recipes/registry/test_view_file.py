@@ -1,4 +1,4 @@
-"""State files of views, in blocking code and asyncio. The test runs the background programs step by step."""
+"""State files of views, in blocking code and asyncio. The test runs the background tasks step by step."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ DOWN = [Unavailable("no server")] * 30
 
 
 class Handle:
-    """A background program that the test may run."""
+    """A background task that the test may run."""
 
     def __init__(self, name: str, program: Any) -> None:
         self.name = name
@@ -40,7 +40,7 @@ class AsyncHandle(Handle):
 
 
 class Client(DirectBackend):
-    """A client whose background programs are run by the test."""
+    """A client whose background tasks are run by the test."""
 
     handle: type[Handle] = Handle
 
@@ -63,7 +63,7 @@ def addresses(view: Any) -> list[str]:
 
 
 def catches_up(view: Any) -> None:
-    """What the background program would see now."""
+    """What the background task would see now."""
     following = view._following
     following.follower.move(view._client._backend)
     try:

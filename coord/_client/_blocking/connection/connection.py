@@ -75,13 +75,13 @@ class Connection(_Owner):
 
         Args:
             call: What to send, and how to read the response.
-            deadline: Instant of `coord._core.clock.now` at which all attempts end; None for no limit.
+            deadline: Time of `coord._core.clock.now` at which all attempts end; None for no limit.
             once: Make a single attempt.
             endpoint: Ask only this endpoint.
 
         Raises:
-            OutcomeUnknown: If a write was sent and no answer came.
-            CallTimeout: If the deadline passed.
+            OutcomeUnknown: If a write was sent but no response arrived.
+            CallTimeout: If the deadline expired.
             Unavailable: If no endpoint could be reached before the deadline.
             RequestRefused: If the server refused the request.
             HistoryLost: If the cluster was replaced or went back in time.
@@ -120,8 +120,8 @@ class Connection(_Owner):
         Args:
             method: Row of the method table.
             request: The message of a server stream; None for a stream with any number of requests.
-            deadline: Instant by which it must be connected and logged in.
-            until: Instant at which the stream ends; None for no limit.
+            deadline: Time by which it must be connected and logged in.
+            until: Time at which the stream ends; None for no limit.
             metadata: Sent besides the token.
             endpoint: Open it only there.
             waker: A post to it ends `Stream.receive` too.
@@ -155,7 +155,7 @@ class Connection(_Owner):
         return Stream(self, method, opened, pool, pending.login_generation)
 
     def close(self) -> None:
-        """End all calls and streams with `ClosedError`. Closing again is harmless.
+        """End all calls and streams with `ClosedError`. Idempotent.
 
         Raises:
             UsageError: If it was used in another event loop, which still runs.
@@ -349,7 +349,7 @@ class Stream:
             raise self._broke(broken) from broken
 
     def receive(self, until: float | None = None) -> Any:
-        """Return the next response, None if none came before the instant `until` or the waker was posted.
+        """Return the next response, None if none came before `until` or the waker was posted.
 
         Raises:
             StreamEnded: If there are no more.
@@ -383,7 +383,7 @@ class Stream:
             return
 
     def cancel(self) -> None:
-        """End the stream. Cancelling again is harmless."""
+        """End the stream. Idempotent."""
         self._raw.cancel()
 
     def _broke(self, broken: Broken) -> CoordError:

@@ -22,7 +22,7 @@ class Leases:
 
         Raises:
             RequestRefused: If a lease with this `id` already exists.
-            OutcomeUnknown: If there was no answer, and an `id` was given.
+            OutcomeUnknown: If no response arrived, and an `id` was given.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return self._caller.run(calls.grant(math.ceil(ttl_seconds(ttl)), id), timeout)
@@ -32,7 +32,7 @@ class Leases:
 
         Raises:
             LeaseNotFound: If the lease does not exist or has expired.
-            OutcomeUnknown: If there was no answer.
+            OutcomeUnknown: If no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         self._caller.run(calls.revoke(lease), timeout)
@@ -56,7 +56,7 @@ class Leases:
         return self._caller.run(call, timeout)
 
     def list(self, *, timeout: Timeout = DEFAULT) -> tuple[int, ...]:
-        """Return the ids of all leases of the cluster.
+        """Return the IDs of all leases of the cluster.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.

@@ -11,7 +11,7 @@ from tests.simulation.recipes.simulator.world import Program, SimCancelled, SimC
 
 
 class SimOwner:
-    """A client, as a recipe's api knows it; it runs one background program."""
+    """A client, as a recipe's api knows it; it runs one background task."""
 
     def __init__(self, client: SimClient) -> None:
         self._client = client
