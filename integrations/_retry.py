@@ -79,7 +79,7 @@ class Services:
         """Pick an instance for a request.
 
         Raises:
-            NoInstances: If no instance takes calls.
+            NoInstances: If no instance is available.
             CallTimeout, Unavailable, RequestRefused: If the instances cannot be read.
         """
         view = self._views.get(service)

@@ -36,7 +36,7 @@ class Adapter(HTTPAdapter):
         """Send the request; called by the session.
 
         Raises:
-            NoInstances: If no instance of the service takes calls.
+            NoInstances: If no instance of the service is available.
             CallTimeout, Unavailable, RequestRefused: If the instances cannot be read.
             requests.RequestException: As without coord.
         """

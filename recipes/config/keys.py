@@ -83,9 +83,9 @@ def key_ranges_of(prefix: str | bytes) -> KeyRanges:
     """
     found = to_bytes(prefix).rstrip(b"/") + b"/"
     if found == b"/":
-        raise UsageError("the prefix of a configuration is empty: all keys of the store would be its fields")
+        raise UsageError("prefix must not be empty")
     if is_reserved(found):
-        raise UsageError(f"the prefix of a configuration is {prefix!r}: names below coord/ are reserved")
+        raise UsageError(f"invalid prefix {prefix!r}: names under coord/ are reserved")
     return KeyRanges(found, HISTORY_PREFIX + quote(found, safe="").encode() + b"/")
 
 
