@@ -18,6 +18,7 @@ from coord.errors import CertificateError
 
 P = ParamSpec("P")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
 
 def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -53,6 +54,6 @@ def as_coroutine(function: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]
     return wrapper
 
 
-def async_as_coroutine(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def async_as_coroutine(function: F) -> F:
     """Mark a function that a backend coroutine awaits. It becomes `as_coroutine` in blocking code."""
     return function

@@ -32,9 +32,6 @@ class RangeSnapshot(Mapping[bytes, V]):
         revision: The revision of the store.
     """
 
-    __hash__ = object.__hash__
-    __eq__ = object.__eq__
-
     def __init__(self, mirror: SnapshotMirror[V, Any]) -> None:
         self.revision = mirror.revision
         self._lock = mirror._lock
@@ -44,6 +41,12 @@ class RangeSnapshot(Mapping[bytes, V]):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} revision={self.revision}>"
+
+    def __eq__(self, other: object) -> bool:
+        return self is other  # the mirror keeps snapshots in a set, which must not copy them
+
+    def __hash__(self) -> int:
+        return id(self)
 
     def __getitem__(self, key: str | bytes) -> V:
         return self._copy()[to_bytes(key)]

@@ -95,7 +95,7 @@ def new_member(
         raise UsageError(f"an id must consist of up to 128 letters, digits, '.', '_', '~' and '-', got {id!r}")
     made = PartyMember(party, id or secrets.token_hex(8), checked_metadata(metadata))
     try:
-        made.key, made._encode()  # Check that both can be encoded.
+        _ = made.key, made._encode()  # Check that both can be encoded.
     except UnicodeEncodeError as error:
         raise UsageError(f"the member cannot be stored as UTF-8: {error}") from error
     return made

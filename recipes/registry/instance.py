@@ -139,7 +139,7 @@ def new_instance(
         raise UsageError(f"id must have {allowed}, got {id!r}")
     instance = Instance(service, id, address, copied, weight, zone, 0, state, layout)
     try:
-        instance.key, instance._encode()  # only to check that both can be encoded
+        _ = instance.key, instance._encode()  # only to check that both can be encoded
     except UnicodeEncodeError as error:
         raise UsageError(f"a field cannot be encoded as UTF-8: {error}") from error
     return instance
