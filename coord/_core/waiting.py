@@ -124,8 +124,8 @@ class Listeners(dict[object, Post]):
         """Add a callback, and return a function that removes it."""
         token = object()
         self[token] = callback
-        remove: Callable[[], Any] = partial(self.pop, token, None)
-        return remove
+        pop: Callable[..., Any] = self.pop
+        return partial(pop, token, None)  # pyright: ignore[reportReturnType]  # callers ignore the result
 
     def notify(self) -> None:
         """Call all callbacks."""
