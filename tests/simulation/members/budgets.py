@@ -26,13 +26,22 @@ SMALL: Final[dict[str, object]] = {
     "runtime.steps.STEP": 8,
     "runtime.scheduler.TURN_BUDGET": 16,
     "storage.backend.CHUNK": 8,
+    "machine.txn._DELETED_PER_STEP": 4,
+    "machine.ranges.SLICE": 8,
+    "machine.ranges.LARGE": 8,
+    "mvcc.store.BATCH": 8,
+    "mvcc.store.SLICE": 8,
+    "mvcc.store._LARGEST_BATCH": 8,
+    "mvcc.watchers.QUEUE_RESPONSES": 8,
+    "mvcc.watchers.QUEUE_BYTES": 8 << 10,
+    "mvcc.watchers.BYTES_PER_RESPONSE": 2 << 10,
     "member.boot.LogSizes": functools.partial(LogSizes, 64 << 10, 64 << 10),
     "member.raft_driver.MESSAGE_BYTES": 2 << 10,
     "snapshot.parts.PART_BYTES": 4 << 10,
 }
 """Constants below `coord.server`, and their values in the simulator."""
 
-RECORDS_PER_TURN: Final = 100000
+RECORDS_PER_TURN: Final = 100
 UNFLUSHED_BYTES: Final = 1 << 30
 
 

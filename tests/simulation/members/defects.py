@@ -8,6 +8,8 @@ from unittest import mock
 
 from coord.server.member.journal import WalJournal
 from coord.server.member.raft_driver import RaftDriver
+from coord.server.machine.apply import StateMachine
+from coord.server.runtime.steps import finish
 
 
 class Defect(NamedTuple):
@@ -27,7 +29,12 @@ def _persist_without_waiting(journal: WalJournal, ready: Any, done: object, real
     return True
 
 
+def _revoke_in_one_step(state: StateMachine, request: Any) -> Any:
+    return finish(state._commit_steps(state.writer.revoke(request.ID)))
+
+
 DEFECTS: Final = {
+    "unsliced-revoke": Defect(StateMachine, "_lease_revoke", _revoke_in_one_step, "one turn of the loop handled"),
     "acknowledgement-before-sync": Defect(
         WalJournal, "persist", _persist_without_waiting, "members differ|were lost|a committed entry is missing"
     ),
