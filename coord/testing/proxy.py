@@ -133,6 +133,10 @@ class Proxy:
             server = await asyncio.start_server(self._accept, host, int(port))
         self._ready.set_result(None)
         await self._stop.wait()
+        # asyncio leaks connections that are half accepted when their server closes, so let those arrive first.
+        for listening in server.sockets:
+            self._loop.remove_reader(listening.fileno())
+        await asyncio.sleep(0.01)
         server.close()
         self._rate = 0
         self._set_link(Link.UP, None)  # wakes the tasks that hold data back

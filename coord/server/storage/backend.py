@@ -153,9 +153,7 @@ class LmdbBackend:
         self._readers: set[object] = set()
 
     @classmethod
-    def open(
-        cls, files: Files, directory: Path, *, map_size: int = 16 << 30, overlay_limit: int = OVERLAY_LIMIT
-    ) -> LmdbBackend:
+    def open(cls, files: Files, directory: Path, *, map_size: int = 16 << 30, overlay_limit: int = 0) -> LmdbBackend:
         """Open the backend in `directory`, creating it if necessary.
 
         Raises:
@@ -179,7 +177,7 @@ class LmdbBackend:
             if isinstance(error, UnsupportedFormat):
                 raise
             raise BackendFailed(f"{directory} cannot be opened: {error}") from error
-        return cls(environment, database_files, databases, overlay_limit)
+        return cls(environment, database_files, databases, overlay_limit or OVERLAY_LIMIT)
 
     def get(self, bucket: Bucket, key: bytes) -> bytes | None:
         """Return the value of `key`, or None if there is none."""

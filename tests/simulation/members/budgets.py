@@ -12,7 +12,7 @@ import functools
 import importlib
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, cast
 from unittest import mock
 
 import lmdb
@@ -20,7 +20,9 @@ import lmdb
 from coord.server.member.boot import LogSizes
 from coord.server.member.member import Member
 from coord.server.storage.backend import LmdbBackend
-from tests.simulation.members.loop import World, require
+from tests.simulation.members.loop import Violation, World
+
+KB: Final = 1024
 
 SMALL: Final[dict[str, object]] = {
     "runtime.steps.STEP": 8,
@@ -33,22 +35,43 @@ SMALL: Final[dict[str, object]] = {
     "mvcc.store.SLICE": 8,
     "mvcc.store._LARGEST_BATCH": 8,
     "mvcc.watchers.QUEUE_RESPONSES": 8,
-    "mvcc.watchers.QUEUE_BYTES": 8 << 10,
-    "mvcc.watchers.BYTES_PER_RESPONSE": 2 << 10,
-    "member.boot.LogSizes": functools.partial(LogSizes, 64 << 10, 64 << 10),
-    "member.raft_driver.MESSAGE_BYTES": 2 << 10,
-    "snapshot.parts.PART_BYTES": 4 << 10,
+    "mvcc.watchers.QUEUE_BYTES": 8 * KB,
+    "mvcc.watchers.BYTES_PER_RESPONSE": 2 * KB,
+    "member.boot.LogSizes": functools.partial(LogSizes, 64 * KB, 64 * KB),
+    "member.raft_driver.MESSAGE_BYTES": 2 * KB,
+    "member.raft_driver.REPLICATION_BYTES": 8 * KB,
+    "member.raft_driver.UNCOMMITTED_BYTES": 16 * KB,
+    "member.proposals.MESSAGE_BYTES": 2 * KB,
+    "member.proposals.QUEUED_BYTES": 16 * KB,
+    "member.proposals.IN_FLIGHT_BYTES": 8 * KB,
+    "member.proposals.UNAPPLIED_BYTES": 8 * KB,
+    "member.flusher.MAX_PENDING_BYTES": 8 * KB,
+    "storage.backend.OVERLAY_LIMIT": 24 * KB,
+    "snapshot.parts.PART_BYTES": 4 * KB,
 }
 """Constants below `coord.server`, and their values in the simulator."""
 
 RECORDS_PER_TURN: Final = 100
-UNFLUSHED_BYTES: Final = 1 << 30
+"""The budget, plus one step for each kind of work that may begin in a turn. `clients.BULK_KEYS` is more."""
+
+QUEUE_BYTES: Final = {
+    "queued": 20 * KB,
+    "in flight": 12 * KB,
+    "forwarded": 24 * KB,
+    "unapplied": 48 * KB,
+    "unflushed": 96 * KB,
+}
+"""Each limit, plus what the earlier queues may still pass on when it is reached."""
 
 
 def check_turn(member: Member, records: int) -> None:
-    require(records <= RECORDS_PER_TURN, f"one turn of the loop handled {records} records")
-    unflushed = member.backend.pending_bytes  # type: ignore[union-attr]  # it has a disk
-    require(unflushed <= UNFLUSHED_BYTES, f"{unflushed} bytes wait for a flush")
+    if records > RECORDS_PER_TURN:
+        raise Violation(f"one turn of the loop handled {records} records")
+    sizes = member.replica.queue_bytes()
+    sizes["unflushed"] = cast(LmdbBackend, member.backend).pending_bytes
+    for name, size in sizes.items():
+        if size > QUEUE_BYTES[name]:
+            raise Violation(f"a queue exceeds its limit: {size} bytes are {name}")
 
 
 @contextlib.contextmanager

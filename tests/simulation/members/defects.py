@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
+from coord.server.machine.apply import StateMachine
 from coord.server.member.journal import WalJournal
 from coord.server.member.raft_driver import RaftDriver
-from coord.server.machine.apply import StateMachine
+from coord.server.member.replica import Replica
 from coord.server.runtime.steps import finish
 
 
 class Defect(NamedTuple):
-    """`replacement` takes the place of a method of `owner`. `symptom` is a pattern for the violation."""
+    """`replacement` takes the place of an attribute of `owner`. `symptom` is a pattern for the violation."""
 
     owner: type
-    method: str
-    replacement: Callable[..., Any]
+    attribute: str
+    replacement: object
     symptom: str
 
     def installed(self) -> Any:
-        return mock.patch.object(self.owner, self.method, self.replacement)
+        return mock.patch.object(self.owner, self.attribute, self.replacement)
 
 
 def _persist_without_waiting(journal: WalJournal, ready: Any, done: object, real: Any = WalJournal.persist) -> bool:
@@ -35,6 +35,7 @@ def _revoke_in_one_step(state: StateMachine, request: Any) -> Any:
 
 DEFECTS: Final = {
     "unsliced-revoke": Defect(StateMachine, "_lease_revoke", _revoke_in_one_step, "one turn of the loop handled"),
+    "no-backpressure": Defect(Replica, "backlogged", False, "a queue exceeds its limit"),
     "acknowledgement-before-sync": Defect(
         WalJournal, "persist", _persist_without_waiting, "members differ|were lost|a committed entry is missing"
     ),

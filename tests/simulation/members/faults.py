@@ -38,7 +38,7 @@ async def delay(run: Simulation, victim: Machine, seconds: float) -> None:
 async def lose_messages(run: Simulation, victim: Machine, seconds: float) -> None:
     for _ in range(8):
         await asyncio.sleep(run.random.uniform(0, seconds / 4))
-        if transports := [each for each in run.network.transports if each.loop is victim.loop]:
+        if transports := [each for each in run.network.transports if each.loop is victim.loop and each.get_protocol()]:
             run.random.choice(transports).abort(ConnectionResetError("the connection was reset"))
 
 

@@ -109,6 +109,9 @@ class Transport(asyncio.Transport):
         self._schedule_read()
         return protocol
 
+    def get_protocol(self) -> Any:
+        return self._protocol
+
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = protocol
 
