@@ -371,9 +371,6 @@ class Replica:
                 self._finish_batch(ready)
         if self._writing and (messages := self._consensus.take_messages()):
             self.send(messages)  # a slow disk must not delay heartbeats
-        if self._reads:
-            for request_id in self._reads.pop_ready(0):  # of `confirm_leader`, which does not wait for apply
-                self._release(request_id)
         if not self._apply_scheduled and (self._committed or self._reads or self._stopping):
             if not self.scheduler.exhausted:
                 self.scheduler.charge(self._apply_slice())
@@ -414,8 +411,7 @@ class Replica:
                 call()
         if ready.read_states:
             for request_id in self._reads.pop_ready(0):  # those of `confirm_leader`
-                if (read := self._pending.pop(request_id, None)) is not None:
-                    read[1].resolve(None)
+                self._release(request_id)
 
     def _persisted(self, ready: Ready) -> None:
         """The batch is on the disk. Start the next write before this batch is applied, so that both overlap."""

@@ -108,7 +108,7 @@ def test_the_end_of_a_lease(cluster: Cluster, end: str) -> None:
 def test_reads_and_compares(cluster: Cluster) -> None:
     cluster.fill()
     oldest = pb.RangeRequest(key=b"k/", range_end=b"k/0001000", limit=1, sort_target="CREATE", sort_order="ASCEND")
-    exist = compare(ALL[0], "MOD", "GREATER", 0, ALL[1])
+    exist = compare(ALL[0], "mod_revision", ">", 0, ALL[1])
     with cluster.undisturbed():
         assert cluster.leader.call(methods.KV_TXN, pb.TxnRequest(compare=[exist] * 10), timeout=PATIENCE).succeeded
         cluster.together(methods.KV_RANGE, [oldest] * 1500)
