@@ -98,7 +98,7 @@ def place_in(item: KeyValue) -> PlaceIn | None:
 def check_unreserved(name: bytes) -> bytes:
     """Return `name`, or raise `UsageError` if it is reserved."""
     if is_reserved(name):
-        raise UsageError(f"invalid name {name.decode(errors='backslashreplace')!r}: names under coord/ are reserved")
+        raise UsageError(f"invalid name {name.decode(errors='backslashreplace')!r}: names below coord/ are reserved")
     return name
 
 
