@@ -34,7 +34,7 @@ _COUNTED: Final = {*MISFORTUNES, "troubled", "replays"}
 
 _CONFORMANCE: Final = ROOT / "tests" / "conformance"
 _AS_USERS: Final = re.compile(r"^import coord$", re.MULTILINE)
-_OWN_WRITES: Final = (("recipes/_base/guard.py", "run"), ("recipes/stm.py", "_commit"))
+_OWN_WRITES: Final = (("recipes/_base/fencing.py", "_commit"), ("recipes/stm.py", "_commit"))
 
 
 def kind_of(item: pytest.Item) -> str:
