@@ -42,14 +42,13 @@ from coord.errors import (
     WaitTimeout,
 )
 from coord.ops import Attribute, Compare, Delete, Get, Order, Put, Relation, Target, Txn, missing, unchanged
-from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.client import Named, RecipeClient, client_deadline
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.retry import Retrier
 from coord.recipes._base.waiting import wait_limit
 
 logger = logging.getLogger("coord.topics")
 
-ROOT: Final = b"coord/topics/"
 
 DEFAULT_KEEP: Final = 1000
 
@@ -100,7 +99,7 @@ class TopicKeys:
 
     def __init__(self, topic: str) -> None:
         self.topic: Final = topic
-        root = ROOT + quoted("the name of a topic", topic) + b"/"
+        root = b"coord/topics/" + quoted("the name of a topic", topic) + b"/"
         self.start: Final = root + b"messages/"
         self.end: Final = prefix_end(self.start)
         self.trimmed: Final = root + b"trimmed"
@@ -467,7 +466,7 @@ class AsyncSubscription:
 # --- Topics
 
 
-class AsyncTopic:
+class AsyncTopic(Named):
     """A publish/subscribe topic with retained messages: ``await client.topic("news").publish("hello")``.
 
     All subscribers receive all messages in the same order. A subscriber can start with the retained messages, or resume
@@ -491,6 +490,8 @@ class AsyncTopic:
         hello
     """
 
+    what = "topic"
+
     def __init__(
         self, client: RecipeClient, name: str, *, keep: int | None = DEFAULT_KEEP, keep_for: Duration | None = None
     ) -> None:
@@ -499,17 +500,9 @@ class AsyncTopic:
         keep_seconds = None if keep_for is None else seconds(keep_for, "keep_for")
         if keep_seconds == 0:
             raise UsageError("keep_for must be greater than 0, or None for no limit")
-        self._client = client
+        super().__init__(client, name)
         self._keys = TopicKeys(name)
         self._publisher = Publisher(self._keys, time.time, keep, keep_seconds)
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._keys.topic!r}>"
-
-    @property
-    def name(self) -> str:
-        """The name of the topic."""
-        return self._keys.topic
 
     async def publish(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> int:
         """Publish a message and return its revision. Retries never publish it twice.
@@ -518,8 +511,7 @@ class AsyncTopic:
             CallTimeout: If the server is unreachable. The message was not published.
             OutcomeUnknown: If the response was lost. The message may have been published.
         """
-        deadline = client_deadline(self._client, timeout)
-        return await run_async(self._publisher.publish(self._client._backend, to_bytes(value), deadline))
+        return await run_async(self._publisher.publish(self._client._backend, to_bytes(value), self._deadline(timeout)))
 
     def subscribe(self, *, from_revision: int | None = None) -> AsyncSubscription:
         """Create a subscription. Use it in a ``with`` block, or call its `open` method.

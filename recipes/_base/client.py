@@ -98,7 +98,7 @@ class Named:
     """What it is, such as "counter"."""
 
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
-        self._key = encode_name(name, f"a {self.what}")
+        self._key = encode_name(name, f"the {self.what}")
         self._client = client
 
     def __repr__(self) -> str:

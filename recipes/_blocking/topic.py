@@ -14,7 +14,7 @@ from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import ClosedError, UsageError, WaitTimeout
-from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.client import Named, RecipeClient, client_deadline
 from coord.recipes._base.waiting import wait_limit
 from coord.recipes.topic import DEFAULT_KEEP, Publisher, Reader, TopicKeys, TopicMessage
 
@@ -100,7 +100,7 @@ class Subscription:
         self._reader.close()
 
 
-class Topic:
+class Topic(Named):
     """A publish/subscribe topic with retained messages: ``client.topic("news").publish("hello")``.
 
     All subscribers receive all messages in the same order. A subscriber can start with the retained messages, or resume
@@ -124,6 +124,8 @@ class Topic:
         hello
     """
 
+    what = "topic"
+
     def __init__(
         self, client: RecipeClient, name: str, *, keep: int | None = DEFAULT_KEEP, keep_for: Duration | None = None
     ) -> None:
@@ -132,17 +134,9 @@ class Topic:
         keep_seconds = None if keep_for is None else seconds(keep_for, "keep_for")
         if keep_seconds == 0:
             raise UsageError("keep_for must be greater than 0, or None for no limit")
-        self._client = client
+        super().__init__(client, name)
         self._keys = TopicKeys(name)
         self._publisher = Publisher(self._keys, time.time, keep, keep_seconds)
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._keys.topic!r}>"
-
-    @property
-    def name(self) -> str:
-        """The name of the topic."""
-        return self._keys.topic
 
     def publish(self, value: str | bytes, *, timeout: Timeout = DEFAULT) -> int:
         """Publish a message and return its revision. Retries never publish it twice.
@@ -151,8 +145,7 @@ class Topic:
             CallTimeout: If the server is unreachable. The message was not published.
             OutcomeUnknown: If the response was lost. The message may have been published.
         """
-        deadline = client_deadline(self._client, timeout)
-        return run_blocking(self._publisher.publish(self._client._backend, to_bytes(value), deadline))
+        return run_blocking(self._publisher.publish(self._client._backend, to_bytes(value), self._deadline(timeout)))
 
     def subscribe(self, *, from_revision: int | None = None) -> Subscription:
         """Create a subscription. Use it in a ``with`` block, or call its `open` method.

@@ -30,11 +30,14 @@ def test_there_are_programs() -> None:
 def examples() -> dict[str, list[doctest.Example]]:
     """The examples in the docstrings of all recipes, blocking and asyncio."""
     found: dict[str, list[doctest.Example]] = {}
-    for name in sorted(path.stem for path in (ROOT / "recipes" / "blocking").glob("[a-z]*.py")):
+    blocking = ROOT / "recipes" / "_blocking"
+    for path in sorted(blocking.rglob("[a-z]*.py")):
+        name = ".".join(path.relative_to(blocking).with_suffix("").parts)
         for module in (f"coord.recipes._blocking.{name}", f"coord.recipes.{name}"):
             for test in doctest.DocTestFinder().find(importlib.import_module(module), module):
                 if test.examples:
                     found[test.name.removeprefix("coord.recipes.")] = test.examples
+    assert found, "no docstring examples were found"
     return found
 
 

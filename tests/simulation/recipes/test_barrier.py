@@ -1,4 +1,4 @@
-"""The barrier under every fault."""
+"""The barrier under simulated faults."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from tests.simulation.recipes import proof
 from tests.simulation.recipes.scenarios.barrier import BarrierScenario, Shape, build
 
 
-def test_sampled_schedules_keep_every_promise() -> None:
+def test_sampled_schedules_keep_the_invariants() -> None:
     totals = proof.sampled(build, 500)
-    assert totals.entered > 500, "hardly anybody met"
-    assert totals.timeouts > 25, "hardly anybody gave up"
+    assert totals.entered > 500, "too few calls met"
+    assert totals.timeouts > 25, "too few calls timed out"
 
 
 def test_one_fault_at_every_position() -> None:

@@ -1,4 +1,4 @@
-"""The counter under every fault."""
+"""The counter under simulated faults."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from tests.simulation.recipes.scenarios.counter import CounterScenario, Shape, b
 from tests.simulation.recipes.simulator.choices import FirstChoices
 
 
-def test_sampled_schedules_keep_every_promise() -> None:
+def test_sampled_schedules_keep_the_invariants() -> None:
     totals = proof.sampled(build, 500)
-    assert totals.entered > 1000, "hardly anybody counted"
-    assert totals.timeouts > 50, "hardly anybody gave up"
+    assert totals.entered > 1000, "too few calls counted"
+    assert totals.timeouts > 50, "too few calls timed out"
 
 
 def test_one_fault_at_every_position() -> None:

@@ -1,4 +1,4 @@
-"""The queue under every fault, and the bugs that the simulator must find."""
+"""The queue under simulated faults, and the bugs that the simulator must find."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ SEEDS = 4000
 ids = [found.name for found in MUTANTS]
 
 
-def test_sampled_schedules_keep_every_promise() -> None:
+def test_sampled_schedules_keep_the_invariants() -> None:
     totals = proof.sampled(build, 300)
-    assert totals.entered > 750, "hardly anything was taken"
+    assert totals.entered > 750, "too little was taken"
 
 
 SHAPES = {

@@ -1,4 +1,4 @@
-"""The rate limit under every fault and with clocks that differ and jump."""
+"""The rate limit under simulated faults and with clocks that differ and jump."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from tests.simulation.recipes.scenarios.rate_limit import RateLimitScenario, Sha
 from tests.simulation.recipes.simulator.choices import FirstChoices
 
 
-def test_sampled_schedules_keep_every_promise() -> None:
+def test_sampled_schedules_keep_the_invariants() -> None:
     totals = proof.sampled(build, 500)
-    assert totals.entered > 2500, "hardly anybody passed"
-    assert totals.timeouts > 150, "hardly anybody gave up"
+    assert totals.entered > 2500, "too few calls passed"
+    assert totals.timeouts > 150, "too few calls timed out"
 
 
 def test_one_fault_at_every_position() -> None:

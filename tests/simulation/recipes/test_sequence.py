@@ -1,4 +1,4 @@
-"""The sequence under every fault."""
+"""The sequence under simulated faults."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from tests.simulation.recipes.scenarios.sequence import START, SequenceScenario,
 from tests.simulation.recipes.simulator.choices import FirstChoices
 
 
-def test_sampled_schedules_keep_every_promise() -> None:
+def test_sampled_schedules_keep_the_invariants() -> None:
     totals = proof.sampled(build, 500)
-    assert totals.entered > 2500, "hardly anybody got an id"
-    assert totals.timeouts > 50, "hardly anybody gave up"
+    assert totals.entered > 2500, "too few calls got an id"
+    assert totals.timeouts > 50, "too few calls timed out"
 
 
 def test_one_fault_at_every_position() -> None:

@@ -1,4 +1,4 @@
-"""Transactions under every fault, the bugs that the simulator must find, and what weaker levels let through."""
+"""Transactions under simulated faults, the bugs that the simulator must find, and what weaker levels let through."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from tests.simulation.recipes.simulator.choices import RandomChoices
 from tests.simulation.recipes.simulator.world import Violation
 
 
-def test_sampled_schedules_keep_every_promise() -> None:
+def test_sampled_schedules_keep_the_invariants() -> None:
     totals = proof.sampled(build, 500)
-    assert totals.entered > 1500, "hardly anything was done"
-    assert totals.timeouts > 25, "hardly anything was not done"
+    assert totals.entered > 1500, "too little was done"
+    assert totals.timeouts > 25, "too little was not done"
 
 
 def test_one_fault_at_every_position() -> None:

@@ -1,4 +1,4 @@
-"""Topics under every fault."""
+"""Topics under simulated faults."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from tests.simulation.recipes import proof
 from tests.simulation.recipes.scenarios.topic import Shape, TopicScenario, build
 
 
-def test_sampled_schedules_keep_every_promise() -> None:
+def test_sampled_schedules_keep_the_invariants() -> None:
     totals = proof.sampled(build, 500)
-    assert totals.entered > 2500, "hardly anything was read"
+    assert totals.entered > 2500, "too little was read"
 
 
 def test_the_schedules_reach_gaps() -> None:

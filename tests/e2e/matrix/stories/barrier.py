@@ -1,4 +1,4 @@
-"""Two that meet."""
+"""Parties at a barrier."""
 
 import signal
 
@@ -9,7 +9,7 @@ from tests.support.waiting import until
 
 
 async def party(stage: Stage) -> None:
-    """Meet another one; when it is broken say so, and reset it."""
+    """Wait for a second party. If the barrier breaks, report that and reset it."""
     barrier = stage.client.barrier(stage.name, 2, ttl=TTL)
     try:
         stage.say(f"met {await stage.do(barrier.wait())}")
@@ -19,7 +19,7 @@ async def party(stage: Stage) -> None:
 
 
 async def trio(stage: Stage) -> None:
-    """One of three of whom one will not stay."""
+    """Wait at a barrier for three, which another party will break."""
     barrier = stage.client.barrier(stage.name, 3, ttl=TTL)
     try:
         await stage.do(barrier.wait())
@@ -29,12 +29,12 @@ async def trio(stage: Stage) -> None:
 
 
 class Barrier(Story):
-    """Two meet; one of three breaks it for the others."""
+    """Two parties pass, and a lost party breaks the barrier for the others."""
 
     roles = {"party": party, "trio": trio}
 
     def _waits(self, cast: Cast, role: str, waiting: int = 1) -> Actor:
-        """One more that has come: its key alone is there before it is counted, and breaks nothing when it goes."""
+        """Start a party and wait until it is counted. Before that, its loss would not break the barrier."""
         actor = cast.starts(role)
         barrier = cast.client.barrier(cast.name, 2)
         until(lambda: barrier.n_waiting == waiting, f"{waiting} wait")
@@ -48,7 +48,7 @@ class Barrier(Story):
         cast.until_keys(1)
 
     def holder_killed(self, cast: Cast) -> None:
-        """One that waits is killed: the other is told, and resets it for those who come next."""
+        """If a waiting party is killed, the other is notified and resets the barrier."""
         first, second = self._waits(cast, "trio"), self._waits(cast, "trio", 2)
         first.kill()
         self._is_told(cast, second)

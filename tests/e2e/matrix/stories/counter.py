@@ -8,7 +8,7 @@ from tests.support.waiting import until
 
 
 async def count(stage: Stage) -> None:
-    """Add one after the other until told to stop, and say how many were added."""
+    """Increment the counter until told to stop, and report the number of increments."""
     counter = stage.client.counter(stage.name)
     for _ in range(20):
         await stage.do(counter.add())
@@ -20,7 +20,7 @@ async def count(stage: Stage) -> None:
 
 
 class Counter(Story):
-    """Two add to it."""
+    """Two processes increment a counter."""
 
     roles = {"count": count}
 
@@ -42,7 +42,7 @@ class Counter(Story):
         until(lambda: not cast.keys(f"coord/counters/{cast.name}/by/"), "no receipts")
 
     def holder_killed(self, cast: Cast) -> None:
-        """Nobody holds it: what one that is killed added stays; its receipt goes with its lease of 10 seconds."""
+        """The increments of a killed process remain, and its receipt expires with its lease."""
         first, second = self._two_count(cast)
         first.kill()
         self._adds(cast, second, 41)

@@ -1,4 +1,4 @@
-"""Two that begin and end together."""
+"""Two parties at a double barrier."""
 
 import signal
 
@@ -7,7 +7,7 @@ from tests.e2e.support.actors import Actor
 
 
 async def member(stage: Stage) -> None:
-    """Enter with another one, and leave with it when told."""
+    """Enter the barrier, and leave it when told to."""
     barrier = stage.client.double_barrier(stage.name, 2, ttl=TTL)
     stage.say("comes")
     await stage.do(barrier.enter())
@@ -18,7 +18,7 @@ async def member(stage: Stage) -> None:
 
 
 class DoubleBarrier(Story):
-    """Two enter, two leave."""
+    """Two parties enter and leave together."""
 
     roles = {"member": member}
 
@@ -45,7 +45,7 @@ class DoubleBarrier(Story):
         cast.until_keys(0)
 
     def holder_killed(self, cast: Cast) -> None:
-        """One that is in is killed: the other leaves without it."""
+        """If a party is killed inside the barrier, the other can leave."""
         first = self._one_waits(cast)
         self._enter(cast, first).kill()
         first.tell("go")
@@ -59,7 +59,7 @@ class DoubleBarrier(Story):
         self._leave(cast, first, self._enter(cast, first))
 
     def cancelled(self, cast: Cast) -> None:
-        """One that waits is interrupted, and is not counted."""
+        """An interrupted party is not counted."""
         gone = self._one_waits(cast)
         gone.signal(signal.SIGINT)
         assert gone.end() != 0, gone.text

@@ -9,21 +9,21 @@ COUNT = 2
 
 
 async def wait(stage: Stage) -> None:
-    """Wait until it was counted down."""
+    """Wait for the latch."""
     stage.say("waiting")
     await stage.do(stage.client.latch(stage.name, COUNT).wait())
     stage.say("passed")
 
 
 async def count(stage: Stage) -> None:
-    """Count down, and go when told."""
+    """Count down, and exit when told to."""
     left = await stage.do(stage.client.latch(stage.name, COUNT).count_down())
     stage.say(f"left {left}")
     await stage.told()
 
 
 class Latch(Story):
-    """One waits, two count down."""
+    """One process waits while two count down."""
 
     roles = {"wait": wait, "count": count}
 
@@ -45,7 +45,7 @@ class Latch(Story):
         cast.until_keys(2)
 
     def holder_killed(self, cast: Cast) -> None:
-        """One that counted is killed: it stays counted."""
+        """The count-down of a killed process still counts."""
         waiter = self._waits(cast)
         self._counts(cast, 1).kill()
         self._passes(cast, waiter)

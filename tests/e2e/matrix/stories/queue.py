@@ -38,12 +38,12 @@ def is_done(cast: Cast) -> None:
 
 
 class Handed(Story):
-    """Jobs go from one to another."""
+    """Jobs pass between consumers."""
 
-    roles = {"have": have}  # as every story says it
+    roles = {"have": have}
 
     def holder_killed(self, cast: Cast) -> None:
-        """Who waits gets the job of the one that was killed."""
+        """A waiting consumer receives the job of a killed one."""
         first, second = one_has_one_waits(cast)
         first.kill()
         second.wait_for("have first 2")
@@ -51,7 +51,7 @@ class Handed(Story):
         is_done(cast)
 
     def server_restarted(self, cast: Cast) -> None:
-        """Who has a job keeps it, who waits gets the next one."""
+        """A consumer keeps its job, and a waiting one receives the next."""
         first, second = one_has_one_waits(cast)
         cast.restarts_server()
         cast.client.queue(cast.name).put("second")
@@ -61,7 +61,7 @@ class Handed(Story):
         is_done(cast)
 
     def cancelled(self, cast: Cast) -> None:
-        """Who is interrupted while it waits leaves the line at once, and what it would have got goes to others."""
+        """An interrupted consumer leaves the wait queue immediately, and the next job goes to another."""
         first, second = one_has_one_waits(cast)
         second.signal(signal.SIGINT)
         assert second.end() != 0, second.text

@@ -51,7 +51,7 @@ class RateLimit(Story):
         assert len(cast.keys()) == 1
 
     def holder_killed(self, cast: Cast) -> None:
-        """What one that is killed took stays taken."""
+        """The tokens of a killed process are not returned."""
         first, second = self._two(cast)
         first.kill()
         self._gets(second, "second", True)
@@ -66,7 +66,7 @@ class RateLimit(Story):
         self._are_used_up(cast, first, second)
 
     def cancelled(self, cast: Cast) -> None:
-        """One that waits for days is interrupted."""
+        """A long wait can be interrupted."""
         first, second = self._two(cast)
         self._gets(second, "second", True)
         self._gets(second, "third", True)

@@ -15,7 +15,7 @@ async def number(stage: Stage) -> None:
 
 
 class Sequence(Story):
-    """Two take ids in turn."""
+    """Two processes take ids alternately."""
 
     roles = {"number": number}
 
@@ -37,7 +37,7 @@ class Sequence(Story):
         assert len(cast.keys()) == 1
 
     def holder_killed(self, cast: Cast) -> None:
-        """Nobody holds it: one that took ids is killed, and none of them comes again."""
+        """The ids of a killed process are not issued again."""
         first, second = self._two(cast)
         first.kill()
         self._gets(second, 3)

@@ -21,7 +21,7 @@ async def add(stage: Stage) -> None:
             written = one_more(txn.get(stage.name))
             if word == "hang":
                 stage.say("hangs")
-                run_blocking(stage.told())  # which is never said
+                run_blocking(stage.told())  # blocks forever
             txn.put(stage.name, written)
             return written
 
@@ -38,7 +38,7 @@ async def add(stage: Stage) -> None:
 
 
 class Stm(Story):
-    """Two add in turns."""
+    """Two processes increment a key alternately."""
 
     roles = {"add": add}
 
@@ -57,7 +57,7 @@ class Stm(Story):
         return actor
 
     def holder_killed(self, cast: Cast) -> None:
-        """One is killed in the middle of a transaction: nothing of it was done, and nobody waits."""
+        """A process killed during a transaction writes nothing and blocks no other process."""
         hanging, other = self._hangs(cast), cast.starts("add")
         self._adds(other, 1)
         hanging.kill()
@@ -72,7 +72,7 @@ class Stm(Story):
         self._ends(actor)
 
     def cancelled(self, cast: Cast) -> None:
-        """One is interrupted in the middle of a transaction."""
+        """A process is interrupted in the middle of a transaction."""
         hanging, other = self._hangs(cast), cast.starts("add")
         hanging.signal(signal.SIGINT)
         assert hanging.end() != 0, hanging.text

@@ -1,4 +1,4 @@
-"""Publishing, and reading what is published."""
+"""A publisher and a subscriber."""
 
 import signal
 
@@ -16,7 +16,7 @@ async def publish(stage: Stage) -> None:
 
 
 async def read(stage: Stage) -> None:
-    """Tell every message, from the oldest on, until interrupted."""
+    """Report every message, starting with the oldest, until interrupted."""
     messages = await stage.do(stage.client.topic(stage.name).subscribe(from_revision=0).open())
     stage.say("reading")
     while True:
@@ -24,7 +24,7 @@ async def read(stage: Stage) -> None:
 
 
 class Topic(Story):
-    """One publishes, one reads."""
+    """One process publishes while another subscribes."""
 
     roles = {"publish": publish, "read": read}
 

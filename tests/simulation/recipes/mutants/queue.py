@@ -1,4 +1,4 @@
-"""Bugs that queues were shipped with, put back one at a time: the simulator must find each."""
+"""Known queue bugs, injected one at a time. The simulator must find each of them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ DEAD = Shape(producers=(2,), consumers=(1, 1), moods=("nack", "drop"), tries=2, 
 
 
 def mutant(name: str, story: str, shows: str, *shapes: Shape, faults: Faults = ALL) -> Callable[[Patch], Patch]:
-    """Enter a bug with the shape and the faults of the runs that can show it."""
+    """Register a bug, with the scenarios and faults that can expose it."""
     many = shapes or (Shape(),)
 
     def build(seed: int) -> QueueScenario:
@@ -49,7 +49,7 @@ def mutant(name: str, story: str, shows: str, *shapes: Shape, faults: Faults = A
 
 
 @mutant(
-    "taken is gone",
+    "delete on take",
     "kazoo Queue.get: the item is deleted when it is taken, and lost when its consumer dies",
     "done: True",
 )
@@ -65,7 +65,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 @mutant(
     "double dequeue",
-    "etcd contrib/recipes: what was read is taken without asking whether it is still there",
+    "etcd contrib/recipes: a job is taken without checking that it is still ready",
     "stored is|not ready|two hands",
     Shape(consumers=(1, 1, 1), work=1.0),
 )
@@ -94,8 +94,8 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 @mutant(
-    "giving up keeps the job",
-    "user-demands #40: a take that is cancelled leaves its claim",
+    "claim leaks on cancellation",
+    "a cancelled take leaves its claim",
     "do not end|does not settle|left behind",
     Shape(producers=(3,), consumers=(2, 1), work=0.0),
     faults=Faults(break_off=0, delay=0, cancel=8, crash=0, close=0, pause=0, cut=0, restart=0, compact=0),
@@ -118,7 +118,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 @mutant(
-    "the page is the queue",
+    "slot order trusted",
     "a job with an old slot is taken as soon as a page shows it, before jobs that were put earlier",
     "was taken before",
     Shape(producers=(4, 4), consumers=(1,), staleness=20, page=2, work=0.0),
@@ -134,8 +134,8 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 @mutant(
-    "what came back is not seen",
-    "who has an old page takes the next job though an earlier one came back",
+    "requeued job skipped",
+    "a consumer with a stale page skips a requeued job",
     "was taken before",
     BACK,
 )
@@ -150,8 +150,8 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 @mutant(
-    "a better one is not seen",
-    "who has an old page takes its first job though one of a better priority was put since",
+    "higher priority skipped",
+    "a consumer with a stale page skips a new job with a higher priority",
     "was taken before",
     Shape(producers=(3, 3), consumers=(1, 1), priorities=(1, 200), work=1.0, pause=0.7),
 )
@@ -166,8 +166,8 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 @mutant(
-    "a lost answer is a lost job",
-    "the answer to a claim is lost, and the job stays with somebody who does not know that he has it",
+    "claim not recovered",
+    "after a lost response, a consumer does not know that it holds a job",
     "do not end|does not settle|still waits",
     Shape(producers=(2,), consumers=(1,), work=0.0),
     faults=Faults(break_off=8, delay=0, cancel=0, crash=0, close=0, pause=0, cut=0, restart=0, compact=0),
@@ -187,7 +187,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 @mutant(
     "watch from now",
-    "python-etcd3 #1107: the watch begins when it is made, not after the revision that was read",
+    "python-etcd3 #1107: the watch starts at the current revision instead of the revision that was read",
     "waits; ready",
     Shape(producers=(1, 1), consumers=(1, 1), pause=1.0),
 )
@@ -201,8 +201,8 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 @mutant(
-    "the dead are not missed",
-    "who waits looks for new jobs only, and not for those whose consumer died",
+    "orphans ignored",
+    "a waiting consumer ignores jobs whose consumer died",
     "waits; ready \\[\\], orphans \\['",
     Shape(producers=(2,), consumers=(1, 1, 1), work=12.0, hold=6.0, tries=2),
 )
@@ -211,8 +211,8 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 @mutant(
-    "due and nobody comes",
-    "who waits does not know when the first delayed job is due",
+    "due time ignored",
+    "a waiting consumer does not wake when a delayed job is due",
     "waits; ready .*due \\['",
     LATER,
 )
@@ -220,7 +220,7 @@ def _(stack: contextlib.ExitStack) -> None:
     swap(stack, Consumer, "_wake_at", lambda self, first_due, deadline: deadline)
 
 
-@mutant("too early", "delayed jobs are given out before their time", "not due by anybody's clock", LATER)
+@mutant("too early", "delayed jobs are delivered before they are due", "not due by anybody's clock", LATER)
 def _(stack: contextlib.ExitStack) -> None:
     plain = Requeuer._now
     swap(stack, Requeuer, "_now", lambda self: plain(self) + 3000)
@@ -230,7 +230,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 def at_every_step(fault: str, client: int, shape: Shape, lateness: int = 0) -> Callable[[int], Any]:
-    """One undisturbed run but for one fault: at its first step, at its second, ..."""
+    """Build runs with a single fault, at the step given by the seed."""
 
     def make(choices: Any) -> QueueScenario:
         return QueueScenario(choices, shape)
@@ -240,7 +240,7 @@ def at_every_step(fault: str, client: int, shape: Shape, lateness: int = 0) -> C
 
 @MUTANTS.enter(
     "ack by name",
-    "the job is deleted by its name, by a consumer that lost it, while another has it",
+    "a consumer deletes a job that it has lost to another",
     "which .* took and stands in",
     at_every_step("revoke", 1, Shape(producers=(1,), consumers=(1, 1), work=2.0)),
 )
@@ -255,7 +255,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 @mutant(
     "back at the end",
-    "a job that is given back is put again, behind all that came since",
+    "a requeued job loses its position",
     "was taken before",
     BACK,
 )
@@ -285,8 +285,8 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 @mutant(
-    "held without end",
-    "a consumer that is too slow believes that it has the job when it was given to another",
+    "visibility timeout ignored",
+    "a slow consumer believes that it still holds a redelivered job",
     "two hands",
     Shape(producers=(2,), consumers=(1, 1), work=12.0, hold=6.0, tries=3),
 )
@@ -303,7 +303,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 @mutant(
     "put again",
-    "jetcd #1444: a put whose answer was lost is sent again, though the job was there",
+    "jetcd #1444: a put is applied twice after a lost response",
     "put twice",
     Shape(producers=(3,), consumers=(1,), work=0.0),
 )
@@ -314,7 +314,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 @MUTANTS.enter(
     "put if it is missing",
-    "a put is sent again if its job is not there, though it was taken and done meanwhile",
+    "a retry recreates a job that has already been processed",
     "put twice",
     at_every_step("lost answer", 0, Shape(producers=(2,), consumers=(1,), work=0.0)),
 )
@@ -323,14 +323,14 @@ def _(stack: contextlib.ExitStack) -> None:
     swap(stack, Receipt, "unchanged", there)
 
 
-# --- keys, room, gates
+# --- deduplication, size limits, gates
 
 
 KEYS = Shape(producers=(3, 3), consumers=(1,), keys=("a", "b"), work=0.0)
 ROOM = Shape(producers=(2, 2, 2), consumers=(1,), capacity=2, work=1.0)
 
 
-@mutant("looks first, puts then", "two producers see that a key is new, and both put", "is remembered until", KEYS)
+@mutant("dedup key not compared", "two producers see that a key is new, and both put", "is remembered until", KEYS)
 def _(stack: contextlib.ExitStack) -> None:
     plain = Producer._request
 
@@ -342,8 +342,8 @@ def _(stack: contextlib.ExitStack) -> None:
 
 
 @mutant(
-    "forgets what is new",
-    "who cleans up what is over deletes a key that was put again",
+    "reused dedup key deleted",
+    "cleanup deletes a deduplication key that has been reused",
     "is remembered until",
     replace(KEYS, producers=(5, 5), pause=3.0),
     replace(KEYS, producers=(5, 5), pause=5.0, skew=4.0),
@@ -372,7 +372,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 @MUTANTS.enter(
     "the turn is not compared",
-    "a put that comes late adds a job after its producer gave up, and another put one in its place",
+    "a delayed put is applied after another producer has used the free space",
     "there is room for",
     at_every_step("cancel", 0, Shape(producers=(1, 1), consumers=(), capacity=1), lateness=3),
 )
@@ -380,7 +380,7 @@ def _(stack: contextlib.ExitStack) -> None:
     plain = Producer._request
 
     def request(self: Producer, counter: Any, job: Any, entry: Any, _compares: Any, expired: Any) -> Txn:
-        kept.append(counter)  # as a cycle would: its key then outlives the turn
+        kept.append(counter)  # like a reference cycle, this keeps the receipt alive
         return plain(self, counter, job, entry, (), expired)
 
     kept: list[Any] = []
@@ -390,7 +390,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 @mutant(
     "through a closed gate",
-    "who saw the gate open takes a job after it was closed",
+    "a consumer with a stale page takes a job after the gate was closed",
     "while the gate was closed",
     Shape(producers=(6,), consumers=(1,), gate=QueueGate(), controls=2, work=1.1),
 )
@@ -400,7 +400,7 @@ def _(stack: contextlib.ExitStack) -> None:
 
 @MUTANTS.enter(
     "opens what was closed",
-    "who saw what the gate waits for opens it after it was closed",
+    "a delayed request reopens a gate that has been closed since",
     "opened by itself",
     at_every_step(
         "late request",

@@ -7,8 +7,8 @@ The checks:
 2. A round that lost a waiting party is never met, and is broken for all of its parties at once.
 3. The result of each call is what happened to its party.
 4. The action runs once in each round, while all parties wait.
-5. Nobody waits in a round that lost a party or has all of them.
-6. Every program ends, and no party's key is left.
+5. No client waits in a round that lost a party or has all of them.
+6. Every coroutine finishes, and no party's key is left.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ EVERYTHING = Get(PLACES, PLACES[:-1] + b"0")
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        members: Number of programs of each client.
+        members: Number of coroutines of each client.
         parties: How many parties meet.
-        cycles: How many times each program waits.
+        cycles: How many times each coroutine waits.
         hold: Seconds that the action takes, None for no action.
         limit: Seconds that a party waits.
     """
@@ -84,7 +84,7 @@ class BarrierScenario(Scenario):
         self._acting = 0
         self._broken = ""
         self.world.server.listeners.append(self._note)
-        self.world.idle_checks.append(self._nobody_waits_in_vain)
+        self.world.idle_checks.append(self._check_no_missed_wakeup)
         for programs in shape.members:
             client = self.world.add_client()
             for _ in range(programs):
@@ -133,8 +133,6 @@ class BarrierScenario(Scenario):
         finally:
             self._acting -= 1
 
-    # --- what must be true
-
     def _note(self, _revision: int, events: list[WatchEvent]) -> None:
         met: list[Arrival] = []
         for event in events:
@@ -176,11 +174,11 @@ class BarrierScenario(Scenario):
         return key not in tickets or tickets[key].confirm_pause > CONFIRM_FIRST
 
     def check(self) -> None:
-        """No event has broken a rule."""
+        """Raise the violation found by the listener, if any."""
         if self._broken:
             raise Violation(self._broken)
 
-    def _nobody_waits_in_vain(self) -> None:
+    def _check_no_missed_wakeup(self) -> None:
         now = self.world.clock.now()
         if any(client.stopped or client.closing or now < client.cut_until for client in self.world.clients):
             return
@@ -203,7 +201,7 @@ class BarrierScenario(Scenario):
 
 
 def build(seed: int, **changes: Any) -> BarrierScenario:
-    """The barrier under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         members=chance.choice(((1, 1), (2,), (2, 1), (1, 1, 1), (2, 2))),

@@ -1,8 +1,8 @@
-"""A counter in the simulator: many change one number at the same time.
+"""Simulates concurrent updates of a counter.
 
-1. Every change of the number is that of one call, and no call changes it twice, whatever is lost, repeated or late.
-2. A call that returns a value made the number that; one that raised something known never changes it.
-3. In the end the number is what it began with and the changes that were made, and no receipt stays behind.
+1. Every change belongs to one call, and no call changes the value twice.
+2. A call returns the value that it produced. A call that reports a definite failure is never applied.
+3. The final value is the initial value plus all applied changes, and no receipt is left.
 """
 
 from __future__ import annotations
@@ -26,13 +26,12 @@ START = 7
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        programs: programs of each client, which share an object.
-        calls: how often each changes the number.
-        retrier: seconds for which a call is tried.
-        swaps: True if they compare and set what they had read, instead of adding.
+        programs: Number of coroutines of each client, which share one object.
+        calls: Updates per coroutine.
+        retrier: Timeout of a call.
     """
 
     programs: tuple[int, ...] = (1, 1)
@@ -42,25 +41,21 @@ class Shape:
 
 
 class CounterScenario(Scenario):
-    """One run; `entered` has what the number became by each call that was answered."""
+    """One run. `entered` holds the result of each successful call."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self._value = START
         self._steps = itertools.count(1)
-        self._made: dict[
-            int, int
-        ] = {}  # what the number became by the call that adds so much: each adds another number
-        self._never: set[int] = set()  # what calls add that were told that it is not done
+        self._made: dict[int, int] = {}  # results by increment, which is unique to each call
+        self._never: set[int] = set()  # increments of calls that reported a definite failure
         self.world.server.listeners.append(self._hear)
         for programs in shape.programs:
             client = self.world.add_client()
             number = SharedNumber(client.backend, KEY, RECEIPTS, START)
             for _ in range(programs):
                 client.start(self._count(client, number))
-
-    # --- what programs do
 
     async def _count(self, client: SimClient, number: SharedNumber) -> None:
         backend, shape = client.backend, self.shape
@@ -83,10 +78,8 @@ class CounterScenario(Scenario):
         found = await number.change(lambda value: read + by if value == read else None, deadline)
         return found.value if found.changed else None
 
-    # --- what must be true
-
     def check(self) -> None:
-        """Let go of what cancelled programs had: the traceback of a cancellation knows it."""
+        """Release the objects that the tracebacks of cancelled coroutines keep alive."""
         for program in self.world.programs:
             error: BaseException | None = program.error if isinstance(program.error, SimCancelled) else None
             while error is not None:
@@ -120,7 +113,7 @@ class CounterScenario(Scenario):
             self._made[by] = self._value
 
     def finish(self) -> None:
-        """All that was made is in it."""
+        """Check that the value includes every applied change."""
         if self._value != START + sum(self._made):
             raise Violation(f"the number is {self._value} after {self._made}")
 
@@ -131,7 +124,7 @@ class CounterScenario(Scenario):
 
 
 def build(seed: int, **changes: Any) -> CounterScenario:
-    """The counter under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(((1, 1), (2, 1), (1, 1, 1), (2,))),

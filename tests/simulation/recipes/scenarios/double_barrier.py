@@ -1,11 +1,11 @@
-"""Simulates a double barrier: members enter and leave together, again and again.
+"""Simulates a double barrier: members enter and leave together, repeatedly.
 
 The checks:
 
 1. Each admitted group has the right number of members, all of them alive, and none of them has left before.
-2. Nobody is out before all members of the group have left or lost their lease.
-3. Nobody waits while there are enough members.
-4. Every program ends, and no key is left.
+2. No client is out before all members of the group have left or lost their lease.
+3. No client waits while there are enough members.
+4. Every coroutine finishes, and no key is left.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ PLACES = b"coord/double-barriers/B/"
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        members: Number of programs of each client.
+        members: Number of coroutines of each client.
         parties: Number of members in a group.
-        cycles: How many times each program enters.
+        cycles: How many times each coroutine enters.
         hold: Seconds between entering and leaving.
         limit: Seconds that entering and leaving may wait.
     """
@@ -56,7 +56,7 @@ class DoubleBarrierScenario(Scenario):
         self._stored: dict[bytes, bytes] = {}
         self._broken = ""
         self.world.server.listeners.append(self._note)
-        self.world.idle_checks.append(self._nobody_waits_in_vain)
+        self.world.idle_checks.append(self._check_no_missed_wakeup)
         for programs in shape.members:
             client = self.world.add_client()
             for _ in range(programs):
@@ -86,8 +86,6 @@ class DoubleBarrierScenario(Scenario):
             if inside:
                 raise Violation(f"{own!r} is out before {inside}")
 
-    # --- what must be true
-
     def _note(self, _revision: int, events: list[WatchEvent]) -> None:
         let_in = []
         for event in events:
@@ -116,11 +114,11 @@ class DoubleBarrierScenario(Scenario):
         return client.keeper.live(self.world.ttl) is None
 
     def check(self) -> None:
-        """No event has broken a rule."""
+        """Raise the violation found by the listener, if any."""
         if self._broken:
             raise Violation(self._broken)
 
-    def _nobody_waits_in_vain(self) -> None:
+    def _check_no_missed_wakeup(self) -> None:
         if any(client.stopped or client.closing for client in self.world.clients):
             return
         watched = {
@@ -137,7 +135,7 @@ class DoubleBarrierScenario(Scenario):
 
 
 def build(seed: int, **changes: Any) -> DoubleBarrierScenario:
-    """The double barrier under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         members=chance.choice(((1, 1), (2,), (2, 1), (1, 1, 1), (2, 2))),

@@ -27,10 +27,10 @@ KEY = b"coord/events/E"
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        waiters: Number of waiting programs of each client.
+        waiters: Number of waiting coroutines of each client.
         cycles: How many times the event is cleared and set.
         hold: Seconds after each change.
         patience: Seconds that a change may take.
@@ -52,19 +52,17 @@ class EventScenario(Scenario):
         self.shape = shape
         self._state = SET
         self._last_set = 0.0  # when it was last set
-        self._sure: bytes | None = None  # the required state, while no change is under way
+        self._sure: bytes | None = None  # the required state, while no change is in progress
         world = self.world
         world.server.put(KEY, SET)
         world.server.listeners.append(self._note)
-        world.idle_checks.append(self._nobody_waits_in_vain)
+        world.idle_checks.append(self._check_no_missed_wakeup)
         client = world.add_client()
         client.start(self._operate(client))
         for programs in shape.waiters:
             client = world.add_client()
             for _ in range(programs):
                 client.start(self._wait(client))
-
-    # --- what programs do
 
     async def _operate(self, client: SimClient) -> None:
         backend = client.backend
@@ -92,8 +90,6 @@ class EventScenario(Scenario):
             self.entered.append(self.world.server.machine.revision)
             await backend.sleep(until=backend.now() + self.shape.hold)
 
-    # --- what must be true
-
     @property
     def _is_set(self) -> bool:
         return any(map(is_set, self.world.server.range(Get(KEY)).items))
@@ -110,7 +106,7 @@ class EventScenario(Scenario):
         if self._sure is not None and self._is_set != (self._sure == SET):
             raise Violation(f"it was made {self._sure!r} and is not")
 
-    def _nobody_waits_in_vain(self) -> None:
+    def _check_no_missed_wakeup(self) -> None:
         for client in self.world.clients:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
@@ -124,7 +120,7 @@ class EventScenario(Scenario):
 
 
 def build(seed: int, **changes: Any) -> EventScenario:
-    """The barrier under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         waiters=chance.choice(((1, 1), (1,), (2, 1), (1, 1, 1))),

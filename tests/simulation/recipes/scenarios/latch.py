@@ -1,11 +1,11 @@
-"""Simulates a latch: some programs count down, others wait.
+"""Simulates a latch: some coroutines count down, others wait.
 
 The checks:
 
 1. The count matches the count-downs: each one that returned counted once, each one with `CallTimeout` did not count,
    and each one with `OutcomeUnknown` counted at most once, even if requests arrive late.
-2. Nobody passes before the count is 0, and nobody waits after that.
-3. Every program ends, and no key of a call is left.
+2. No client passes before the count is 0, and no client waits after that.
+3. Every coroutine finishes, and no key of a call is left.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ NAME = b"B"
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        counters: Number of counting programs of each client.
-        each: How many times each program counts down.
+        counters: Number of counting coroutines of each client.
+        each: How many times each coroutine counts down.
         steps: By how much each call counts down.
         count: The initial count.
         patience: Seconds that a count-down may take.
@@ -54,7 +54,7 @@ class LatchScenario(Scenario):
         self.shape = shape
         self._done = 0  # count-downs that were certainly counted
         self._possible = 0  # count-downs that may have been counted
-        self.world.idle_checks.append(self._nobody_waits_in_vain)
+        self.world.idle_checks.append(self._check_no_missed_wakeup)
         for programs in shape.counters:
             client = self.world.add_client()
             for _ in range(programs):
@@ -64,8 +64,6 @@ class LatchScenario(Scenario):
 
     def _latch(self, client: SimClient) -> StoredLatch:
         return StoredLatch(client.backend, NAME, self.shape.count)
-
-    # --- what programs do
 
     async def _count(self, client: SimClient) -> None:
         backend, shape = client.backend, self.shape
@@ -92,8 +90,6 @@ class LatchScenario(Scenario):
             raise Violation(f"passed while {self._left} are left")
         self.entered.append(0)
 
-    # --- what must be true
-
     @property
     def _left(self) -> int:
         number = self.world.server.range(Get(b"coord/latches/B/count")).first
@@ -105,7 +101,7 @@ class LatchScenario(Scenario):
         if not least <= self._left <= most:
             raise Violation(f"{self._left} are left, and not {least} to {most}")
 
-    def _nobody_waits_in_vain(self) -> None:
+    def _check_no_missed_wakeup(self) -> None:
         for client in self.world.clients:
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
                 continue
@@ -119,7 +115,7 @@ class LatchScenario(Scenario):
 
 
 def build(seed: int, **changes: Any) -> LatchScenario:
-    """The latch under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         counters=chance.choice(((1, 1), (1,), (2, 1), (1, 1, 1))),

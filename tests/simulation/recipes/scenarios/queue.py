@@ -1,11 +1,10 @@
-"""A queue in the simulator: who puts, who takes, and what must be true whatever happens.
+"""Simulates a queue with several producers and consumers.
 
-1. Whatever `put` said is there is done once, or still stands in the queue; nothing is put twice (`queue_model`).
-2. Jobs are taken in their order, come back to their old place, and are dead after exactly their tries (`queue_model`).
-3. No two consumers provably have one job at the same instant.
-4. A job leaves the queue only by an `ack` of a consumer that was given it.
-5. Nobody waits while a job is ready, due, or in the hands of somebody who is gone.
-6. When producers and consumers are gone, nothing of theirs is left; if a consumer stayed, no job is.
+1. The stored keys satisfy the invariants in `queue_model`.
+2. No two consumers hold the same job at the same time.
+3. A job leaves the queue only when a consumer that received it acknowledges it.
+4. No consumer keeps waiting while a job is ready, due or orphaned.
+5. Clients leave no keys behind, and no job remains if a consumer stayed until the end.
 """
 
 from __future__ import annotations
@@ -37,30 +36,30 @@ QUEUE: Final = "q"
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        producers: jobs that each producer puts; each is a client.
-        pause: seconds before each of them.
-        consumers: programs of each consuming client.
-        retrier: seconds after which a consumer looks whether anything can still come.
-        work: seconds a consumer has a job.
-        moods: what consumers do with a job, by chance: "ack", "nack", "later", "drop".
-        tries: after how many a job is dead, None for never.
-        revivals: how many dead jobs are put back, or discarded.
-        hold: seconds for which a job may be held, None for ever.
-        delays: seconds after which a put job is due, by chance.
-        priorities: by chance.
-        keys: under which jobs are put, by chance; empty for none.
-        window: seconds for which a key is remembered.
-        capacity: how many jobs there may be, None for no limit.
-        gate: what the gate waits for, None for no gate.
-        controls: how often a controller says go, each time a while after the gate was closed.
-        staleness: by how many revisions what a producer saw may be behind.
-        page: slots that are read at once.
-        chain: jobs that are tried at once.
-        batch: jobs that are moved at once.
-        skew: seconds by which the wall clocks of clients may differ.
+        producers: Number of jobs that each producer puts.
+        pause: Seconds before each put.
+        consumers: Number of coroutines of each consuming client.
+        retrier: Timeout of a take.
+        work: Seconds spent on each job.
+        moods: What a consumer may do with a job: "ack", "nack", "later" or "drop".
+        tries: Maximum number of attempts, if any.
+        revivals: How many dead jobs are revived or discarded.
+        hold: The visibility timeout, if any.
+        delays: Delays to choose from.
+        priorities: Priorities to choose from.
+        keys: Deduplication keys to choose from; empty for none.
+        window: The deduplication window.
+        capacity: The queue's maxsize, if any.
+        gate: The gate condition, if any.
+        controls: How many times a controller closes and opens the gate.
+        staleness: Maximum age of a producer's cached revision, in revisions.
+        page: Jobs per page.
+        chain: Candidates per take.
+        batch: Jobs moved per transaction.
+        skew: Maximum difference between wall clocks.
     """
 
     producers: tuple[int, ...] = (2,)
@@ -87,7 +86,7 @@ class Shape:
 
 
 class QueueScenario(Scenario):
-    """One run: programs that put, programs that take, and the checks. `entered` has the ids of deliveries."""
+    """One run. `entered` holds the id of each delivered job."""
 
     step_limit = 12_000
     settle_seconds = 90.0
@@ -105,14 +104,14 @@ class QueueScenario(Scenario):
         self.keys = QueueKeys(QUEUE)
         rules = Rules(shape.tries, shape.capacity, shape.skew, shape.gate)
         self.model = QueueModel(self.keys.root, rules, self.world.clock.now)
-        self.held: list[JobBase] = []  # given out and not settled
-        self.acking: set[str] = set()  # jobs that somebody who had them acknowledged, or that were discarded
-        self.stored: dict[bytes, str] = {}  # what put said is there
+        self.held: list[JobBase] = []  # delivered and not yet settled
+        self.acking: set[str] = set()  # jobs that were acknowledged or discarded
+        self.stored: dict[bytes, str] = {}  # the ids that put returned
         self._head = QueueHead(self.keys, shape.gate)
         self._head.page_size, self._head.candidates, self._head.batch_size = shape.page, shape.chain, shape.batch
         self._skews: dict[int, float] = {}
         self.world.server.listeners.append(self._commit)
-        self.world.idle_checks.append(self._nobody_waits_in_vain)
+        self.world.idle_checks.append(self._check_no_missed_wakeup)
         self.putting: list[Program] = []
         self.taking: list[Program] = []
         for number, count in enumerate(shape.producers):
@@ -135,8 +134,6 @@ class QueueScenario(Scenario):
 
     def _wall(self, client: SimClient) -> float:
         return MIDNIGHT + self.world.clock.now() + self._skews[client.index]
-
-    # --- what programs do
 
     async def _produce(self, client: SimClient, number: int, count: int) -> None:
         backend, choose = client.backend, self.world.choices.number
@@ -175,12 +172,12 @@ class QueueScenario(Scenario):
             ended = type(end)
         else:
             return
-        # What was thrown knew the frames, and with them the receipts, which are to be collected.
+        # The traceback would keep the producer's receipts from being garbage-collected.
         del producer
         raise ended("ended")
 
     def _grow_old(self, producer: Producer) -> None:
-        """An old revision is as right as a new one, and makes slots that lie far in front of their order."""
+        """Age the producer's cached revision. This is harmless, and separates slots from their order."""
         session, revision, seen_at = producer._recent
         if session is not None:
             age = self.world.choices.number(1 + min(revision - 1, self.shape.staleness))
@@ -255,7 +252,7 @@ class QueueScenario(Scenario):
 
     @property
     def _goes_on(self) -> bool:
-        """The gate is open, or is about to be opened."""
+        """Whether the gate is open or about to open."""
         return self.model.open or self.model.met
 
     async def _settle(self, job: JobBase) -> None:
@@ -269,7 +266,7 @@ class QueueScenario(Scenario):
         elif mood == "drop":
             return
         else:
-            self.held.remove(job)  # who gives it back has it no longer, whenever the answer comes
+            self.held.remove(job)  # ownership ends when the nack is sent
             await job._nack(3.0 if mood == "later" else 0, "no luck", 20.0)
 
     def _was_lost(self, job: JobBase, lost: CoordError) -> None:
@@ -277,15 +274,13 @@ class QueueScenario(Scenario):
         if there and _proven_until(job) > self.world.clock.now() and job.lease not in self.world.revoked:
             raise Violation(f"{job!r} is there, and its consumer is told: {lost}")
 
-    # --- what must be true
-
     def _given(self, job: JobBase) -> None:
         job.extend()
         self.entered.append(job.id)
         if self.model.jobs[job.id].value != job.value:
             raise Violation(f"{job!r} is {job.value!r}, put was {self.model.jobs[job.id].value!r}")
         if job.lease not in self.world.revoked and _proven_until(job) <= self.world.clock.now():
-            raise Violation(f"{job!r} was given out without a live lease")
+            raise Violation(f"{job!r} was delivered without a live lease")
         self.held.append(job)
 
     def _commit(self, revision: int, events: list[WatchEvent]) -> None:
@@ -297,16 +292,16 @@ class QueueScenario(Scenario):
         self.model.commit(revision, events)
         for name, job in self.model.jobs.items():
             if job.done and name not in before and name not in self.acking:
-                raise Violation(f"job {name} left the queue and nobody acknowledged it")
+                raise Violation(f"job {name} left the queue without being acknowledged")
 
     def check(self) -> None:
-        """No two consumers provably have one job."""
+        """Check that no two consumers hold the same job."""
         now, revoked = self.world.clock.now(), self.world.revoked
         having = [job.id for job in self.held if _proven_until(job) > now and job.lease not in revoked]
         if len(having) != len(set(having)):
             raise Violation(f"one job in two hands: {self.held}")
 
-    def _nobody_waits_in_vain(self) -> None:
+    def _check_no_missed_wakeup(self) -> None:
         world = self.world
         for client in world.clients:
             if client.stopped or client.closing or world.clock.now() < client.cut_until:
@@ -325,11 +320,7 @@ class QueueScenario(Scenario):
         return any(due / 1000 + 0.01 < self._wall(client) for due in dues)
 
     def finish(self) -> None:
-        """If a consumer stayed to the end, everything is done.
-
-        Raises:
-            Violation: it is not, or what was put is not there.
-        """
+        """Check that all jobs were stored, and were processed if a consumer stayed until the end."""
         for value, name in self.stored.items():
             if self.model.values.get(value) != name:
                 raise Violation(f"{value!r} was put as {name}, and is not there")
@@ -341,26 +332,26 @@ class QueueScenario(Scenario):
 
     @property
     def left_behind(self) -> list[bytes]:
-        """Keys of those who took, waited and put; there must be none once a run has settled."""
+        """The keys of producers and consumers, all of which must be gone after a run."""
         server, keys = self.world.server, self.keys
         places = (keys.claims, keys.consumer_queue, keys.receipts, keys.producer_queue)
         return [key for place in places for key in server.keys(place + b"/")]
 
 
 def _wakes_soon(program: Program, now: float) -> bool:
-    """True for one that waits for a time that is a moment away."""
+    """Return whether a coroutine's timer is about to fire."""
     return program.waiter is not None and program.waiter.until is not None and program.waiter.until < now + 0.01
 
 
 def _proven_until(job: JobBase) -> float:
-    """Until when the consumer believes that it has the job; asked without changing anything."""
+    """Return the time until which the consumer believes that it holds the job."""
     session: Any = job._ownership.ticket.session
     proven: float = session.proven_until
     return min(proven, job._expires_at)
 
 
 def build(seed: int, **changes: Any) -> QueueScenario:
-    """The queue under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         producers=chance.choice(((2,), (1, 1), (2, 2), (5,))),
@@ -383,10 +374,10 @@ def build(seed: int, **changes: Any) -> QueueScenario:
         skew=chance.choice((0.0, 4.0)),
     )
     if shape.tries is None and ("ack" not in shape.moods or (shape.hold or shape.work) < shape.work):
-        shape = replace(shape, tries=3)  # or it would never end
+        shape = replace(shape, tries=3)  # otherwise the run would never end
     if shape.gate is not None:
         shape = replace(shape, controls=chance.choice((0, 1, 2)))
     if shape.capacity is not None:
-        shape = replace(shape, revivals=0)  # which ask for no room
+        shape = replace(shape, revivals=0)  # revivals ignore the limit
     faults = Faults(revoke=chance.choice((0, 0, 2)))
     return QueueScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(7), **changes)

@@ -1,13 +1,12 @@
-"""What a queue's keys must add up to, told by every commit; knows the layout and none of the recipe's programs.
+"""A model of a queue that checks every commit. It depends only on the key layout.
 
-1. A job is put once, and is gone once: by the commit of a consumer that has it.
-2. Whatever was put and is not done stands in exactly one place: ready, later, taken or dead.
-3. Who takes a job takes the first that is ready: by priority, then by the revision that put it or made it due.
-4. A job that comes back has its old place.
-5. It is dead after exactly as many tries as it has.
-6. There are never more jobs than there is room for, and none of a key that was put within its window.
-7. Nothing is taken while the gate is closed; it opens by itself only if what it waits for was there since it closed.
-8. What says that a job is taken, and who has it, agree, unless he who had it is gone.
+1. A job is put once and deleted once.
+2. An unfinished job is in exactly one state: ready, delayed, taken or dead.
+3. Jobs are taken by priority, then by the revision at which they became ready. Requeuing does not change this order.
+4. A job is dead after exactly the maximum number of attempts.
+5. The size limit and the deduplication window are respected.
+6. No job is taken while the gate is closed, and the gate opens by itself only if its condition has held.
+7. Every claim matches a taken job.
 """
 
 from __future__ import annotations
@@ -22,18 +21,18 @@ from coord.recipes.queue.gate import QueueGate
 from tests.simulation.recipes.simulator.world import Violation
 
 MIDNIGHT: Final = 1_700_000_000.0
-"""The wall clock when a run begins."""
+"""The Unix time at the start of a run."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What a queue is told to be.
+    """The configuration of a queue.
 
     Attributes:
-        tries: after how many a job is dead, None for never.
-        capacity: Maximum number of jobs that were never delivered; None for no limit.
-        skew: seconds by which wall clocks differ.
-        gate: what the gate waits for, None for no gate.
+        tries: Maximum number of attempts, if any.
+        capacity: Maximum number of jobs that have never been delivered, if any.
+        skew: Maximum difference between wall clocks.
+        gate: The gate condition, if any.
     """
 
     tries: int | None = None
@@ -58,18 +57,12 @@ class JobModel:
 
     @property
     def place(self) -> tuple[int, int, int]:
-        """What decides who is first."""
+        """The job's sort key."""
         return (self.priority, self.order, self.due)
 
 
 class QueueModel:
-    """The jobs of one queue.
-
-    Args:
-        root: what its keys begin with.
-        rules: what it is told to be.
-        now: seconds of the world.
-    """
+    """The jobs of the queue whose keys start with `root`. `now` returns the simulated time."""
 
     def __init__(self, root: bytes, rules: Rules, now: Callable[[], float]) -> None:
         self.root = root
@@ -79,31 +72,27 @@ class QueueModel:
         self._until: dict[str, int] = {}  # milliseconds of the wall clock for which each key is remembered
         self.tasks: dict[str, str] = {}
         self.open = rules.gate is None
-        self.told = False  # somebody says go, or said so and it may still arrive
+        self.told = False  # a resume request may be in flight
         self._met = False  # since the gate closed
         self.jobs: dict[str, JobModel] = {}
         self.values: dict[bytes, str] = {}
-        self.takers: dict[str, str] = {}  # who has which job
+        self.takers: dict[str, str] = {}  # job ids by claim
         self.deliveries: list[str] = []
 
     def standing(self, place: str) -> list[str]:
-        """The jobs in one place."""
+        """Return the jobs in one state."""
         return [name for name, job in self.jobs.items() if place in job.places]
 
     @property
     def orphans(self) -> list[str]:
-        """Taken by somebody who is gone."""
+        """The taken jobs whose consumer is gone."""
         return [name for name in self.standing("taken") if self.jobs[name].taker not in self.takers]
 
     def commit(self, revision: int, events: list[WatchEvent]) -> None:
-        """Take one commit.
-
-        Raises:
-            Violation: it broke a promise.
-        """
+        """Apply one commit, and raise `Violation` if it breaks an invariant."""
         ready = {name: self.jobs[name].place for name in self.standing("ready")}
         mine = [(event.item.key[len(self.root) :].decode(), event) for event in events if self._is_ours(event)]
-        # What is deleted first: a job may go from one place to another in one commit.
+        # Apply deletions first, because a job may change state within one commit.
         for path, event in sorted(
             mine, key=lambda each: (each[1].kind is EventKind.PUT, not each[0].startswith("jobs"))
         ):
@@ -123,7 +112,7 @@ class QueueModel:
 
     @property
     def met(self) -> bool:
-        """What the gate waits for is there."""
+        """Whether the gate's condition holds."""
         gate = self.rules.gate
         if gate is None:
             return False
@@ -225,7 +214,7 @@ class QueueModel:
             name = rest if kind == "dead" else slot.partition("-")[2]
             self.jobs[name].places.discard(kind)
             if kind == "dead":
-                self.jobs[name].tries = 0  # it is discarded, or has all its tries again
+                self.jobs[name].tries = 0  # discarded or revived
         elif path.startswith("taken/job/"):
             job = self.jobs[path.removeprefix("taken/job/")]
             job.places.discard("taken")

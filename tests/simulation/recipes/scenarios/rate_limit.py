@@ -1,10 +1,8 @@
-"""A rate limit in the simulator: many take tokens at the same time, with wall clocks that differ and jump.
+"""Simulates a rate limit whose clients have skewed and jumping wall clocks.
 
-1. In every stretch of time no more tokens come to be there than ``burst + rate * (length + skew)``, where `skew` is by
-   how much wall clocks differ at most; with one clock that never jumps, ``burst + rate * length``. A request counts
-   from when it was sent.
-2. Nobody passes without tokens, or before they are there. Tokens whose answer was lost are counted, used or not.
-3. Who is told that they do not come in time has taken nothing, unless an answer was lost.
+1. No interval grants more than ``burst + rate * (length + skew)`` tokens, counted from when they were requested.
+2. No caller proceeds before its tokens are available.
+3. A rejected call consumes no tokens, unless a response was lost.
 """
 
 from __future__ import annotations
@@ -23,26 +21,26 @@ from tests.simulation.recipes.simulator.world import Faults, SimClient, Violatio
 
 NAME = b"N"
 EPOCH = 1_000_000.0
-"""The wall clock when a run begins."""
+"""The Unix time at the start of a run."""
 
 PLAIN = Rate(2.0, 3)
 
 EDGE = 1e-3
-"""Seconds by which sums of floats may be wrong."""
+"""Tolerance for rounding errors, in seconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        skews: seconds by which each client's wall clock is wrong.
-        jumps: when the wall clock of the client of that number is set, and by how much.
-        calls: how often each takes tokens.
-        sizes: how many at a time, in turn.
-        rest: seconds between two calls.
-        rate: how fast they come.
-        retrier: seconds that a call waits, None for ever.
+        skews: The error of each client's wall clock.
+        jumps: Clock jumps, as (client, time, seconds).
+        calls: Calls per client.
+        sizes: Tokens per call, used in rotation.
+        rest: Seconds between calls.
+        rate: The rate and burst.
+        retrier: Timeout of a call, if any.
     """
 
     skews: tuple[float, ...] = (0.0, 0.0)
@@ -55,14 +53,14 @@ class Shape:
 
 
 class Grant(NamedTuple):
-    """Tokens, and when they are there."""
+    """A number of tokens and the time at which they are available."""
 
     ready: float
     tokens: int
 
 
 class Asked(TokenBucket):
-    """A bucket that remembers when it computed what it asks for."""
+    """A bucket that records when it computed each state."""
 
     now: Callable[[], float]
     asked: dict[BucketState, float]
@@ -75,7 +73,7 @@ class Asked(TokenBucket):
 
 
 class RateLimitScenario(Scenario):
-    """One run; `entered` has when each call passed."""
+    """One run. `entered` holds the time at which each call proceeded."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
@@ -83,7 +81,7 @@ class RateLimitScenario(Scenario):
         self._budget = budget
         self._grants: list[Grant] = []
         self._asked: dict[BucketState, float] = {}
-        self._ready: dict[str, float] = {}  # when the tokens of each call are there, if it took some
+        self._ready: dict[str, float] = {}  # when each call's tokens are available
         self.world.server.listeners.append(self._hear)
         for skew in shape.skews:
             client = self.world.add_client()
@@ -91,7 +89,7 @@ class RateLimitScenario(Scenario):
 
     @property
     def skew(self) -> float:
-        """By how much wall clocks differ at most, each from itself before a jump too."""
+        """The largest difference between wall clocks, including jumps."""
         shown = []
         for number, skew in enumerate(self.shape.skews):
             shown.append(skew)
@@ -104,8 +102,6 @@ class RateLimitScenario(Scenario):
         now = self.world.clock.now()
         jumped = sum(by for number, when, by in self.shape.jumps if number == client.index and now >= when)
         return EPOCH + now + skew + jumped
-
-    # --- what programs do
 
     async def _use(self, client: SimClient, skew: float) -> None:
         backend, shape = client.backend, self.shape
@@ -125,18 +121,16 @@ class RateLimitScenario(Scenario):
             else:
                 self.timeouts += 1
                 if f"{salt}-{number}" in self._ready and not self._lost_any:
-                    raise Violation("somebody was told that nothing was taken")
+                    raise Violation("a rejected call consumed tokens")
             await backend.sleep(until=backend.now() + shape.rest)
 
     @property
     def _lost_any(self) -> bool:
-        """An answer may have been lost."""
+        """Whether a response may have been lost."""
         return self.world.budget < self._budget or self.world.interfere is not None
 
     def _size(self, number: int) -> int:
         return self.shape.sizes[number % len(self.shape.sizes)]
-
-    # --- what must be true
 
     def _hear(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
@@ -160,7 +154,7 @@ class RateLimitScenario(Scenario):
         self.entered.append(now)
 
     def finish(self) -> None:
-        """No stretch of time had too many."""
+        """Check that no interval granted too many tokens."""
         grants, rate = sorted(self._grants), self.shape.rate
         for first in range(len(grants)):
             tokens = 0
@@ -172,7 +166,7 @@ class RateLimitScenario(Scenario):
 
 
 def build(seed: int, **changes: Any) -> RateLimitScenario:
-    """The limit under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     clients = chance.choice((2, 2, 3))
     jumps = [(chance.randrange(clients), chance.uniform(0, 10), chance.choice((-10.0, 0.7, 3.0, 40.0)))]

@@ -1,9 +1,9 @@
-"""A sequence in the simulator: many take ids at the same time.
+"""Simulates concurrent use of a sequence.
 
-1. No id is given twice, whatever is lost, repeated or late.
-2. Whoever reserves one at a time gets a larger id than everybody who had got one before it asked.
-3. The ids of one object only grow.
-4. What was given was reserved in the store, and ids begin with the first one.
+1. No id is issued twice.
+2. With a block size of 1, each id is larger than all ids issued before it was requested.
+3. The ids of one object increase.
+4. Every issued id was reserved in the store.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ START = 5
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        programs: programs of each client, which share an object.
-        calls: how often each takes ids.
-        blocks: how many ids the programs take at a time, in turn.
-        retrier: seconds for which a call is tried.
+        programs: Number of coroutines of each client, which share one object.
+        calls: Calls per coroutine.
+        blocks: Block sizes, used in rotation.
+        retrier: Timeout of a call.
     """
 
     programs: tuple[int, ...] = (1, 1)
@@ -41,7 +41,7 @@ class Shape:
 
 
 class SequenceScenario(Scenario):
-    """One run; `entered` has the ids that were given."""
+    """One run. `entered` holds the issued ids."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
@@ -79,7 +79,7 @@ class SequenceScenario(Scenario):
 
 
 def build(seed: int, **changes: Any) -> SequenceScenario:
-    """The sequence under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         programs=chance.choice(((1, 1), (2, 1), (1, 1, 1), (2, 2))),

@@ -1,10 +1,9 @@
-"""Transactions in the simulator: money is moved, duties are given up, and keys come and go in between.
+"""Simulates concurrent transactions: transfers between accounts, and an on-call rota.
 
-1. The sum of all accounts is the same after every commit, and in everything that one run of a function reads.
-2. Of two duties one is always done by somebody: no write skew.
-3. A transaction that returned was done once, one that raised something known not at all, the others once or not at all,
-   whatever arrives late.
-4. Every program ends.
+1. The sum of all accounts is constant, both in the store and as seen by each run of a function.
+2. At least one of two duties is always covered, so there is no write skew.
+3. A transaction is applied once if it returns, never if it reports a definite failure, and at most once otherwise.
+4. Every coroutine finishes.
 """
 
 from __future__ import annotations
@@ -32,17 +31,17 @@ MONEY = 100
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        movers: programs of each client that move money.
-        guards: programs that give up a duty if the other one is done, and take it up again.
-        each: how often each does.
-        limit: seconds that a transaction may take.
-        attempts: how often it may be run.
-        think: seconds that a function takes between its reads.
-        isolation: how far transactions are kept apart.
-        flagged: transactions also create a key that others delete.
+        movers: Number of transferring coroutines of each client.
+        guards: Number of coroutines that drop a duty if the other is covered, and later resume it.
+        each: Transactions per coroutine.
+        limit: Timeout of a transaction.
+        attempts: Maximum number of runs.
+        think: Seconds between a function's reads.
+        isolation: The isolation level.
+        flagged: Whether transactions also create a key that another client deletes.
     """
 
     movers: tuple[int, ...] = (1, 1)
@@ -56,14 +55,14 @@ class Shape:
 
 
 class StmScenario(Scenario):
-    """One run; `entered` has the marks of the transactions that returned."""
+    """One run. `entered` holds the marker keys of the transactions that returned."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self._stored: dict[bytes, bytes] = dict.fromkeys(ACCOUNTS, b"%d" % MONEY) | dict.fromkeys(DUTIES, b"done")
-        self._times: Counter[bytes] = Counter()  # how often each transaction was done
-        self._undone: set[bytes] = set()  # those that are known not to have been
+        self._times: Counter[bytes] = Counter()  # how many times each transaction was applied
+        self._undone: set[bytes] = set()  # transactions that reported a definite failure
         self._marks = 0
         self._broken = ""
         server = self.world.server
@@ -80,8 +79,6 @@ class StmScenario(Scenario):
         if shape.flagged:
             client = self.world.add_client()
             client.start(self._disturb(client))
-
-    # --- what programs do
 
     async def _move_all(self, client: SimClient) -> None:
         for number in range(self.shape.each):
@@ -152,8 +149,6 @@ class StmScenario(Scenario):
                 self.timeouts += 1
             await client.backend.sleep(until=client.backend.now() + 0.5)
 
-    # --- what must be true
-
     def _note(self, _revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             key = event.item.key
@@ -169,7 +164,7 @@ class StmScenario(Scenario):
             self._broken = "nobody does either duty"
 
     def check(self) -> None:
-        """What is stored is whole, and nothing was done twice or after all."""
+        """Check the invariants, and that no transaction was applied twice or after it had failed."""
         if self._broken:
             raise Violation(self._broken)
         twice = [mark for mark, times in self._times.items() if times > 1]
@@ -179,7 +174,7 @@ class StmScenario(Scenario):
 
 
 def build(seed: int, **changes: Any) -> StmScenario:
-    """Transactions under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     isolations: tuple[Isolation, ...] = ("serializable_snapshot", "serializable", "repeatable_reads")
     shape = Shape(

@@ -1,12 +1,10 @@
-"""Topics in the simulator: who publishes, who reads, and what must be true whatever happens.
+"""Simulates a topic with several publishers and subscribers.
 
-1. A message is published once, whatever is lost, late or repeated; a publish that returns says its revision, and what
-   is said not to be published never is.
-2. Revisions of a subscription grow, and everything published since its start was either handed out, once and unchanged,
-   or lies in a gap that was told; at the end of each gap is a message that was not handed out, and it was trimmed.
-3. A subscription that goes on at the position of another one goes on where that one ended.
-4. At least as many messages are kept as are to be kept, and what was trimmed is older than all that is there.
-5. When nothing is under way any more, every subscription that can reach the server has everything.
+1. A message is published at most once, and `publish` reports the outcome correctly.
+2. A subscription delivers each message once and in order, or reports a gap that consists of trimmed messages.
+3. A subscription that starts at the position of another resumes where that one stopped.
+4. Enough messages are retained, and the oldest are trimmed first.
+5. Once no request is in flight, every connected subscription has caught up.
 """
 
 from __future__ import annotations
@@ -29,15 +27,15 @@ STRANGER: Final = TopicKeys("t2").start + b"x"
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How large a scenario is.
+    """The parameters of a scenario.
 
     Attributes:
-        publishers: programs of each client that publishes.
-        messages: how many each of them publishes.
-        readers: clients that read everything, and go on at their position after so many messages each; 0 for never.
-        late: a reader begins with what is published from now on.
-        keep: how many messages are kept.
-        pause: seconds between two messages of a publisher.
+        publishers: Number of coroutines of each publishing client.
+        messages: Messages per coroutine.
+        readers: For each reader, the number of messages after which it resubscribes; 0 for never.
+        late: Whether another reader subscribes to new messages only.
+        keep: Number of retained messages.
+        pause: Seconds between a publisher's messages.
     """
 
     publishers: tuple[int, ...] = (1, 1)
@@ -50,7 +48,7 @@ class Shape:
 
 @dataclass(slots=True)
 class Reading:
-    """What one subscription, continued at its position, was told."""
+    """The messages and gaps that one reader has received."""
 
     client: SimClient
     reader: Reader
@@ -60,15 +58,15 @@ class Reading:
 
 
 class TopicScenario(Scenario):
-    """One run: programs that publish, programs that read, and the checks. `entered` has what readers were told."""
+    """One run. `entered` holds the delivered messages."""
 
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
         self.gaps = 0
         self._published: dict[int, bytes] = {}  # by revision
-        self._kept: dict[bytes, int] = {}  # revisions of what is there, by key
-        self._denied: set[bytes] = set()  # what publishers were told was not published
+        self._kept: dict[bytes, int] = {}  # revisions of the retained messages, by key
+        self._denied: set[bytes] = set()  # messages whose publish reported a definite failure
         self._floor = 0
         self._readings: list[Reading] = []
         server = self.world.server
@@ -87,8 +85,6 @@ class TopicScenario(Scenario):
         if shape.late:
             client = self.world.add_client()
             client.start(self._read(client, None, 0))
-
-    # --- what programs do
 
     async def _publish(self, backend: Backend, publisher: Publisher, name: str) -> None:
         for number in range(self.shape.messages):
@@ -137,8 +133,6 @@ class TopicScenario(Scenario):
             reading.got.append(message)
         self._is_whole(reading)
 
-    # --- what must be true
-
     def _remember(self, revision: int, events: list[WatchEvent]) -> None:
         for event in events:
             key = event.item.key
@@ -161,7 +155,7 @@ class TopicScenario(Scenario):
             raise Violation(f"{len(self._kept)} of {len(self._published)} messages are kept")
 
     def _is_whole(self, reading: Reading) -> None:
-        """Everything up to its position was handed out, or is in a gap."""
+        """Check that every message before the reader's position was delivered or is in a gap."""
         got = {message.revision: message.value for message in reading.got}
         if sorted(got) != [message.revision for message in reading.got]:
             raise Violation(f"revisions do not grow: {[message.revision for message in reading.got]}")
@@ -176,12 +170,12 @@ class TopicScenario(Scenario):
                 raise Violation(f"{value!r} of revision {revision} was not handed out, the position is {position}")
 
     def _is_before(self, reading: Reading, revision: int) -> bool:
-        """Who asks for what is kept is told of nothing that was trimmed before it asked."""
+        """Return whether a message was trimmed before a reader of all retained messages started."""
         oldest = min([first for first, _ in reading.gaps] + [each.revision for each in reading.got], default=revision)
         return reading.start == 0 and revision <= self._floor and revision < oldest
 
     def _all_is_read(self) -> None:
-        """Nothing is under way: whoever waits for a message has missed none."""
+        """Check that no waiting reader has missed a message."""
         for reading in self._readings:
             client = reading.client
             if client.stopped or client.closing or self.world.clock.now() < client.cut_until:
@@ -192,21 +186,17 @@ class TopicScenario(Scenario):
     # --- running
 
     def waits_for_ever(self, program: Program) -> bool:
-        """Readers do."""
+        """Readers never finish."""
         return program not in self._publishing
 
     def finish(self) -> None:
-        """Everybody has everything.
-
-        Raises:
-            Violation: somebody has not.
-        """
+        """Check that every reader has caught up."""
         self._all_is_read()
         for reading in self._readings:
             self._is_whole(reading)
 
     def settled(self) -> bool:
-        """Nothing can change any more, and everybody has read everything."""
+        """Return whether the run is idle and every reader has caught up."""
         world = self.world
         newest = max(self._published, default=0)
         for reading in self._readings:
@@ -221,7 +211,7 @@ class TopicScenario(Scenario):
 
 
 def build(seed: int, **changes: Any) -> TopicScenario:
-    """A topic under the shape and the faults that belong to this seed."""
+    """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
         publishers=chance.choice(((1, 1), (2,), (1,), (1, 1, 1))),
