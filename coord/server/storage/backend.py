@@ -142,7 +142,7 @@ class LmdbBackend:
         self._database_files = database_files
         self._databases = databases
         self._overlays = {bucket: BucketOverlay() for bucket in Bucket}
-        self._overlay_limit = overlay_limit
+        self._overlay_limit = overlay_limit or OVERLAY_LIMIT
         self._fresh_bytes = 0
         self._sealed_bytes = 0
         self._frozen_bytes = 0
