@@ -1,17 +1,14 @@
-"""Puts, deletes and compaction: responses, headers and refusals."""
+"""The state machine: restarts, hashes, members and determinism. tests/conformance covers puts and deletes."""
 
 from __future__ import annotations
 
 import pytest
 
 from coord._wire import rpc_pb2 as pb
-from coord._wire.mvcc_pb2 import KeyValue
 from coord._wire.rpc_pb2 import Member
 from coord._wire.statuses import (
     COMPACTED,
     FUTURE_REVISION,
-    KEY_NOT_FOUND,
-    LEASE_NOT_FOUND,
     MEMBER_EXISTS,
     MEMBER_NOT_FOUND,
     MEMBER_NOT_LEARNER,
@@ -19,119 +16,12 @@ from coord._wire.statuses import (
 )
 from coord.server.entry_pb2 import Envelope, MembershipChange
 from coord.server.invariant import InvariantBroken
-from tests.server.machine import CLUSTER, MEMBER, TERM, Machine, refusal
+from tests.server.machine import Machine, refusal
 
 
 @pytest.fixture
 def machine():
     return Machine()
-
-
-def header(revision: int) -> pb.ResponseHeader:
-    return pb.ResponseHeader(cluster_id=CLUSTER, member_id=MEMBER, revision=revision, raft_term=TERM)
-
-
-def test_a_put_returns_the_new_revision(machine):
-    assert machine.put(b"k", b"v") == pb.PutResponse(header=header(2))
-    assert machine.range(b"k") == pb.RangeResponse(
-        header=header(2),
-        kvs=[KeyValue(key=b"k", create_revision=2, mod_revision=2, version=1, value=b"v")],
-        count=1,
-    )
-
-
-def test_a_put_of_the_same_value_raises_the_revision(machine):
-    machine.put(b"k", b"v")
-    assert machine.put(b"k", b"v").header.revision == 3
-
-
-def test_the_previous_value_is_returned_on_request(machine):
-    assert not machine.put(b"k", b"1", prev_kv=True).HasField("prev_kv")
-    previous = machine.put(b"k", b"2", prev_kv=True).prev_kv
-    assert previous == KeyValue(key=b"k", create_revision=2, mod_revision=2, version=1, value=b"1")
-    assert not machine.put(b"k", b"3").HasField("prev_kv")
-
-
-def test_an_empty_value_is_a_value(machine):
-    machine.put(b"k")
-    assert machine.range(b"k").count == 1
-    assert machine.range(b"l").count == 0
-
-
-def test_ignore_value_and_ignore_lease_keep_the_existing_ones(machine):
-    machine.grant(7)
-    machine.put(b"k", b"old", lease=7)
-    machine.put(b"k", lease=0, ignore_value=True)
-    assert (machine.range(b"k").kvs[0].value, machine.range(b"k").kvs[0].lease) == (b"old", 0)
-    machine.put(b"k", b"old", lease=7)
-    machine.put(b"k", b"new", ignore_lease=True)
-    assert (machine.range(b"k").kvs[0].value, machine.range(b"k").kvs[0].lease) == (b"new", 7)
-    assert machine.sm.lessor.keys_of(7) == [b"k"]
-
-
-@pytest.mark.parametrize("option", ["ignore_value", "ignore_lease"])
-def test_ignore_options_need_an_existing_key(machine, option):
-    with refusal(KEY_NOT_FOUND):
-        machine.put(b"k", **{option: True})
-    assert machine.sm.revision == 1
-
-
-def test_an_unknown_lease_is_refused_before_a_missing_key(machine):
-    with refusal(LEASE_NOT_FOUND):
-        machine.put(b"k", lease=9)
-    with refusal(LEASE_NOT_FOUND):
-        machine.put(b"k", lease=-9, ignore_value=True)
-
-
-def test_delete_returns_count_and_previous_records_in_key_order(machine):
-    for key in (b"b", b"a", b"c"):
-        machine.put(key, key)
-    response = machine.delete(b"a", b"c", prev_kv=True)
-    assert (response.deleted, [kv.key for kv in response.prev_kvs], response.header) == (2, [b"a", b"b"], header(5))
-    response = machine.delete(b"a", b"c")
-    assert (response.deleted, response.header.revision) == (0, 5)
-
-
-def test_delete_with_an_open_end_and_with_a_reversed_range(machine):
-    for key in (b"a", b"b", b"c"):
-        machine.put(key)
-    assert machine.delete(b"c", b"a").deleted == 0
-    assert machine.delete(b"b", b"\0").deleted == 2
-    assert machine.delete(b"\0", b"\0").deleted == 1
-
-
-def test_a_key_created_again_starts_a_new_version(machine):
-    machine.put(b"k")
-    machine.put(b"k")
-    machine.delete(b"k")
-    machine.put(b"k")
-    kv = machine.range(b"k").kvs[0]
-    assert (kv.create_revision, kv.mod_revision, kv.version) == (5, 5, 1)
-
-
-def test_compaction_returns_the_current_revision_and_refuses_old_reads(machine):
-    for value in (b"1", b"2", b"3"):
-        machine.put(b"k", value)
-    assert machine.compact(3) == pb.CompactionResponse(header=header(4))
-    assert machine.range(b"k", revision=3).kvs[0].value == b"2"
-    with refusal(COMPACTED):
-        machine.range(b"k", revision=2)
-    with refusal(FUTURE_REVISION):
-        machine.range(b"k", revision=5)
-    with refusal(COMPACTED):
-        machine.compact(3)
-    with refusal(FUTURE_REVISION):
-        machine.compact(5)
-
-
-def test_a_fresh_store_compacts_at_zero_once(machine):
-    with refusal(COMPACTED):
-        machine.compact(-1)
-    machine.compact(0)
-    with refusal(COMPACTED):
-        machine.compact(0)
-    machine.compact(1)
-    assert machine.restarted().sm.compact_revision == 1
 
 
 def test_a_restart_restores_everything(machine):

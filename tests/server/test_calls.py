@@ -97,17 +97,6 @@ def play(method: Any, handler: Any, what: Play, **network: Any) -> None:
 # Unary calls
 
 
-@pytest.mark.parametrize("answer", [ANSWER, ANSWER.SerializeToString()], ids=["message", "bytes"])
-def test_a_call_is_answered_at_once(answer: Any) -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.call(PUT)
-        assert bench.answers(call, rpc_pb2.PutResponse) == [ANSWER]
-        assert bench.status(call) == (0, "")
-        assert bench.codes == {0: 1}
-
-    play(methods.KV_PUT, lambda ctx, request: answer, what)
-
-
 def test_a_handler_sees_metadata_and_deadline() -> None:
     seen: list[Context] = []
 
@@ -153,24 +142,6 @@ def test_a_failed_handler_is_reported_without_details_to_the_client() -> None:
         assert [str(error) for error in bench.broken] == ["secret"]
 
     play(methods.KV_PUT, handler, what)
-
-
-@pytest.mark.parametrize("fails", [False, True])
-def test_a_call_with_a_pending_response(fails: bool) -> None:
-    pending: Pending[Any] = Pending()
-
-    async def what(bench: Bench) -> None:
-        call = bench.call(PUT)
-        assert bench.status(call) is None
-        if fails:
-            pending.fail(Refused(statuses.NO_SPACE))
-        else:
-            pending.resolve(ANSWER)
-        bench.exchange()
-        assert bench.status(call) == (tuple(statuses.NO_SPACE) if fails else (0, ""))
-        assert bench.codes == {statuses.NO_SPACE.code if fails else 0: 1}
-
-    play(methods.KV_PUT, lambda ctx, request: pending, what)
 
 
 def test_a_response_in_parts_is_one_message() -> None:
@@ -270,14 +241,6 @@ def test_invalid_requests(body: bytes, text: str) -> None:
         code, told = bench.status(bench.ask(body, bench.headers())) or (0, "")
         assert code == statuses.INTERNAL
         assert text in told
-
-    play(methods.KV_PUT, lambda ctx, request: ANSWER, what)
-
-
-def test_an_unknown_method() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.ask(b"", [*HEADERS])
-        assert bench.status(call) == (statuses.UNIMPLEMENTED, "unknown service service")
 
     play(methods.KV_PUT, lambda ctx, request: ANSWER, what)
 

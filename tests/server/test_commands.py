@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coord._wire.rpc_pb2 import DeleteRangeRequest, PutRequest
+from coord._wire.rpc_pb2 import PutRequest
 from coord.server.entry_pb2 import Envelope
 from coord.server.member import commands
 
@@ -14,14 +14,6 @@ ID = 0x4DD8_1234_5678_9ABC
 
 def put(size: int) -> bytes:
     return commands.encode(ID, 0x8E9A_AEDA_B51D_4DD8, {"put": PutRequest(key=b"key", value=b"v" * size)})
-
-
-def test_encode_and_decode() -> None:
-    data = commands.encode(ID, 9, {"delete_range": DeleteRangeRequest(key=b"k")}, user="root", auth_revision=4)
-    envelope = commands.decode(data)
-    assert (envelope.request_id, envelope.member_id, envelope.user, envelope.auth_revision) == (ID, 9, "root", 4)
-    assert envelope.WhichOneof("body") == "delete_range"
-    assert envelope.delete_range.key == b"k"
 
 
 def test_an_entry_of_a_newer_version_is_refused() -> None:

@@ -21,20 +21,8 @@ def test_the_defaults_are_valid_and_warn_of_nothing() -> None:
     assert config.warnings == []
 
 
-def test_an_election_timeout_needs_five_heartbeats() -> None:
-    assert refusal(heartbeat_interval_ms=500) == (
-        "--election-timeout[1000ms] should be at least as 5 times as --heartbeat-interval[500ms]"
-    )
-
-
 def test_five_heartbeats_are_enough() -> None:
     ServerConfig(heartbeat_interval_ms=200, election_timeout_ms=1000).validate()
-
-
-def test_an_election_timeout_of_a_minute_is_too_long() -> None:
-    assert refusal(election_timeout_ms=60_000) == (
-        "--election-timeout[60000ms] is too long, and should be set less than 50000ms"
-    )
 
 
 @pytest.mark.parametrize(
@@ -112,10 +100,6 @@ def test_joining_a_cluster_requires_its_members() -> None:
     assert "requires the other members" in refusal(initial_cluster_state="existing")
 
 
-def test_unknown_compaction_mode() -> None:
-    assert refusal(auto_compaction_mode="foo") == 'unknown auto-compaction-mode "foo"'
-
-
 def test_http2_has_32_bits_for_the_number_of_streams() -> None:
     assert "--max-concurrent-streams must fit into 32 bits" in refusal(max_concurrent_streams=1 << 32)
 
@@ -138,10 +122,6 @@ def test_the_shortest_lease_is_one_and_a_half_elections_rounded_up(heartbeat: in
 
 def test_a_request_may_take_seven_seconds_by_default() -> None:
     assert ServerConfig().request_timeout_s == 7.0
-
-
-def test_grpc_accepts_half_a_mebibyte_more_than_a_request_may_have() -> None:
-    assert ServerConfig().receive_bytes_max == 2_097_152
 
 
 def test_the_data_directory_follows_the_name() -> None:

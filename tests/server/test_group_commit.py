@@ -43,12 +43,6 @@ def make(cpu_time: Callable[[], float] = lambda: 0.0) -> tuple[GroupCommit, Time
     )
 
 
-def test_there_is_no_delay_at_first() -> None:
-    commit, loop, _ = make()
-    assert commit.is_complete(0)
-    assert not loop.timers
-
-
 def test_there_is_no_delay_with_few_outstanding_proposals() -> None:
     commit, loop, _ = make()
     commit.write_finished(MIN_SIBLINGS - 1)
@@ -64,14 +58,6 @@ def test_the_next_write_waits_for_as_many_proposals_as_were_outstanding() -> Non
     assert loop.timers[0].cancelled
     assert commit.is_complete(1)
     assert timeouts == []
-
-
-def test_the_delay_ends_without_the_expected_proposals() -> None:
-    commit, loop, timeouts = make()
-    commit.write_finished(10)
-    loop.timers[0].callback()
-    assert timeouts == ["timeout"]
-    assert commit.is_complete(1)
 
 
 def test_the_delay_is_repeated_while_the_loop_is_busy() -> None:

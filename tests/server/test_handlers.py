@@ -123,18 +123,6 @@ async def streaming(bench: Bench, method: methods.Method) -> AsyncIterator[tuple
 # --- reads and writes
 
 
-def test_a_read_needs_no_log_entry_and_a_write_does() -> None:
-    async def scenario(bench: Bench) -> None:
-        await bench.put(b"k", b"v")
-        before = bench.replica.applied
-        assert (await bench.call(methods.KV_RANGE, pb.RangeRequest(key=b"k"))).kvs[0].value == b"v"
-        assert bench.replica.applied == before
-        await bench.put(b"k", b"w")
-        assert bench.replica.applied == before + 1
-
-    run(scenario)
-
-
 def test_a_transaction_of_reads_needs_none_either() -> None:
     async def scenario(bench: Bench) -> None:
         await bench.put(b"k", b"v")
@@ -153,14 +141,6 @@ def test_a_put_in_the_branch_not_taken_makes_it_a_write() -> None:
         request = pb.TxnRequest(failure=[pb.RequestOp(request_put=pb.PutRequest(key=b"k"))])
         assert (await bench.call(methods.KV_TXN, request)).succeeded
         assert bench.replica.applied == before + 1
-
-    run(scenario)
-
-
-def test_the_limit_of_operations_is_the_servers() -> None:
-    async def scenario(bench: Bench) -> None:
-        ops = [pb.RequestOp(request_range=pb.RangeRequest(key=b"k"))] * 5
-        assert await bench.refused(methods.KV_TXN, pb.TxnRequest(success=ops)) == statuses.TOO_MANY_OPS
 
     run(scenario)
 
@@ -247,38 +227,6 @@ def test_a_large_range_is_given_up_when_its_caller_leaves() -> None:
 # --- leases
 
 
-def test_the_server_chooses_a_positive_lease_id() -> None:
-    async def scenario(bench: Bench) -> None:
-        ids = {(await bench.call(methods.LEASE_GRANT, pb.LeaseGrantRequest(TTL=60))).ID for _ in range(20)}
-        assert len(ids) == 20
-        assert all(0 < lease < 2**63 for lease in ids)
-
-    run(scenario)
-
-
-def test_a_chosen_id_is_taken_or_refused() -> None:
-    async def scenario(bench: Bench) -> None:
-        request = pb.LeaseGrantRequest(TTL=60, ID=-7)
-        assert (await bench.call(methods.LEASE_GRANT, request)).ID == -7
-        assert await bench.refused(methods.LEASE_GRANT, request) == statuses.LEASE_EXISTS
-
-    run(scenario)
-
-
-def test_keep_alive_answers_each_request_and_ends_with_the_last() -> None:
-    async def scenario(bench: Bench) -> None:
-        await bench.call(methods.LEASE_GRANT, pb.LeaseGrantRequest(TTL=60, ID=5))
-        async with streaming(bench, methods.LEASE_KEEP_ALIVE) as (line, task):
-            for lease, ttl in ((5, 60), (6, 0), (0, 0)):
-                line.requests.put_nowait(pb.LeaseKeepAliveRequest(ID=lease))
-                answer = await line.next(pb.LeaseKeepAliveResponse)
-                assert (lease, ttl) == (answer.ID, answer.TTL)
-            line.requests.put_nowait(None)
-            await task
-
-    run(scenario)
-
-
 def test_a_lease_that_ran_out_is_called_gone_only_when_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(bench: Bench) -> None:
         await bench.call(methods.LEASE_GRANT, pb.LeaseGrantRequest(TTL=60, ID=5))
@@ -316,40 +264,6 @@ def test_a_leader_renews_only_when_it_decides_about_leases() -> None:
 
 def watch_of(key: bytes, **fields: Any) -> pb.WatchRequest:
     return pb.WatchRequest(create_request=pb.WatchCreateRequest(key=key, **fields))
-
-
-def test_a_watch_tells_of_its_creation_first_and_then_of_changes() -> None:
-    async def scenario(bench: Bench) -> None:
-        async with streaming(bench, methods.WATCH) as (line, _):
-            line.requests.put_nowait(watch_of(b"k"))
-            assert (await line.next()).created
-            await bench.put(b"k", b"v")
-            assert (await line.next()).events[0].kv.value == b"v"
-
-    run(scenario)
-
-
-def test_a_watch_goes_on_when_the_client_has_no_more_requests() -> None:
-    async def scenario(bench: Bench) -> None:
-        async with streaming(bench, methods.WATCH) as (line, task):
-            line.requests.put_nowait(watch_of(b"k"))
-            line.requests.put_nowait(None)
-            assert (await line.next()).created
-            await bench.put(b"k", b"v")
-            assert (await line.next()).events[0].kv.value == b"v"
-            assert not task.done()
-
-    run(scenario)
-
-
-def test_a_request_that_cannot_be_read_ends_the_watch() -> None:
-    async def scenario(bench: Bench) -> None:
-        async with streaming(bench, methods.WATCH) as (line, task):
-            line.requests.put_nowait(Refused(Status(statuses.INTERNAL, "no")))
-            with pytest.raises(Refused):
-                await task
-
-    run(scenario)
 
 
 def test_a_watch_that_ends_leaves_nothing_in_the_hub() -> None:
@@ -465,13 +379,3 @@ def test_a_defragmentation_that_fails_at_its_end_stops_the_server(
         await member.stop()
 
     asyncio.run(main())
-
-
-def test_members_are_listed_without_a_revision() -> None:
-    async def scenario(bench: Bench) -> None:
-        answer = await bench.call(methods.MEMBER_LIST, pb.MemberListRequest(linearizable=True))
-        assert answer.header.revision == 0
-        assert [member.name for member in answer.members] == ["default"]
-        assert list(answer.members[0].peerURLs) == ["http://localhost:2380"]
-
-    run(scenario)

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from coord._wire.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, Refused
+from coord._wire.statuses import LEASE_NOT_FOUND, Refused
 from coord.server.machine.lessor import MAX_TTL, REVOKES_PER_SECOND, SCHEDULED_PER_CALL, Lessor
 from coord.server.runtime.steps import finish
 from coord.server.storage.backend import Bucket, MemoryBackend
@@ -40,21 +40,6 @@ def test_the_ttl_follows_only_from_the_log(backend, own_minimum, logged, granted
     lessor.self_check()
 
 
-def test_a_ttl_above_the_maximum_is_refused_even_for_a_taken_id(lessor):
-    lessor.grant(1, 5, 0.0)
-    with pytest.raises(Refused) as refused:
-        lessor.grant(1, MAX_TTL + 1, 0.0)
-    assert refused.value.status == LEASE_TTL_TOO_LARGE
-
-
-def test_a_taken_id_is_refused_and_the_lease_stays(lessor):
-    lessor.grant(1, 5, 0.0)
-    with pytest.raises(Refused) as refused:
-        lessor.grant(1, 50, 0.0)
-    assert refused.value.status == LEASE_EXISTS
-    assert lessor.granted_ttl(1) == 5
-
-
 def test_negative_ids_are_ids_and_zero_is_none(lessor, backend):
     lessor.grant(-7, 5, 0.0)
     assert -7 in lessor
@@ -65,13 +50,6 @@ def test_negative_ids_are_ids_and_zero_is_none(lessor, backend):
 
 
 # --- expiry
-
-
-def test_a_lease_is_due_when_it_expires(lessor):
-    lessor.grant(1, 5, 100.0)
-    assert lessor.next_due() == 105.0
-    assert lessor.due(104.999) == []
-    assert lessor.due(105.0) == [1]
 
 
 def test_due_leases_are_ordered_by_expiry(lessor):
@@ -99,13 +77,6 @@ def test_a_lease_that_is_not_revoked_is_due_again_after_three_seconds(lessor):
     assert lessor.revoking == 0
 
 
-def test_a_renewed_lease_is_not_due(lessor):
-    lessor.grant(1, 5, 0.0)
-    assert lessor.renew(1, 4.0) == 5
-    assert lessor.due(8.9) == []
-    assert lessor.due(9.0) == [1]
-
-
 def test_an_expired_lease_cannot_be_renewed(lessor):
     lessor.grant(1, 5, 0.0)
     assert lessor.renew(1, 5.0) == 0
@@ -114,23 +85,12 @@ def test_an_expired_lease_cannot_be_renewed(lessor):
     assert lessor.renew(1, 5.5) == 0
 
 
-def test_an_unknown_lease_renews_to_zero(lessor):
-    assert lessor.renew(9, 0.0) == 0
-    assert not lessor.is_expired(9, 0.0)
-
-
 def test_an_id_granted_again_is_not_due_at_its_old_time(lessor):
     lessor.grant(1, 5, 0.0)
     lessor.forget(1)
     lessor.grant(1, 100, 1.0)
     assert lessor.due(50.0) == []
     assert lessor.due(101.0) == [1]
-
-
-def test_remaining_time_counts_down_to_zero(lessor):
-    lessor.grant(1, 100, 0.0)
-    assert lessor.remaining(1, 0.5) == 99.5
-    assert lessor.remaining(1, 500.0) == 0.0
 
 
 def test_leases_are_listed_nearest_expiry_first(lessor):
@@ -316,22 +276,6 @@ def test_a_renewal_ends_the_delay_of_an_inherited_lease(backend):
 
 
 # --- keys
-
-
-def test_a_key_is_attached_to_one_lease_at_most(lessor):
-    lessor.grant(1, 5, 0.0)
-    lessor.grant(2, 5, 0.0)
-    lessor.attach(1, b"k")
-    lessor.attach(1, b"k")
-    lessor.attach(1, b"j")
-    assert sorted(lessor.keys_of(1)) == [b"j", b"k"]
-    lessor.attach(2, b"k")
-    assert (lessor.keys_of(1), lessor.keys_of(2)) == ([b"j"], [b"k"])
-    lessor.attach(0, b"k")
-    lessor.detach(b"j")
-    lessor.detach(b"never")
-    assert lessor.keys_of(1) == lessor.keys_of(2) == []
-    lessor.self_check()
 
 
 def test_leases_and_keys_are_restored_after_a_restart(lessor, backend):

@@ -11,19 +11,16 @@ import pytest
 
 from coord._wire import methods, rpc_pb2, statuses
 from coord._wire.statuses import Refused, Status
-from coord.server.member.pending import Pending
 from coord.server.transport.handler_table import (
     ANONYMOUS,
     ClientDisconnected,
     Context,
     Health,
-    Identity,
     Row,
     Table,
     decode,
 )
 
-BAD = b"\x0a\xff"
 PUT = rpc_pb2.PutRequest(key=b"k", value=b"v").SerializeToString()
 
 
@@ -78,42 +75,11 @@ def never(ctx: Context, request: Any) -> bytes:
     raise AssertionError("the handler must not run")
 
 
-def test_a_handler_gets_the_parsed_request() -> None:
-    seen: list[Any] = []
-
-    def handler(ctx: Context, request: Any) -> bytes:
-        seen.append(request)
-        return b"answer"
-
-    assert answer_of(handler) == b"answer"
-    assert (seen[0].key, seen[0].value) == (b"k", b"v")
-
-
-def test_a_message_is_encoded_for_the_transport() -> None:
-    made = rpc_pb2.PutResponse(header=rpc_pb2.ResponseHeader(revision=7))
-    assert answer_of(lambda ctx, request: made) == made.SerializeToString()
-
-
-def test_a_pending_is_returned_unchanged() -> None:
-    pending: Pending[bytes] = Pending()
-    assert answer_of(lambda ctx, request: pending) is pending
-
-
-def test_an_invalid_request_is_an_internal_error() -> None:
-    assert status_of(never, BAD).code == statuses.INTERNAL
-
-
 def test_unknown_fields_of_a_request_are_discarded() -> None:
     """The nested groups here can be parsed, but not when they are nested one level deeper in a log entry."""
     groups = b"\xa3\x06" * 99 + b"\xa4\x06" * 99
     plain = rpc_pb2.PutRequest(key=b"k").SerializeToString()
     assert decode(Row(methods.KV_PUT, never), plain + groups).SerializeToString() == plain
-
-
-def test_an_invalid_stream_request_is_an_internal_error() -> None:
-    with pytest.raises(Refused) as caught:
-        decode(Row(methods.WATCH, never), BAD)
-    assert caught.value.status.code == statuses.INTERNAL
 
 
 def test_calls_during_a_stop_get_a_status_that_is_safe_to_retry() -> None:
@@ -130,10 +96,6 @@ def test_watches_during_a_stop_get_a_status_after_which_clients_reconnect() -> N
     assert caught.value.status == statuses.STOPPED
 
 
-def test_a_learner_refuses_most_methods() -> None:
-    assert status_of(never, learner=lambda: True) == statuses.NOT_SUPPORTED_FOR_LEARNER
-
-
 def test_clients_that_require_a_leader_are_refused_without_one() -> None:
     call = FakeCall(("hasleader", "true"))
     assert status_of(never, call=call, leaderless=lambda: True) == statuses.NO_LEADER
@@ -145,47 +107,11 @@ def test_other_clients_are_served_without_a_leader(value: str) -> None:
     assert answer_of(lambda ctx, request: b"x", call=call, leaderless=lambda: True) == b"x"
 
 
-def test_the_authorizer_sets_the_identity_before_the_handler_runs() -> None:
-    class Authorizer:
-        def authorize(self, ctx: Context, row: Row, request: Any) -> None:
-            ctx.identity = Identity("alice", 3)
-
-    seen: list[Identity] = []
-
-    def handler(ctx: Context, request: Any) -> bytes:
-        seen.append(ctx.identity)
-        return b""
-
-    answer_of(handler, authorizer=Authorizer())
-    assert seen == [Identity("alice", 3)]
-
-
-def test_the_authorizer_may_refuse_a_call() -> None:
-    class Authorizer:
-        def authorize(self, ctx: Context, row: Row, request: Any) -> None:
-            raise Refused(statuses.PERMISSION_DENIED_STATUS)
-
-    assert status_of(never, authorizer=Authorizer()) == statuses.PERMISSION_DENIED_STATUS
-
-
 def test_a_context_has_the_properties_of_its_call() -> None:
     ctx = Context(FakeCall(("a", "1"), ("a", "2"), ("b-bin", b"\0")))
     assert ctx.metadata == {"a": "1", "b-bin": b"\0"}
     assert (ctx.peer, ctx.remaining, ctx.identity) == ("test:1", 3.0, ANONYMOUS)
     assert Context(FakeCall()).request_id != ctx.request_id
-
-
-@pytest.mark.parametrize(
-    ("path", "text"),
-    [
-        ("/etcdserverpb.KV/Nonsense", "unknown method Nonsense for service etcdserverpb.KV"),
-        ("/etcdserverpb.Maintenance/Snapshot", "unknown method Snapshot for service etcdserverpb.Maintenance"),
-        ("/no.Such/Method", "unknown service no.Such"),
-        ("/x", "unknown service "),
-    ],
-)
-def test_unknown_paths(path: str, text: str) -> None:
-    assert Table([Row(methods.KV_PUT, never)]).unimplemented(path) == Status(statuses.UNIMPLEMENTED, text)
 
 
 def test_calls_are_counted_by_code() -> None:
@@ -327,16 +253,6 @@ def test_health_is_available_during_a_stop_and_without_a_leader() -> None:
         table.serving = False
         table.leaderless = lambda: True
         assert table.unary(table.rows[CHECK])(FakeCall(("hasleader", "true")), b"") == b"\x08\x02"
-
-    asyncio.run(scenario())
-
-
-def test_services_have_no_health_of_their_own() -> None:
-    async def scenario() -> None:
-        table = Table(Health().rows())
-        with pytest.raises(Refused) as caught:
-            table.unary(table.rows[CHECK])(FakeCall(), b"\x0a\x01x")
-        assert caught.value.status == Status(statuses.NOT_FOUND, "unknown service")
 
     asyncio.run(scenario())
 

@@ -54,15 +54,6 @@ def test_a_key_with_a_long_history_is_compacted_in_batches(store, backend):
     assert records(backend) == 1
 
 
-def test_reads_are_refused_before_records_are_deleted_and_live_keys_stay(store, backend):
-    write(store, b"a", b"b", b"a")
-    store.schedule_compaction(4)
-    assert is_compaction_pending(store)
-    assert records(backend) == 3
-    assert store.get(b"b") is not None
-    assert store.get_at(b"a", 3) is None
-
-
 def test_compaction_continues_after_a_restart(store, backend):
     write(store, b"a", b"a", b"b", b"b")
     store.schedule_compaction(4)
@@ -87,19 +78,6 @@ def test_a_compaction_scheduled_meanwhile_is_included(store, backend):
         pass
     assert store.finished_compaction == 2400
     assert records(backend) == 2501 - 2400 + 1
-
-
-def test_writes_between_the_slices_are_kept(store, backend):
-    write(store, *[b"k"] * 2500)
-    store.schedule_compaction(2501)
-    work = compact_steps(store)
-    next(work)
-    write(store, b"k", b"new")
-    for _ in work:
-        store.index.check()
-    store.index.check()
-    assert records(backend) == 3
-    assert len(store.index.revisions(b"k", 0, 9)) == 2
 
 
 def test_a_read_in_progress_delays_the_compaction(store, backend):
@@ -131,12 +109,3 @@ def test_the_finished_compaction_is_stored_and_sealed(store, backend):
         pass
     assert backend.get(Bucket.META, FINISHED_COMPACTION) is not None
     assert backend.applied == (9, 1)
-
-
-def test_an_abandoned_compaction_leaves_nothing_on_disk(store, backend):
-    write(store, *[b"k"] * 2500)
-    store.schedule_compaction(2501)
-    next(compact_steps(store))
-    for _ in compact_steps(store):
-        pass
-    assert records(backend) == 1

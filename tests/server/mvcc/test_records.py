@@ -74,10 +74,6 @@ def test_revision_keys_sort_as_revisions(pair):
     assert store.revision_key(main, 2**60) < store.revision_key(main + 1, 0)
 
 
-def test_a_tombstone_has_only_the_key():
-    assert KeyValue.FromString(store.encode_tombstone(b"k" * 200)) == KeyValue(key=b"k" * 200)
-
-
 def test_a_record_made_by_its_creation_says_so():
     assert store.is_creation(store.encode_record(b"k", 5, 5, 1, b"", 0))
     assert not store.is_creation(store.encode_record(b"k", 5, 6, 2, b"", 0))

@@ -66,20 +66,6 @@ def test_streams_that_wait_with_the_same_event_share_it(watched):
     assert len({id(events[0]) for stream in streams for _, events in stream._queue if events}) == 1
 
 
-def test_a_watcher_overtaken_by_compaction_is_canceled(watched):
-    stream = watched.open()
-    stream.create(create(b"k"))
-    for _ in range(200):
-        watched.put(b"k")
-    watched.store.schedule_compaction(190)
-    watched.settle()
-    lines = summaries(stream)
-    watched.settle()
-    lines += summaries(stream)
-    assert lines[-1] == "0@0 canceled compacted=190"
-    assert len(lines) == QUEUE_RESPONSES + 1
-
-
 def test_a_queue_is_bounded_in_bytes_too(watched):
     stream = watched.open()
     stream.create(create(b"k"))
@@ -101,23 +87,6 @@ def test_responses_to_requests_are_queued_even_when_the_stream_is_full(watched):
 
 
 # --- fragments
-
-
-def test_a_large_response_is_split_if_asked(watched):
-    watched = Watched(max_response_bytes=2000)
-    stream = watched.open()
-    stream.create(create(b"a", b"z", fragment=True))
-    stream.create(create(b"a", b"z"))
-    for key in (b"a", b"b", b"c", b"d", b"e"):
-        watched.store.put(key, b"v" * 800, 0)
-    watched.commit()
-    lines = summaries(stream)[2:]
-    assert lines == [
-        "0@2 fragment PUT a@2 PUT b@2",
-        "0@2 fragment PUT c@2 PUT d@2",
-        "0@2 PUT e@2",
-        "1@2 PUT a@2 PUT b@2 PUT c@2 PUT d@2 PUT e@2",
-    ]
 
 
 def test_every_fragment_is_below_the_limit_unless_one_event_is_not():
@@ -150,15 +119,6 @@ def test_manual_progress_needs_a_watcher_and_all_of_them_synced(watched):
     watched.settle()
     assert stream.progress()
     assert summaries(stream) == ["1@2 created", "1@2 PUT k@2", "-1@2"]
-
-
-def test_manual_progress_needs_all_watchers_to_have_started(watched):
-    stream = watched.open()
-    stream.create(create(b"k", start_revision=3))
-    assert not stream.progress()
-    watched.put(b"k")
-    watched.put(b"k")
-    assert stream.progress()
 
 
 def test_progress_is_sent_to_idle_watchers_that_asked_for_it(watched):

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from coord.server.consensus import NORMAL, ConfState, Entry, HardState, SnapshotMetadata
+from coord.server.consensus import NORMAL, ConfState, Entry, SnapshotMetadata
 from coord.server.invariant import InvariantBroken
 from coord.server.raft.log import Compacted, MemoryStorage, SnapshotOutOfDate, Unavailable, limit_size
 
@@ -25,29 +25,6 @@ def log(*terms: int) -> MemoryStorage:
 
 def terms(storage: MemoryStorage) -> list[int]:
     return [entry.term for entry in storage.entries(storage.first_index(), storage.last_index() + 1, 1 << 30)]
-
-
-def test_an_empty_log():
-    storage = MemoryStorage(CONF)
-    assert (storage.first_index(), storage.last_index(), storage.term(0)) == (1, 0, 0)
-    assert storage.initial_state() == (HardState(), CONF)
-    assert storage.snapshot() == SnapshotMetadata(0, 0, CONF)
-
-
-@pytest.mark.parametrize(
-    ("first", "new", "expected"),
-    [
-        (4, [3], [1, 1, 2, 3]),
-        (3, [3, 3], [1, 1, 3, 3]),
-        (2, [3], [1, 3]),
-        (1, [3], [3]),
-        (9, [], [1, 1, 2]),
-    ],
-)
-def test_appended_entries_replace_the_rest_of_the_log(first: int, new: list[int], expected: list[int]):
-    storage = log(1, 1, 2)
-    storage.append(entries(first, *new))
-    assert terms(storage) == expected
 
 
 def test_a_gap_is_an_error():

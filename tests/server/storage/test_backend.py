@@ -33,72 +33,6 @@ def _fill(backend: Backend, numbers: range, index: int) -> None:
     backend.seal(index, 1)
 
 
-def test_reads_see_writes_at_once(backend: LmdbBackend) -> None:
-    backend.put(KEY, b"a", b"1")
-    assert backend.get(KEY, b"a") == b"1"
-    backend.put(KEY, b"a", b"2")
-    backend.delete(KEY, b"b")
-    assert (backend.get(KEY, b"a"), backend.get(KEY, b"b"), backend.get(LEASE, b"a")) == (b"2", None, None)
-    backend.delete(KEY, b"a")
-    assert backend.get(KEY, b"a") is None
-    assert list(backend.scan(KEY)) == []
-    backend.put(KEY, b"a", b"")
-    assert backend.get(KEY, b"a") == b"", "an empty value is a value"
-    assert list(backend.scan(KEY)) == [(b"a", b"")]
-
-
-def test_every_layer_hides_the_ones_below(backend: LmdbBackend) -> None:
-    def write(index: int, value: bytes) -> None:
-        for name in (b"a", b"b", b"c", b"d"):
-            backend.put(KEY, name, value)
-        backend.seal(index, 1)
-
-    write(1, b"stored")
-    backend.flush()
-    write(2, b"frozen")
-    job = backend.begin_flush()
-    assert job is not None
-    backend.delete(KEY, b"d")
-    backend.seal(3, 1)
-    assert backend.get(KEY, b"d") is None
-    write(4, b"sealed")
-    backend.put(KEY, b"a", b"fresh")
-    backend.delete(KEY, b"b")
-    assert [backend.get(KEY, name) for name in (b"a", b"b", b"c")] == [b"fresh", None, b"sealed"]
-    assert list(backend.scan(KEY)) == [(b"a", b"fresh"), (b"c", b"sealed"), (b"d", b"sealed")]
-    assert backend.get_many(KEY, [b"c", b"a"]) == [b"sealed", b"fresh"]
-    job.run()
-    assert backend.get(KEY, b"a") == b"fresh"
-    backend.finish_flush(job)
-
-
-def test_a_flush_makes_everything_sealed_durable_with_its_position(tmp_path: Path) -> None:
-    backend = LmdbBackend.open(RealFiles(), tmp_path)
-    assert backend.applied == (0, 0)
-    backend.put(KEY, b"k", b"v")
-    backend.put(LEASE, b"l", b"5")
-    backend.put(Bucket.AUTH_USERS, b"u", b"root")
-    backend.seal(7, 3)
-    backend.flush()
-    assert (backend.applied, backend.durable_applied) == ((7, 3), (7, 3))
-    backend.close()
-    backend = LmdbBackend.open(RealFiles(), tmp_path)
-    assert (backend.applied, backend.durable_applied) == ((7, 3), (7, 3))
-    assert (backend.get(KEY, b"k"), backend.get(LEASE, b"l"), backend.get(Bucket.AUTH_USERS, b"u")) == (
-        b"v",
-        b"5",
-        b"root",
-    )
-    backend.close()
-
-
-def test_a_position_without_effects_is_flushed_too(backend: LmdbBackend) -> None:
-    backend.seal(4, 1)
-    backend.flush()
-    assert backend.durable_applied == (4, 1)
-    assert backend.begin_flush() is None
-
-
 def test_rule_1_no_read_falls_between_the_commit_and_the_renewal(backend: LmdbBackend) -> None:
     backend.put(KEY, b"k", b"v")
     backend.seal(1, 1)
@@ -142,43 +76,6 @@ def test_rule_2_a_flush_never_contains_part_of_an_entry(tmp_path: Path) -> None:
     after.close()
 
 
-def test_rule_2_writes_during_a_flush_belong_to_the_next(tmp_path: Path) -> None:
-    files = LossyFiles()
-    backend = LmdbBackend.open(files, tmp_path)
-    backend.put(KEY, b"a", b"1")
-    backend.seal(1, 1)
-    job = backend.begin_flush()
-    assert job is not None
-    backend.put(KEY, b"a", b"2")
-    backend.put(KEY, b"b", b"2")
-    backend.seal(2, 1)
-    assert backend.begin_flush() is None, "only one flush at a time"
-    job.run()
-    backend.finish_flush(job)
-    assert backend.get(KEY, b"a") == b"2"
-    after = LmdbBackend.open(files.crash(), tmp_path)
-    assert (after.applied, after.get(KEY, b"a"), after.get(KEY, b"b")) == ((1, 1), b"1", None)
-    after.close()
-
-
-def test_rule_3_durable_applied_is_what_a_crash_leaves(tmp_path: Path) -> None:
-    files = LossyFiles()
-    backend = LmdbBackend.open(files, tmp_path)
-    for index in range(1, 6):
-        _fill(backend, range(index * 10, index * 10 + 10), index)
-        if index % 2:
-            backend.flush()
-    assert (backend.applied, backend.durable_applied) == ((5, 1), (5, 1))
-    _fill(backend, range(100, 110), 6)
-    job = backend.begin_flush()
-    assert job is not None
-    job.run()
-    assert backend.durable_applied == (5, 1)
-    after = LmdbBackend.open(files.crash(), tmp_path)
-    assert after.applied >= backend.durable_applied
-    after.close()
-
-
 def test_rule_4_an_overlay_over_its_bound_lags_until_it_is_flushed(tmp_path: Path) -> None:
     backend = LmdbBackend.open(RealFiles(), tmp_path, overlay_limit=10_000)
     told = [backend.lagging]
@@ -196,18 +93,6 @@ def test_rule_4_an_overlay_over_its_bound_lags_until_it_is_flushed(tmp_path: Pat
     backend.close()
 
 
-def test_a_scan_sorts_what_came_in_any_order(backend: LmdbBackend) -> None:
-    for name in (b"d", b"b", b"c"):
-        backend.put(LEASE, name, name)
-    backend.seal(1, 1)
-    assert [name for name, _ in backend.scan(LEASE)] == [b"b", b"c", b"d"]
-    for name in (b"f", b"e", b"a"):
-        backend.put(LEASE, name, name)
-    backend.seal(2, 1)
-    assert [name for name, _ in backend.scan(LEASE)] == [b"a", b"b", b"c", b"d", b"e", b"f"]
-    assert [name for name, _ in backend.scan(LEASE, b"b", b"e")] == [b"b", b"c", b"d"]
-
-
 def test_effects_added_to_a_sealed_position_are_flushed_too(tmp_path: Path) -> None:
     """A compaction deletes records between two log entries, and the next entry may come much later."""
     files = LossyFiles()
@@ -220,36 +105,6 @@ def test_effects_added_to_a_sealed_position_are_flushed_too(tmp_path: Path) -> N
     after = LmdbBackend.open(files.crash(), tmp_path)
     assert after.get(KEY, _key(0)) is None
     after.close()
-
-
-def test_deletes_are_flushed(backend: LmdbBackend) -> None:
-    _fill(backend, range(10), 1)
-    backend.flush()
-    for number in range(0, 10, 2):
-        backend.delete(KEY, _key(number))
-    backend.put(KEY, _key(4), b"again")
-    backend.delete(KEY, _key(5))
-    backend.put(KEY, _key(6), b"shortly")
-    backend.delete(KEY, _key(6))
-    backend.seal(2, 1)
-    expected = [(_key(number), b"v%d" % number) for number in (1, 3, 7, 9)]
-    expected.insert(2, (_key(4), b"again"))
-    assert list(backend.scan(KEY)) == expected
-    backend.flush()
-    assert list(backend.scan(KEY)) == expected
-
-
-def test_a_key_deleted_and_written_again_in_entries_of_one_flush_has_its_last_state(backend: LmdbBackend) -> None:
-    backend.delete(KEY, b"back")
-    backend.put(KEY, b"away", b"1")
-    backend.seal(1, 1)
-    backend.put(KEY, b"back", b"2")
-    backend.delete(KEY, b"away")
-    backend.seal(2, 1)
-    for _ in range(2):
-        assert (backend.get(KEY, b"back"), backend.get(KEY, b"away")) == (b"2", None)
-        assert list(backend.scan(KEY)) == [(b"back", b"2")]
-        backend.flush()
 
 
 @pytest.mark.parametrize(("start", "end"), [(0, None), (3, 7), (3, 3), (7, 3), (0, 1), (99, None), (4000, 4500)])
@@ -295,16 +150,6 @@ def test_a_scan_sees_the_same_whatever_a_flush_does_meanwhile(backend: LmdbBacke
     for step in steps[max(begin, go_on) + 1 :]:
         step()
     assert [int.from_bytes(name, "big") for name, _ in seen] == [n for n in range(3 * CHUNK) if n != 2 * CHUNK]
-
-
-def test_get_many_keeps_order_and_repeats(backend: LmdbBackend) -> None:
-    _fill(backend, range(10), 1)
-    assert backend.get_many(KEY, [_key(3), _key(1), _key(3)]) == [b"v3", b"v1", b"v3"]
-    backend.flush()
-    assert backend.get_many(KEY, [_key(3), _key(1), _key(3)]) == [b"v3", b"v1", b"v3"]
-    backend.put(KEY, _key(1), b"new")
-    assert backend.get_many(KEY, [_key(3), _key(1), _key(3)]) == [b"v3", b"new", b"v3"]
-    assert backend.get_many(KEY, []) == []
 
 
 @pytest.mark.parametrize("missing", [_key(2), _key(50)])

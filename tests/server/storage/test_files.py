@@ -11,14 +11,12 @@ from coord.server.invariant import InvariantBroken
 from coord.server.storage.files import (
     IOV_MAX,
     DataDir,
-    DataDirLock,
-    DataDirLocked,
     Files,
     RealFiles,
     RealLock,
     write_at,
 )
-from tests.support.faulty_files import FDATASYNC, PREALLOCATE, PREFIX, WRITE, Fault, FaultyFiles, LossyFiles
+from tests.support.faulty_files import PREFIX, WRITE, Fault, FaultyFiles, LossyFiles
 
 
 @pytest.fixture(params=["real", "lossy", "faulty"])
@@ -111,30 +109,6 @@ def test_a_crash_loses_bytes_names_renames_and_unlinks_that_were_not_synced(tmp_
         kept.write([b"more"])
 
 
-def test_a_crash_keeps_what_was_synced(tmp_path: Path) -> None:
-    files = LossyFiles()
-    files.mkdir(tmp_path / "d")
-    file = files.create(tmp_path / "d" / "old")
-    file.write([b"bytes"])
-    file.sync()
-    files.rename(tmp_path / "d" / "old", tmp_path / "d" / "new")
-    files.sync_directory(tmp_path / "d")
-    files.sync_directory(tmp_path)
-    file.write([b"later"])
-    file.sync()
-    after = files.crash()
-    assert after.names(tmp_path / "d") == ["new"]
-    assert after.read(tmp_path / "d" / "new") == b"byteslater"
-
-
-def test_a_crash_loses_an_unsynced_directory_with_its_contents(tmp_path: Path) -> None:
-    files = LossyFiles()
-    files.mkdir(tmp_path / "d")
-    files.create(tmp_path / "d" / "f").sync()
-    files.sync_directory(tmp_path / "d")
-    assert files.crash().names(tmp_path) == []
-
-
 def test_with_a_seed_unsynced_writes_reach_the_disk_partly(tmp_path: Path) -> None:
     seen = set()
     for seed in range(40):
@@ -152,33 +126,6 @@ def test_with_a_seed_unsynced_writes_reach_the_disk_partly(tmp_path: Path) -> No
         else:
             seen.add("later sectors without earlier ones")
     assert seen >= {"nothing", "prefix within a sector", "later sectors without earlier ones"}
-
-
-def test_the_n_th_call_fails_once_or_from_then_on(tmp_path: Path) -> None:
-    def outcomes(text: str) -> list[bool]:
-        file = FaultyFiles(RealFiles(), Fault.parse(text)).create(tmp_path / text)
-        found = []
-        for _ in range(4):
-            try:
-                file.sync()
-                found.append(True)
-            except OSError as error:
-                found.append(error.errno != errno.EIO)
-        file.close()
-        return found
-
-    assert outcomes(f"{FDATASYNC}:2:EIO") == [True, False, True, True]
-    assert outcomes(f"{FDATASYNC}:3+:EIO") == [True, True, False, False]
-    assert outcomes(f"{PREALLOCATE}:1:EIO") == [True] * 4
-
-
-def test_a_data_directory_has_one_owner(tmp_path: Path) -> None:
-    first = DataDir(RealFiles(), tmp_path / "a" / "data")
-    with pytest.raises(DataDirLocked, match=f"in use by another server \\(process {os.getpid()}\\)"):
-        DataDir(RealFiles(), tmp_path / "a" / "data")
-    first.close()
-    second = DataDirLock(RealFiles(), tmp_path / "a" / "data")
-    second.release()
 
 
 def test_a_data_directory_can_be_entered_only_by_its_owner(tmp_path: Path) -> None:

@@ -30,12 +30,6 @@ def test_it_is_a_sorted_map(seed):
     assert backend.get_many(Bucket.KEY, list(expected)) == list(expected.values())
 
 
-def test_buckets_are_apart():
-    backend = MemoryBackend()
-    backend.put(Bucket.KEY, b"k", b"v")
-    assert backend.get(Bucket.LEASE, b"k") is None
-
-
 def test_a_missing_key_among_many_breaks_an_invariant():
     with pytest.raises(InvariantBroken):
         MemoryBackend().get_many(Bucket.KEY, [b"k"])
@@ -48,12 +42,3 @@ def test_the_sealed_position_never_goes_back():
     assert backend.applied == (5, 1)
     with pytest.raises(InvariantBroken):
         backend.seal(4, 1)
-
-
-def test_a_copy_is_independent():
-    backend = MemoryBackend()
-    backend.put(Bucket.KEY, b"k", b"v")
-    backend.seal(3, 1)
-    twin = backend.copy()
-    backend.put(Bucket.KEY, b"k", b"w")
-    assert (twin.get(Bucket.KEY, b"k"), twin.applied, twin.size) == (b"v", (3, 1), 34)

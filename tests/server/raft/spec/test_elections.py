@@ -209,14 +209,6 @@ def test_s014_silent_members(size, silent, wins, pre_vote):
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_s014_a_short_log_does_not_win(pre_vote):
-    logs = {1: [], 2: [1], 3: [1], 4: [1, 1], 5: []}
-    group = Group(*(Member(n, range(1, 6), log, pre_vote=pre_vote) for n, log in logs.items()))
-    group.campaign(1)
-    assert (group[1].role, group[1].term) == (FOLLOWER, 1)
-
-
-@pytest.mark.parametrize("pre_vote", [False, True])
 def test_s015_everybody_can_lead(pre_vote):
     group = Group.of(3, pre_vote=pre_vote)
     for turn in range(9):

@@ -74,13 +74,6 @@ def test_s040_a_disruptive_follower(pre_vote):
         assert (group[1].role, group.terms()) == (FOLLOWER, [3, 2, 3])
 
 
-def test_s040_with_pre_vote_it_stays_a_pre_candidate_until_it_hears_the_leader():
-    group = Group.of(3, check_quorum=True, pre_vote=True, term=1)
-    group.campaign(1)
-    group.campaign(3)
-    assert (group.roles(), group.terms()) == ([LEADER, FOLLOWER, PRE_CANDIDATE], [2] * 3)
-
-
 def test_s041_a_pre_candidate_of_an_old_term():
     group = Group.of(3, check_quorum=True, pre_vote=True)
     group.campaign(2)

@@ -1,15 +1,11 @@
-"""The Raft paper, sections 6 and 7: a test for each sentence that states a rule, quoted in a few words of our own.
-
-Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm (Extended Version)". Where this core does as
-etcd does instead, the test says so.
-"""
+"""The Raft paper, sections 6 and 7: the rules that situations 36, 85 to 96 and 113 to 127 do not cover."""
 
 from __future__ import annotations
 
 from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, SnapshotMetadata
-from coord.server.raft.core import Kind, Message
+from coord.server.raft.core import Kind
 from coord.server.raft.tracker import ChangeKind
-from tests.server.raft.spec.group import LEADER, E, Group, Member, entries, led
+from tests.server.raft.spec.group import Group, Member, entries, led
 
 ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER
 
@@ -42,27 +38,6 @@ def test_6_new_members_first_receive_the_log_without_a_vote():
     assert group[1].data() == []
 
 
-def test_6_a_leader_outside_the_new_configuration_does_not_count_itself():
-    group = led()
-    group[1].change((REMOVE, 1))
-    group.settle()
-    assert group[1].role is LEADER
-    assert 1 not in group[1].core.tracker.progress
-    group.tick(2, E)
-    group.tick(3, E)
-    assert LEADER in (group[2].role, group[3].role)
-
-
-def test_6_members_with_a_leader_ignore_vote_requests():
-    """A removed member receives no heartbeats and would disturb the cluster."""
-    group = led(3, check_quorum=True)
-    group[1].change((REMOVE, 3))
-    group.settle()
-    group.tick(1)
-    group[2].node.step(Message(Kind.VOTE, 2, 3, 9, index=9, log_term=9))
-    assert (group[2].term, group[2].work()) == (1, [])
-
-
 # 7 Compaction
 
 
@@ -89,24 +64,6 @@ def test_7_a_snapshot_has_the_members_as_of_its_last_entry():
     group.settle()
     group[1].compact(group[1].commit)
     assert group[1].storage.snapshot().conf == ConfState((1, 2, 3), (4,))
-
-
-def test_7_a_leader_sends_its_snapshot_when_it_dropped_the_next_entry():
-    group = led()
-    group.isolate(3)
-    group.propose(1, b"x")
-    group.tick(1)
-    group[1].compact(2)
-    group.heal()
-    group.tick(1)
-    assert [m.snapshot for m in group.seen if m.kind is Kind.SNAP] == [SnapshotMetadata(2, 1, ConfState((1, 2, 3)))]
-    assert group[3].commit == 2
-
-
-def test_7_a_newer_snapshot_replaces_the_whole_log():
-    member = Member(log=[1, 1, 1, 1, 1])
-    member.hear(Kind.SNAP, 2, 3, snapshot=SnapshotMetadata(4, 3, ConfState((1, 2, 3))))
-    assert (member.core.log.first_index, member.terms) == (5, [])
 
 
 def test_7_a_snapshot_of_a_part_of_the_log_leaves_what_follows():

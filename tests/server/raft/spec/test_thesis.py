@@ -1,6 +1,6 @@
-"""Ongaro's thesis, chapters 3 to 6, and its pre-vote (9.6): rules that the paper does not have.
+"""Ongaro's thesis, chapters 3 to 6 and section 9.6: the rules that are not in the paper.
 
-A test for each sentence that states a rule, quoted in a few words of our own.
+The remaining ones are situations 35 to 45 (sections 4.2.3 and 6.2), 97 to 104 (6.4), 105 to 112 (3.10) and 113 (4.1).
 """
 
 from __future__ import annotations
@@ -63,14 +63,6 @@ def test_3_8_a_member_that_lost_its_disk_must_not_rejoin_with_its_id():
 # 3.10 Leadership transfer
 
 
-def test_3_10_the_leader_stops_taking_proposals():
-    group = led()
-    group.isolate(3)
-    group[1].node.transfer_leadership(3)
-    assert not group[1].node.propose(b"x")
-    assert not group[1].change((ADD, 4))
-
-
 def test_3_10_the_target_catches_up_before_it_campaigns():
     member = Member(log=[1, 1]).lead()
     member.node.transfer_leadership(2)
@@ -87,41 +79,7 @@ def test_3_10_the_target_campaigns_at_once():
     assert {m.context for m in votes} == {TRANSFER}
 
 
-def test_3_10_the_old_leader_follows_when_it_hears_of_the_election():
-    group = led()
-    group[1].node.transfer_leadership(2)
-    group.settle()
-    assert group.roles() == [FOLLOWER, LEADER, FOLLOWER]
-
-
-def test_3_10_a_transfer_is_aborted_after_an_election_timeout():
-    group = led()
-    group.isolate(2)
-    group[1].node.transfer_leadership(2)
-    group.tick(1, E)
-    assert group.propose(1, b"again")
-    assert group[1].data() == [b"again"]
-
-
-def test_3_10_a_target_that_does_not_lead_after_all_does_no_harm():
-    """If its message was lost, the members elect a leader as usual."""
-    group = led()
-    group.lost = lambda m: m.kind is Kind.TIMEOUT_NOW
-    group[1].node.transfer_leadership(2)
-    group.settle()
-    group.tick(1, E)
-    assert group[1].role is LEADER
-
-
 # 4 Changes of members
-
-
-def test_4_1_a_change_waits_for_the_one_before():
-    group = led()
-    group.isolate(1)
-    group[1].change((ADD, 4))
-    group[1].change((REMOVE, 3))
-    assert [entry.kind == CONF_CHANGE for entry in group[1].log()] == [False, True, False]
 
 
 def test_4_1_a_leader_changes_nothing_before_it_has_committed_in_its_term():
@@ -165,21 +123,6 @@ def test_4_2_2_a_removed_leader_leaves_when_its_removal_is_committed(option):
     assert (group[1].role is FOLLOWER) is option
 
 
-def test_4_2_3_members_with_a_leader_ignore_vote_requests():
-    member = Member(check_quorum=True).follow(2, 1)
-    for elapsed in range(E):
-        assert member.hear(Kind.VOTE, 3, 2 + elapsed, index=9, log_term=9) == []
-        assert member.term == 1
-        member.core.election_timeout = 99
-        member.tick()
-    assert [m.reject for m in member.hear(Kind.VOTE, 3, 99, index=9, log_term=9)] == [False]
-
-
-def test_4_2_3_a_transfer_is_the_exception():
-    member = Member(check_quorum=True).follow(2, 1)
-    assert [m.reject for m in member.hear(Kind.VOTE, 3, 2, context=TRANSFER)] == [False]
-
-
 def test_4_2_3_a_leader_ignores_them_too():
     member = Member(check_quorum=True).lead()
     assert member.hear(Kind.VOTE, 3, 9, index=9, log_term=9) == []
@@ -205,22 +148,6 @@ def test_5_1_1_the_log_after_a_snapshot_goes_on():
 # 6 Clients
 
 
-def test_6_2_a_leader_that_reaches_no_majority_for_an_election_time_out_steps_down():
-    """So clients of a partitioned leader turn to another member."""
-    group = led(check_quorum=True)
-    group.isolate(1)
-    group.tick(1, 2 * E)
-    assert (group[1].role, group[1].node.leader) == (FOLLOWER, 0)
-
-
-def test_6_4_a_leader_first_commits_an_entry_of_its_term():
-    """Until then it does not know which entries are committed."""
-    member = Member(log=[1, 1], commit=1).lead()
-    member.node.read_index(b"t")
-    member.work()
-    assert (member.reads, member.commit, of(Kind.HEARTBEAT, member.work())) == ([], 1, [])
-
-
 def test_6_4_a_read_waits_for_the_commit_index_at_its_start():
     group = led()
     group.propose(1, b"a")
@@ -242,22 +169,6 @@ def test_6_4_a_majority_confirms_that_no_later_leader_is_there():
     group.heal()
     group.tick(1)
     assert group[1].reads == [ReadState(b"t", 1)]
-
-
-def test_6_4_one_round_confirms_any_number_of_reads():
-    group = led()
-    group.seen.clear()
-    for number in range(50):
-        group[1].node.read_index(b"%d" % number)
-    group.settle()
-    assert (len(group[1].reads), len([m for m in group.seen if m.kind is Kind.HEARTBEAT])) == (50, 2)
-
-
-def test_6_4_a_follower_asks_the_leader_for_the_index():
-    group = led()
-    group[3].node.read_index(b"t")
-    group.settle()
-    assert group[3].reads == [ReadState(b"t", 1)]
 
 
 # 9.6 Pre-vote

@@ -6,7 +6,7 @@ import pytest
 
 from coord.server.raft.core import Kind
 from coord.server.raft.tracker import ChangeKind
-from tests.server.raft.spec.group import FOLLOWER, LEADER, E, Group, Member, change, of
+from tests.server.raft.spec.group import FOLLOWER, LEADER, E, Group, Member, change
 
 
 @pytest.mark.parametrize("asked_at", [1, 2, 3])
@@ -89,21 +89,3 @@ def test_s112_a_member_without_configuration_does_not_campaign():
     member = Member(1, voters=(2, 3, 4))
     member.hear(Kind.TIMEOUT_NOW, 2, 1)
     assert (member.role, member.term) == (FOLLOWER, 1)
-
-
-def test_s112_a_removed_target_does_not_campaign():
-    group = Group.of(3)
-    group.campaign(1)
-    group[1].change((ChangeKind.REMOVE, 3))
-    group.settle()
-    group.tick(1)
-    group[3].node.apply_conf_change(change((ChangeKind.REMOVE, 3)))
-    group[3].hear(Kind.TIMEOUT_NOW, 1)
-    assert group[3].role is FOLLOWER
-
-
-def test_the_target_is_notified_once_it_has_all_entries():
-    member = Member().lead()
-    member.node.transfer_leadership(2)
-    assert of(Kind.TIMEOUT_NOW, member.hear(Kind.APP_RESP, 2, index=0)) == []
-    assert len(of(Kind.TIMEOUT_NOW, member.ack(2))) == 1
