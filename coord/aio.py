@@ -4,7 +4,7 @@
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from coord import events, ops
+    from coord import errors, events, ops, types
     from coord._api.aio_functions import (
         barrier,
         cache,
@@ -42,19 +42,8 @@ if TYPE_CHECKING:
     from coord._client.client import AsyncClient as Client
     from coord._client.default_client.aio import connect, connect_as_default, default_client, use_as_default
     from coord._client.default_client.blocking import configure
-    from coord._client.leases.session import Session
     from coord._client.tls import Tls
-    from coord._client.watch import AsyncWatch as Watch
-    from coord._core.model import (
-        DEFAULT,
-        ConnectionState,
-        EventKind,
-        Health,
-        KeyValue,
-        LeaseState,
-        WatchBatch,
-        WatchEvent,
-    )
+    from coord._core.model import DEFAULT, ConnectionState, KeyValue
     from coord._core.shutdown import shutdown
     from coord._core.signals import exit_on_sigterm
     from coord.errors import (
@@ -62,194 +51,79 @@ if TYPE_CHECKING:
         AlreadyRunning,
         AuthenticationFailed,
         BarrierBroken,
-        CacheFull,
         CallTimeout,
-        CertificateError,
         ClosedError,
-        Compacted,
-        ConfigConflict,
         ConfigInvalid,
         CoordError,
-        ForkedError,
-        HistoryLost,
         JobLost,
         LeadershipLost,
-        LeaseLost,
         LocalServerNotice,
         LockLost,
         LockTimeout,
-        MessagesMissed,
-        NoCandidate,
         NoInstances,
-        NotConfigured,
         NotOwner,
-        OnceFailed,
         OutcomeUnknown,
-        PermissionDenied,
         QueueEmpty,
         QueueFull,
-        RequestError,
         RequestRefused,
-        ShardLost,
-        SpaceExceeded,
-        TxnConflict,
         Unavailable,
         UsageError,
         WaitTimeout,
     )
     from coord.events import add_listener
-    from coord.recipes._base.client import Background
     from coord.recipes._base.guard import AsyncGuard as Guard
-    from coord.recipes.barriers.barrier import AsyncBarrier as Barrier
-    from coord.recipes.barriers.double_barrier import AsyncDoubleBarrier as DoubleBarrier
-    from coord.recipes.barriers.event import AsyncEvent as Event
-    from coord.recipes.barriers.latch import AsyncLatch as Latch
-    from coord.recipes.cache import AsyncKeyCache as KeyCache
     from coord.recipes.config.config import AsyncConfig as Config
     from coord.recipes.config.state import ConfigChange
-    from coord.recipes.counter import AsyncCounter as Counter
     from coord.recipes.election import AsyncElection as Election
     from coord.recipes.election import AsyncLeadership as Leadership
-    from coord.recipes.election import Candidate, Leader
-    from coord.recipes.jobs.every import AsyncEvery as Every
-    from coord.recipes.jobs.once import AsyncOnce as Once
-    from coord.recipes.jobs.once import AsyncOnceGuard as OnceGuard
-    from coord.recipes.jobs.partitioner import AsyncPartitioner as Partitioner
-    from coord.recipes.jobs.partitioner import AsyncShard as Shard
-    from coord.recipes.jobs.progress import AsyncProgress as Progress
-    from coord.recipes.jobs.progress import AsyncReporter as Reporter
-    from coord.recipes.jobs.runs import JobRun
-    from coord.recipes.jobs.unique import AsyncUnique as Unique
-    from coord.recipes.locks.contenders import Contender
-    from coord.recipes.locks.graph import LockGraph
     from coord.recipes.locks.lock import AsyncLock as Lock
-    from coord.recipes.locks.multi import AsyncLocks as Locks
-    from coord.recipes.locks.rlock import AsyncRLock as RLock
-    from coord.recipes.locks.rwlock import AsyncRWLock as RWLock
-    from coord.recipes.locks.semaphore import AsyncSemaphore as Semaphore
-    from coord.recipes.membership.monitor import AsyncMonitor as Monitor
-    from coord.recipes.membership.monitor import MonitorEvent
-    from coord.recipes.membership.party import AsyncMembership as Membership
-    from coord.recipes.membership.party import AsyncParty as Party
-    from coord.recipes.membership.party import PartyChange, PartyMember
     from coord.recipes.queue.gate import QueueGate
     from coord.recipes.queue.job import AsyncJob as Job
     from coord.recipes.queue.queue import AsyncQueue as Queue
-    from coord.recipes.rate_limit import AsyncRateLimit as RateLimit
     from coord.recipes.registry.discover import AsyncView as View
-    from coord.recipes.registry.discover import InstanceChange
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.register import AsyncRegistration as Registration
-    from coord.recipes.registry.register import AsyncService as Service
-    from coord.recipes.registry.serving import AsyncServing as Serving
-    from coord.recipes.sequence import AsyncSequence as Sequence
-    from coord.recipes.stm import AsyncTransaction as Transaction
-    from coord.recipes.topic import AsyncSubscription as Subscription
-    from coord.recipes.topic import AsyncTopic as Topic
-    from coord.recipes.topic import TopicMessage
 
     __all__ = [
         "DEFAULT",
         "AlreadyDone",
         "AlreadyRunning",
         "AuthenticationFailed",
-        "Background",
-        "Barrier",
         "BarrierBroken",
-        "CacheFull",
         "CallTimeout",
-        "Candidate",
-        "CertificateError",
         "Client",
         "ClosedError",
-        "Compacted",
         "Config",
         "ConfigChange",
-        "ConfigConflict",
         "ConfigInvalid",
         "ConnectionState",
-        "Contender",
         "CoordError",
-        "Counter",
-        "DoubleBarrier",
         "Election",
-        "Event",
-        "EventKind",
-        "Every",
-        "ForkedError",
         "Guard",
-        "Health",
-        "HistoryLost",
         "Instance",
-        "InstanceChange",
         "Job",
         "JobLost",
-        "JobRun",
-        "KeyCache",
         "KeyValue",
-        "Latch",
-        "Leader",
         "Leadership",
         "LeadershipLost",
-        "LeaseLost",
-        "LeaseState",
         "LocalServerNotice",
         "Lock",
-        "LockGraph",
         "LockLost",
         "LockTimeout",
-        "Locks",
-        "Membership",
-        "MessagesMissed",
-        "Monitor",
-        "MonitorEvent",
-        "NoCandidate",
         "NoInstances",
-        "NotConfigured",
         "NotOwner",
-        "Once",
-        "OnceFailed",
-        "OnceGuard",
         "OutcomeUnknown",
-        "Partitioner",
-        "Party",
-        "PartyChange",
-        "PartyMember",
-        "PermissionDenied",
-        "Progress",
         "Queue",
         "QueueEmpty",
         "QueueFull",
         "QueueGate",
-        "RLock",
-        "RWLock",
-        "RateLimit",
         "Registration",
-        "Reporter",
-        "RequestError",
         "RequestRefused",
-        "Semaphore",
-        "Sequence",
-        "Service",
-        "Serving",
-        "Session",
-        "Shard",
-        "ShardLost",
-        "SpaceExceeded",
-        "Subscription",
         "Tls",
-        "Topic",
-        "TopicMessage",
-        "Transaction",
-        "TxnConflict",
         "Unavailable",
-        "Unique",
         "UsageError",
         "View",
         "WaitTimeout",
-        "Watch",
-        "WatchBatch",
-        "WatchEvent",
         "add_listener",
         "barrier",
         "cache",
@@ -262,6 +136,7 @@ if TYPE_CHECKING:
         "discover",
         "double_barrier",
         "election",
+        "errors",
         "event",
         "events",
         "every",
@@ -290,6 +165,7 @@ if TYPE_CHECKING:
         "stm",
         "synchronized",
         "topic",
+        "types",
         "unique",
         "use_as_default",
     ]

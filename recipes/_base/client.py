@@ -65,7 +65,7 @@ class RecipeClient(HasBackend, Protocol):
         """Seconds that a call may take; None for no limit."""
         ...
 
-    def _background(self, program: Any, *, name: str) -> Background:
+    def _background(self, function: Any, /, *, name: str) -> Background:
         """Start a background task."""
         ...
 

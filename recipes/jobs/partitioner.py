@@ -240,17 +240,17 @@ class ShardBase(GuardBase):
         """Seconds for which ownership is proven. See `GuardBase.remaining`."""
         return max(0.0, min(super().remaining(), self.release_deadline - self._backend.now()))
 
-    def release_by(self, deadline: float) -> None:
+    def _release_by(self, deadline: float) -> None:
         """Release the shard at this instant at the latest, whatever happens until then."""
         self.release_deadline = min(self.release_deadline, deadline)
-        self._backend.limit(self.ticket, self.release_deadline, partial(_key_is_gone, weakref.ref(self)))
+        self._backend.limit(self._ticket, self.release_deadline, partial(_key_is_gone, weakref.ref(self)))
 
     @property
-    def ticket(self) -> Ticket:
+    def _ticket(self) -> Ticket:
         """The owner's key and its session."""
         return self._ownership.ticket
 
-    def retire(self) -> bool:
+    def _retire(self) -> bool:
         """End ownership in this process, before the key is deleted. False if it had ended before."""
         if not self._released:
             self._interrupt()  # the shard is taken away from the code that works on it
@@ -273,7 +273,7 @@ def _key_is_gone(reference: weakref.ref[ShardBase]) -> None:
 
 async def release_shards(backend: Backend, shards: Sequence[ShardBase]) -> None:
     """Release shards, first in this process and then in the store."""
-    tickets = [shard.ticket for shard in shards if shard.retire()]
+    tickets = [shard._ticket for shard in shards if shard._retire()]
     for first in range(0, len(tickets), _MAX_DELETIONS):
         await backend.withdraw(*tickets[first : first + _MAX_DELETIONS])
 
@@ -511,7 +511,7 @@ class Share:
         for shard in shards:
             del self._held[shard.number]
             self._releasing[shard.number] = shard
-            shard.release_by(deadline)
+            shard._release_by(deadline)
         if self._on_release is None:
             await release_shards(self._backend, shards)
             return
@@ -537,7 +537,7 @@ class Share:
         shards, self._held = [shard for shard in self._held.values() if shard.state is not LeaseState.LOST], {}
         deadline = self._backend.now() + self._options.grace
         for shard in shards:
-            shard.release_by(deadline)
+            shard._release_by(deadline)
         try:
             if declared is not None:
                 # This must come first: released shards of a member would be assigned to it again.

@@ -155,7 +155,7 @@ def test_registrations_survive_the_loss_of_all_data(
         def back() -> bool:
             try:
                 return addresses(client.instances("orders")) == ["a:1"]
-            except coord.HistoryLost:
+            except coord.errors.HistoryLost:
                 return False  # told once
 
         until(back, "it is registered again")

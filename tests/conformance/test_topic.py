@@ -39,7 +39,7 @@ def test_a_slow_subscriber_is_notified_of_the_gap(client: coord.Client, other: c
     topic = client.topic("news", keep=3)
     revisions = [topic.publish(str(number)) for number in range(10)]
     behind = other.topic("news").subscribe(from_revision=revisions[1]).open()
-    with pytest.raises(coord.MessagesMissed) as missed:
+    with pytest.raises(coord.errors.MessagesMissed) as missed:
         next(behind)
     assert missed.value.from_revision == revisions[1]
     kept = [behind.receive(timeout=PATIENCE) for _ in range(3)]

@@ -241,7 +241,7 @@ def test_readiness(monkeypatch):
     app.add_route("/ready", bound.ready)
     with TestClient(app) as browser:
         assert (browser.get("/ready").status_code, browser.get("/ready").json()["ready"]) == (200, True)
-        lost = coord.Health(coord.ConnectionState.LOST, 0.0)
+        lost = coord.types.Health(coord.ConnectionState.LOST, 0.0)
         monkeypatch.setattr(coord.aio.Client, "health", lost)
         answer = browser.get("/ready")
         assert (answer.status_code, answer.json()) == (503, {"ready": False, "coord": "lost"})

@@ -82,29 +82,6 @@ def test_twins_have_the_same_names_and_signatures():
     report([offence for one, other in pairs for offence in drift(load(one), load(other))])
 
 
-def test_what_asyncio_offers_is_offered_to_threads_too():
-    coord, asynchronous = importlib.import_module("coord"), importlib.import_module("coord.aio")
-    assert set(asynchronous.__all__) <= set(coord.__all__)
-
-
-def test_public_names_exist():
-    coord = importlib.import_module("coord")
-    report([f"coord.__all__ names {name}, which does not exist" for name in coord.__all__ if not hasattr(coord, name)])
-    assert len(set(coord.__all__)) == len(coord.__all__)
-
-
-def test_types_for_annotations_are_public():
-    """All classes that the methods of a client return."""
-    coord = importlib.import_module("coord")
-    offered = {getattr(coord, name) for name in coord.__all__ if inspect.isclass(getattr(coord, name))}
-    made = {
-        value._load()
-        for value in vars(importlib.import_module("coord.recipes._blocking").Recipes).values()
-        if hasattr(value, "_load")
-    }
-    report([f"coord does not offer {kind.__name__}" for kind in made if inspect.isclass(kind) and kind not in offered])
-
-
 def test_the_rule_can_fail():
     class A:
         def f(self, x, *, timeout=1): ...

@@ -1,13 +1,15 @@
-"""Derives `coord.aio` from `coord`, and the table from which the public modules import their names on first use."""
+"""Derives `coord.aio` and `coord.types` from `coord`, and the table from which all three import their names."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Final
 
+from tools.generate.public_types import public_types
 from tools.generate.source import BANNER, source
 
-AIO: Final = '''"""The asyncio interface of coord. It has the same names as `coord`; most methods are awaited."""
+LAZY_MODULE: Final = '''"""{summary}"""
 
 from typing import TYPE_CHECKING
 
@@ -20,6 +22,11 @@ else:
 
     __getattr__, __dir__ = lazy_attributes(__name__)
 '''
+
+SUMMARIES: Final = {
+    "coord.aio": "The asyncio interface of coord. It has the same names as `coord`; most methods are awaited.",
+    "coord.types": "Every type that occurs in coord's signatures, for annotations. Exceptions are in `coord.errors`.",
+}
 
 Origins = dict[str, tuple[str, str]]
 """For each name of a public module, the module that it is imported from and its name there."""
@@ -46,11 +53,14 @@ def asyncio_counterpart(module: str, name: str) -> tuple[str, str]:
 
 
 def modules() -> Iterator[tuple[str, str]]:
-    """Yield the name and text of `coord.aio` and of the table."""
-    public = {module: origins(module) for module in ("coord", "coord.types")}
-    aio = public["coord.aio"] = {name: asyncio_counterpart(*origin) for name, origin in public["coord"].items()}
-    lines = (f"    from {module} import {made}{f' as {name}' * (made != name)}" for name, (module, made) in aio.items())
-    yield "coord.aio", BANNER + AIO.format(imports="\n".join(lines), names=list(aio))
+    """Yield the name and text of `coord.aio`, of `coord.types` and of the table."""
+    blocking = origins("coord")
+    aio = {name: asyncio_counterpart(*origin) for name, origin in blocking.items()}
+    public = {"coord": blocking, "coord.aio": aio, "coord.types": public_types([*blocking.values(), *aio.values()])}
+    for module, summary in SUMMARIES.items():
+        imports = (f"    from {where} import {made} as {name}" for name, (where, made) in public[module].items())
+        text = LAZY_MODULE.format(summary=summary, imports="\n".join(imports), names=list(public[module]))
+        yield module, BANNER + re.sub(r"import (\w+) as \1\b", r"import \1", text)
     yield (
         "coord._api.exports",
         f'{BANNER}"""Where the names of the public modules are defined."""\n\nORIGINS = {public}',

@@ -20,10 +20,10 @@ def is_public(name: str) -> bool:
 def annotations(node: ast.stmt) -> Iterator[ast.expr]:
     """Yield the types that users see of a function, of the members of a class, or of a type alias."""
     if isinstance(node, Function):
-        yield from (each.annotation for each in ast.walk(node.args) if isinstance(each, ast.arg) and each.annotation)
+        parameters = (each for each in ast.walk(node.args) if isinstance(each, ast.arg) and each.arg != "self")
+        yield from filter(None, (each.annotation for each in parameters))
         yield from filter(None, [node.returns])
     elif isinstance(node, ast.ClassDef):
-        yield from (base.slice for base in node.bases if isinstance(base, ast.Subscript))
         for member in node.body:
             if isinstance(member, Function) and is_public(member.name):
                 yield from annotations(member)
@@ -33,21 +33,38 @@ def annotations(node: ast.stmt) -> Iterator[ast.expr]:
         yield node.value
 
 
+def names_in(nodes: Iterable[ast.expr]) -> list[str]:
+    """Return the names that occur in the expressions."""
+    return [each.id for node in nodes for each in ast.walk(node) if isinstance(each, ast.Name)]
+
+
+def type_arguments(found: Source, base: ast.Subscript) -> dict[Origin, ast.expr]:
+    """Map the type variables of a generic base class to the arguments that it is given."""
+    where, name = origin(found, ast.unparse(base.value))
+    bases = reversed(getattr(where.defined.get(name), "bases", []))  # `Generic` comes last, and decides the order
+    variables = dict.fromkeys(origin(where, each) for each in names_in(bases) if is_type_variable(where, each))
+    arguments = base.slice.elts if isinstance(base.slice, ast.Tuple) else [base.slice]
+    return {(module.name, each): given for (module, each), given in zip(variables, arguments, strict=False)}
+
+
 def mentioned(found: Source, name: str) -> Iterator[Origin]:
-    """Yield coord's types in the public signatures of a definition, including inherited ones."""
+    """Yield coord's types and type variables in the public signatures of a definition, including inherited ones."""
+
+    def resolve(hints: Iterable[ast.expr]) -> Iterator[Origin]:
+        origins = (origin(found, each) for each in names_in(hints))
+        return ((where.name, original) for where, original in origins if original in where.defined)
+
     node = found.defined.get(name)
-    if node is None or name == "Recipes" or name == "AsyncRecipes":  # these have the signatures of the functions
-        return
-    for used in {each.id for hint in annotations(node) for each in ast.walk(hint) if isinstance(each, ast.Name)}:
-        where, original = origin(found, used)
-        if original in where.defined and not is_type_variable(found, used):
-            yield where.name, original
+    if node is not None:
+        yield from resolve(annotations(node))
     for base in node.bases if isinstance(node, ast.ClassDef) else ():
-        yield from mentioned(*origin(found, ast.unparse(base.value if isinstance(base, ast.Subscript) else base)))
+        arguments = type_arguments(found, base) if isinstance(base, ast.Subscript) else {}
+        for inherited in mentioned(*origin(found, names_in([base])[0])):
+            yield from resolve([arguments[inherited]]) if inherited in arguments else [inherited]
 
 
 def public_types(roots: Iterable[Origin]) -> dict[str, Origin]:
-    """Return all types that can be reached from the given definitions, by name.
+    """Return all types that can be reached from the given definitions, by name, except errors and events.
 
     Raises:
         SystemExit: If two of them have the same name.
@@ -60,6 +77,8 @@ def public_types(roots: Iterable[Origin]) -> dict[str, Origin]:
         pending += new
     types: dict[str, Origin] = {}
     for module, name in sorted(reached):
+        if module in ("coord.errors", "coord.events") or is_type_variable(source(module), name):
+            continue
         if name in types:
             raise SystemExit(f"two public types are named {name}: in {types[name][0]} and in {module}")
         types[name] = module, name

@@ -51,7 +51,7 @@ class Command(LeaderCommand):
         while not leader.lost.wait(0.05):
             try:
                 leader.put("leader", str(os.getpid()))
-            except coord.RequestError:
+            except coord.errors.RequestError:
                 pass  # the server is restarted
 """,
 }

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coord import Barrier
 from coord.errors import BarrierBroken, CallTimeout, LeaseLost, OutcomeUnknown, UsageError, WaitTimeout
 from coord.ops import Delete, Txn
+from coord.types import Barrier
 from tests.support.direct_backend import Place
 
 STEP = b"coord/cyclic-barriers/step/"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coord import DoubleBarrier
 from coord.errors import LeaseLost, NotOwner, UsageError, WaitTimeout
 from coord.ops import Delete, Txn
+from coord.types import DoubleBarrier
 from tests.support.direct_backend import Place
 
 ROOT = b"coord/double-barriers/round/"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coord import Event
 from coord.errors import CallTimeout, Unavailable
+from coord.types import Event
 from tests.support.direct_backend import Place, Stuck
 
 

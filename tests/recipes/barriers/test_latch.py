@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coord import Latch
 from coord.errors import UsageError, WaitTimeout
+from coord.types import Latch
 from tests.support.direct_backend import Place
 
 

@@ -120,7 +120,7 @@ class PartitionerScenario(Scenario):
 
     def _may_finish(self, client: SimClient, shard: Shard) -> bool:
         """True if the lease is alive and the grace period has not ended."""
-        session = shard.ticket.session
+        session = shard._ticket.session
         alive = session.state is not LeaseState.LOST and session.lease not in self.world.revoked
         return alive and not client.crashed and not client.closing and client.backend.now() < shard.release_deadline
 

@@ -1,0 +1,52 @@
+"""The public API is small, complete and documented."""
+
+import inspect
+import types
+from pathlib import Path
+
+import pytest
+
+import coord
+import coord.aio
+from tests.style.sources import report
+
+MODULES = [coord, coord.aio, coord.types, coord.ops, coord.events]
+
+
+def exported(module: types.ModuleType) -> dict[str, object]:
+    return {name: getattr(module, name) for name in vars(module).get("__all__") or module.__getattr__("__all__")}
+
+
+def test_both_interfaces_have_the_same_few_names():
+    assert exported(coord).keys() == exported(coord.aio).keys()
+    assert len(exported(coord)) <= 90
+
+
+def test_only_public_modules_lie_loose():
+    loose = {path.stem for path in Path(coord.__file__).parent.glob("*.py")}
+    assert loose == {"__init__", "__main__", "aio", "errors", "events", "ops", "types"}
+
+
+@pytest.mark.parametrize("module", [coord, coord.aio])
+def test_recipes_are_real_functions(module):
+    signature = inspect.signature(module.lock)
+    assert inspect.isfunction(module.lock)
+    assert (next(iter(signature.parameters)), signature.parameters["ttl"].default) == ("name", 10)
+    assert signature.return_annotation in ("Lock", "AsyncLock")
+
+
+def test_every_class_of_a_recipe_can_be_imported():
+    functions = [
+        each for module in (coord, coord.aio) for each in exported(module).values() if inspect.isfunction(each)
+    ]
+    results = {inspect.signature(each).return_annotation for each in functions if "_api" in each.__module__}
+    assert {name for name in results if name.isidentifier() and not name.startswith("T1")} <= set(dir(coord.types))
+
+
+@pytest.mark.parametrize("module", MODULES)
+def test_functions_classes_and_methods_have_docstrings(module):
+    found = {name: each for name, each in exported(module).items() if inspect.isfunction(each) or inspect.isclass(each)}
+    for name, owner in list(found.items()):
+        methods = inspect.getmembers(owner, inspect.isfunction) if inspect.isclass(owner) else []
+        found |= {f"{name}.{method}": each for method, each in methods if not method.startswith("_")}
+    report([name for name, each in found.items() if not inspect.getdoc(each)])
