@@ -75,7 +75,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.registry.discover import View
     from coord.recipes._blocking.registry.register import Registration, Service
     from coord.recipes._blocking.registry.serving import Serving
-    from coord.recipes._blocking.sequence import Sequence
+    from coord.recipes._blocking.sequence import IdSequence
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Subscription, Topic
     from coord.recipes.barriers.barrier import AsyncBarrier
@@ -133,7 +133,7 @@ if TYPE_CHECKING:
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
-    from coord.recipes.sequence import AsyncSequence
+    from coord.recipes.sequence import AsyncIdSequence
     from coord.recipes.stm import AsyncTransaction, Isolation
     from coord.recipes.topic import AsyncSubscription, AsyncTopic, TopicMessage
 
@@ -154,6 +154,7 @@ if TYPE_CHECKING:
         "AsyncFencedTxn",
         "AsyncGuard",
         "AsyncGuardEvent",
+        "AsyncIdSequence",
         "AsyncJob",
         "AsyncKeyCache",
         "AsyncLatch",
@@ -181,7 +182,6 @@ if TYPE_CHECKING:
         "AsyncReporter",
         "AsyncScheduledFunction",
         "AsyncSemaphore",
-        "AsyncSequence",
         "AsyncService",
         "AsyncServing",
         "AsyncShard",
@@ -230,6 +230,7 @@ if TYPE_CHECKING:
         "Header",
         "Health",
         "HistoryEntry",
+        "IdSequence",
         "Instance",
         "InstanceChange",
         "Isolation",
@@ -302,7 +303,6 @@ if TYPE_CHECKING:
         "RunOutcome",
         "ScheduledFunction",
         "Semaphore",
-        "Sequence",
         "ServerStatus",
         "Service",
         "Serving",

@@ -30,7 +30,7 @@ RECIPES: Final = {
     "cache": "cache.AsyncKeyCache",
     "stm": "stm.async_stm",
     "counter": "counter.AsyncCounter",
-    "sequence": "sequence.AsyncSequence",
+    "sequence": "sequence.AsyncIdSequence",
     "rate_limit": "rate_limit.AsyncRateLimit",
     # work and messages
     "queue": "queue.queue.AsyncQueue",

@@ -52,9 +52,8 @@ if TYPE_CHECKING:
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
-    from coord.recipes.sequence import AsyncSequence
-    from coord.recipes.stm import AsyncTransaction, Isolation
-    from coord.recipes.stm import T as T1
+    from coord.recipes.sequence import AsyncIdSequence
+    from coord.recipes.stm import AsyncTransaction, Isolation, Result
     from coord.recipes.topic import AsyncTopic
 
 
@@ -451,13 +450,13 @@ class AsyncRecipes:
 
     async def stm(
         self: RecipeClient,
-        fn: Callable[[AsyncTransaction], Awaitable[T1]],
+        fn: Callable[[AsyncTransaction], Awaitable[Result]],
         *,
         isolation: Isolation = "serializable_snapshot",
         max_attempts: int = 50,
         prefetch: Sequence[str | bytes] = (),
         timeout: Timeout = DEFAULT,
-    ) -> T1:
+    ) -> Result:
         """Run a function as one transaction, and return its result.
 
         See `coord.aio.stm`.
@@ -479,14 +478,14 @@ class AsyncRecipes:
 
         return AsyncCounter(self, name, start=start, minimum=minimum, maximum=maximum)
 
-    def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncSequence:
+    def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncIdSequence:
         """Generates cluster-wide unique ids: ``await client.sequence("orders").next()``.
 
         See `coord.aio.sequence`.
         """
-        from coord.recipes.sequence import AsyncSequence
+        from coord.recipes.sequence import AsyncIdSequence
 
-        return AsyncSequence(self, name, start=start, block=block)
+        return AsyncIdSequence(self, name, start=start, block=block)
 
     def rate_limit(
         self: RecipeClient, name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None

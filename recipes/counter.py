@@ -170,7 +170,7 @@ class AsyncCounter(Named):
         (5, 4, 4)
     """
 
-    what = "counter"
+    _what = "counter"
 
     def __init__(
         self,

@@ -235,7 +235,7 @@ class AsyncRateLimit(Named):
         [True, True, False]
     """
 
-    what = "rate limit"
+    _what = "rate limit"
 
     def __init__(
         self, client: RecipeClient, name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None

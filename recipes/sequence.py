@@ -93,7 +93,7 @@ def async_current_scope() -> object:
     return os.getpid(), asyncio.get_running_loop()
 
 
-class AsyncSequence(Named):
+class AsyncIdSequence(Named):
     """Generates cluster-wide unique ids: ``await client.sequence("orders").next()``.
 
     With ``block=1``, ids increase strictly across all clients. Unused ids leave gaps. Threads and tasks can share one
@@ -115,7 +115,7 @@ class AsyncSequence(Named):
         (1, 2, [3, 4, 5])
     """
 
-    what = "sequence"
+    _what = "sequence"
 
     def __init__(self, client: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> None:
         super().__init__(client, name)

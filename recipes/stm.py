@@ -28,7 +28,7 @@ from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn, uncha
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.retry import Retrier
 
-T = TypeVar("T")
+Result = TypeVar("Result")
 T2 = TypeVar("T2")
 
 FIRST_PAUSE: Final = 0.01  # maximum backoff after the first conflict, in seconds; doubles with each conflict
@@ -175,7 +175,7 @@ def _revision_of(item: KeyValue | None) -> int:
 
 
 @dataclass(slots=True)
-class TransactionRunner(Generic[T]):
+class TransactionRunner(Generic[Result]):
     """Runs a function until it commits.
 
     Attributes:
@@ -188,13 +188,13 @@ class TransactionRunner(Generic[T]):
     """
 
     backend: Backend
-    body: Callable[[Attempt], Awaitable[T]]
+    body: Callable[[Attempt], Awaitable[Result]]
     level: IsolationLevel
     max_attempts: int
     prefetch: Sequence[bytes]
     chance: Callable[[], float]
 
-    async def execute(self, deadline: float | None) -> T:
+    async def execute(self, deadline: float | None) -> Result:
         """Return the result of the run that commits. `async_stm` documents the errors."""
         known, revision = await self._read(self.prefetch, deadline)
         changed: tuple[bytes, ...] = ()
@@ -311,13 +311,13 @@ _random: Final = random.Random()
 
 async def async_stm(
     client: RecipeClient,
-    fn: Callable[[AsyncTransaction], Awaitable[T]],
+    fn: Callable[[AsyncTransaction], Awaitable[Result]],
     *,
     isolation: Isolation = "serializable_snapshot",
     max_attempts: int = 50,
     prefetch: Sequence[str | bytes] = (),
     timeout: Timeout = DEFAULT,
-) -> T:
+) -> Result:
     """Run a function as one transaction, and return its result.
 
     The function reads and writes through the `Transaction` that it receives. It is retried if another client changes a
@@ -352,7 +352,7 @@ async def async_stm(
         raise UsageError("prefetch must be a list of keys, got a single key")
 
     @async_as_coroutine
-    async def body(attempt: Attempt) -> T:
+    async def body(attempt: Attempt) -> Result:
         return await async_call(fn, AsyncTransaction(attempt))
 
     keys = tuple(dict.fromkeys(to_bytes(key) for key in prefetch))

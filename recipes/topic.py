@@ -490,7 +490,7 @@ class AsyncTopic(Named):
         hello
     """
 
-    what = "topic"
+    _what = "topic"
 
     def __init__(
         self, client: RecipeClient, name: str, *, keep: int | None = DEFAULT_KEEP, keep_for: Duration | None = None

@@ -52,9 +52,8 @@ if TYPE_CHECKING:
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
     from coord.recipes.registry.serving import AsyncServing
-    from coord.recipes.sequence import AsyncSequence
-    from coord.recipes.stm import AsyncTransaction, Isolation
-    from coord.recipes.stm import T as T1
+    from coord.recipes.sequence import AsyncIdSequence
+    from coord.recipes.stm import AsyncTransaction, Isolation, Result
     from coord.recipes.topic import AsyncTopic
 
 
@@ -846,13 +845,13 @@ def cache(
 
 
 async def stm(
-    fn: Callable[[AsyncTransaction], Awaitable[T1]],
+    fn: Callable[[AsyncTransaction], Awaitable[Result]],
     *,
     isolation: Isolation = "serializable_snapshot",
     max_attempts: int = 50,
     prefetch: Sequence[str | bytes] = (),
     timeout: Timeout = DEFAULT,
-) -> T1:
+) -> Result:
     """Run a function as one transaction, and return its result.
 
     The function reads and writes through the `Transaction` that it receives. It is retried if another client changes a
@@ -916,7 +915,7 @@ def counter(
     return AsyncCounter(default_or_later(), name, start=start, minimum=minimum, maximum=maximum)
 
 
-def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncSequence:
+def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncIdSequence:
     """Generates cluster-wide unique ids: ``await client.sequence("orders").next()``.
 
     With ``block=1``, ids increase strictly across all clients. Unused ids leave gaps. Threads and tasks can share one
@@ -937,9 +936,9 @@ def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncSeque
         ...     (await orders.next(), await orders.next(), list(await orders.take(3)))
         (1, 2, [3, 4, 5])
     """
-    from coord.recipes.sequence import AsyncSequence
+    from coord.recipes.sequence import AsyncIdSequence
 
-    return AsyncSequence(default_or_later(), name, start=start, block=block)
+    return AsyncIdSequence(default_or_later(), name, start=start, block=block)
 
 
 def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None) -> AsyncRateLimit:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.registry.discover import View
     from coord.recipes._blocking.registry.register import Registration, Service
     from coord.recipes._blocking.registry.serving import Serving
-    from coord.recipes._blocking.sequence import Sequence as Sequence1
+    from coord.recipes._blocking.sequence import IdSequence
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
     from coord.recipes.config.config import T
@@ -58,8 +58,7 @@ if TYPE_CHECKING:
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, RegisterOptions
-    from coord.recipes.stm import Isolation
-    from coord.recipes.stm import T as T1
+    from coord.recipes.stm import Isolation, Result
 
 
 def lock(
@@ -846,13 +845,13 @@ def cache(
 
 
 def stm(
-    fn: Callable[[Transaction], T1],
+    fn: Callable[[Transaction], Result],
     *,
     isolation: Isolation = "serializable_snapshot",
     max_attempts: int = 50,
     prefetch: Sequence[str | bytes] = (),
     timeout: Timeout = DEFAULT,
-) -> T1:
+) -> Result:
     """Run a function as one transaction, and return its result.
 
     The function reads and writes through the `Transaction` that it receives. It is retried if another client changes a
@@ -914,7 +913,7 @@ def counter(name: str | bytes, *, start: int = 0, minimum: int | None = None, ma
     return Counter(default_or_later(), name, start=start, minimum=minimum, maximum=maximum)
 
 
-def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> Sequence1:
+def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> IdSequence:
     """Generates cluster-wide unique ids: ``client.sequence("orders").next()``.
 
     With ``block=1``, ids increase strictly across all clients. Unused ids leave gaps. Threads and tasks can share one
@@ -935,9 +934,9 @@ def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> Sequence1:
         ...     (orders.next(), orders.next(), list(orders.take(3)))
         (1, 2, [3, 4, 5])
     """
-    from coord.recipes._blocking.sequence import Sequence
+    from coord.recipes._blocking.sequence import IdSequence
 
-    return Sequence(default_or_later(), name, start=start, block=block)
+    return IdSequence(default_or_later(), name, start=start, block=block)
 
 
 def rate_limit(name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None) -> RateLimit:

@@ -94,11 +94,11 @@ def client_deadline(client: RecipeClient, timeout: Timeout) -> float | None:
 class Named:
     """The base class of recipes that are identified by a name."""
 
-    what: ClassVar[str]
+    _what: ClassVar[str]
     """What it is, such as "counter"."""
 
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
-        self._key = encode_name(name, f"the {self.what}")
+        self._key = encode_name(name, f"the {self._what}")
         self._client = client
 
     def __repr__(self) -> str:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.registry.discover import View
     from coord.recipes._blocking.registry.register import Registration, Service
     from coord.recipes._blocking.registry.serving import Serving
-    from coord.recipes._blocking.sequence import Sequence as Sequence1
+    from coord.recipes._blocking.sequence import IdSequence
     from coord.recipes._blocking.stm import Transaction
     from coord.recipes._blocking.topic import Topic
     from coord.recipes.config.config import T
@@ -58,8 +58,7 @@ if TYPE_CHECKING:
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, RegisterOptions
-    from coord.recipes.stm import Isolation
-    from coord.recipes.stm import T as T1
+    from coord.recipes.stm import Isolation, Result
 
 
 class Recipes:
@@ -451,13 +450,13 @@ class Recipes:
 
     def stm(
         self: RecipeClient,
-        fn: Callable[[Transaction], T1],
+        fn: Callable[[Transaction], Result],
         *,
         isolation: Isolation = "serializable_snapshot",
         max_attempts: int = 50,
         prefetch: Sequence[str | bytes] = (),
         timeout: Timeout = DEFAULT,
-    ) -> T1:
+    ) -> Result:
         """Run a function as one transaction, and return its result.
 
         See `coord.stm`.
@@ -477,14 +476,14 @@ class Recipes:
 
         return Counter(self, name, start=start, minimum=minimum, maximum=maximum)
 
-    def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> Sequence1:
+    def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> IdSequence:
         """Generates cluster-wide unique ids: ``client.sequence("orders").next()``.
 
         See `coord.sequence`.
         """
-        from coord.recipes._blocking.sequence import Sequence
+        from coord.recipes._blocking.sequence import IdSequence
 
-        return Sequence(self, name, start=start, block=block)
+        return IdSequence(self, name, start=start, block=block)
 
     def rate_limit(
         self: RecipeClient, name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None

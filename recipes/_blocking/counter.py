@@ -37,7 +37,7 @@ class Counter(Named):
         (5, 4, 4)
     """
 
-    what = "counter"
+    _what = "counter"
 
     def __init__(
         self,

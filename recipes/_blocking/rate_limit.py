@@ -40,7 +40,7 @@ class RateLimit(Named):
         [True, True, False]
     """
 
-    what = "rate limit"
+    _what = "rate limit"
 
     def __init__(
         self, client: RecipeClient, name: str | bytes, rate: float, *, per: Duration = 1, burst: int | None = None

@@ -15,7 +15,7 @@ from coord.recipes._base.client import Named, PerBackend, RecipeClient
 from coord.recipes.sequence import MAX_BLOCK, IdAllocator, _Block, current_scope
 
 
-class Sequence(Named):
+class IdSequence(Named):
     """Generates cluster-wide unique ids: ``client.sequence("orders").next()``.
 
     With ``block=1``, ids increase strictly across all clients. Unused ids leave gaps. Threads and tasks can share one
@@ -37,7 +37,7 @@ class Sequence(Named):
         (1, 2, [3, 4, 5])
     """
 
-    what = "sequence"
+    _what = "sequence"
 
     def __init__(self, client: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> None:
         super().__init__(client, name)

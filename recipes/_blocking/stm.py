@@ -14,7 +14,7 @@ from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
-from coord.recipes.stm import Attempt, Isolation, T, TransactionRunner, _random, isolation_level
+from coord.recipes.stm import Attempt, Isolation, Result, TransactionRunner, _random, isolation_level
 
 
 class Transaction:
@@ -54,13 +54,13 @@ class Transaction:
 
 def stm(
     client: RecipeClient,
-    fn: Callable[[Transaction], T],
+    fn: Callable[[Transaction], Result],
     *,
     isolation: Isolation = "serializable_snapshot",
     max_attempts: int = 50,
     prefetch: Sequence[str | bytes] = (),
     timeout: Timeout = DEFAULT,
-) -> T:
+) -> Result:
     """Run a function as one transaction, and return its result.
 
     The function reads and writes through the `Transaction` that it receives. It is retried if another client changes a
@@ -95,7 +95,7 @@ def stm(
         raise UsageError("prefetch must be a list of keys, got a single key")
 
     @as_coroutine
-    def body(attempt: Attempt) -> T:
+    def body(attempt: Attempt) -> Result:
         return call(fn, Transaction(attempt))
 
     keys = tuple(dict.fromkeys(to_bytes(key) for key in prefetch))

@@ -314,7 +314,7 @@ class AsyncBarrier(Named):
         True
     """
 
-    what = "barrier"
+    _what = "barrier"
 
     def __init__(
         self,

@@ -145,7 +145,7 @@ class AsyncDoubleBarrier(Named):
         1
     """
 
-    what = "double barrier"
+    _what = "double barrier"
 
     def __init__(
         self,

@@ -87,7 +87,7 @@ class AsyncEvent(Named):
         True
     """
 
-    what = "event"
+    _what = "event"
 
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
         super().__init__(client, name)

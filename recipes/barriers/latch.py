@@ -79,7 +79,7 @@ class AsyncLatch(Named):
         0
     """
 
-    what = "latch"
+    _what = "latch"
 
     def __init__(self, client: RecipeClient, name: str | bytes, count: int) -> None:
         super().__init__(client, name)

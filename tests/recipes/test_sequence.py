@@ -8,14 +8,14 @@ import os
 
 import pytest
 
-from coord.recipes._blocking.sequence import Sequence
-from coord.recipes.sequence import AsyncSequence
+from coord.recipes._blocking.sequence import IdSequence
+from coord.recipes.sequence import AsyncIdSequence
 from tests.support.direct_backend import Place
 
 
 def test_ids_of_several_clients_increase() -> None:
     place = Place()
-    one, two = Sequence(place.client(), "orders"), Sequence(place.client(), "orders")
+    one, two = IdSequence(place.client(), "orders"), IdSequence(place.client(), "orders")
     assert one.last() == 0
     assert [one.next(), two.next(), one.next(), two.next()] == [1, 2, 3, 4]
     assert one.take(3) == range(5, 8)
@@ -27,7 +27,7 @@ def test_ids_of_several_clients_increase() -> None:
 def test_a_block_takes_one_request() -> None:
     place = Place()
     client = place.client()
-    one, two = Sequence(client, "orders", block=100), Sequence(place.client(), "orders", block=10)
+    one, two = IdSequence(client, "orders", block=100), IdSequence(place.client(), "orders", block=10)
     assert [one.next() for _ in range(99)] == list(range(1, 100))
     assert len(client.requests) == 1
     assert two.next() == 101
@@ -38,13 +38,13 @@ def test_a_block_takes_one_request() -> None:
 
 def test_start() -> None:
     place = Place()
-    assert Sequence(place.client(), "orders", start=-5).next() == -5
-    assert Sequence(place.client(), "orders", start=100).next() == -4
+    assert IdSequence(place.client(), "orders", start=-5).next() == -5
+    assert IdSequence(place.client(), "orders", start=100).next() == -4
 
 
 def test_a_forked_child_reserves_its_own_block(monkeypatch: pytest.MonkeyPatch) -> None:
     place = Place()
-    parent = Sequence(place.client(), "orders", block=10)
+    parent = IdSequence(place.client(), "orders", block=10)
     assert parent.next() == 1
     monkeypatch.setattr(os, "getpid", lambda: -1)
     assert parent.next() == 11
@@ -52,7 +52,7 @@ def test_a_forked_child_reserves_its_own_block(monkeypatch: pytest.MonkeyPatch) 
 
 def test_asyncio() -> None:
     place = Place()
-    orders = AsyncSequence(place.client(), "orders", block=5)
+    orders = AsyncIdSequence(place.client(), "orders", block=5)
 
     async def main() -> None:
         assert await asyncio.gather(*(orders.next() for _ in range(7))) == list(range(1, 8))

@@ -54,6 +54,7 @@ def test_the_pytest_plugin_loads_nothing_else():
         "coord",
         "coord._core",
         "coord._core.fork",
+        "coord._core.version",
         "coord._core.shutdown",
         "coord.testing",
         "coord.testing.plugin",
@@ -63,7 +64,7 @@ def test_the_pytest_plugin_loads_nothing_else():
 def test_a_lock_loads_no_other_recipe():
     loaded = loaded_by("import coord\nwith coord.connect('http://127.0.0.1:1') as client: coord.lock, client.lock('x')")
     families = {name.split(".")[3] for name in loaded if name.startswith("coord.recipes._blocking.")}
-    assert families == {"_methods", "locks"}
+    assert families == {"_base", "_methods", "locks"}
     assert not loaded & {"tenacity", "pydantic"}
 
 

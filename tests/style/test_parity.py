@@ -9,8 +9,8 @@ from typing import Any
 
 from tests.style.sources import library, report
 
-SHELLS = {"AsyncConnection", "AsyncHub", "AsyncBackend", "AsyncMailbox"}
-"""Inside of the client: they differ because a loop and a thread do."""
+SHELLS = {"AsyncConnection", "AsyncHub", "AsyncBackend", "AsyncMailbox", "AsyncOrderedCalls"}
+"""Internal classes, which differ because an event loop and a thread do."""
 
 RENAMED = {"__enter__": "__aenter__", "__exit__": "__aexit__", "__iter__": "__aiter__", "__next__": "__anext__"}
 
@@ -19,7 +19,7 @@ def twins() -> list[tuple[str, str]]:
     """Classes `AsyncX` that have a class `X` in the same module."""
     found = []
     for source in library():
-        if source.module.startswith(("coord.recipes", "coord.client")) and ".blocking" not in source.module:
+        if source.module.startswith(("coord.recipes", "coord._client")) and "._blocking" not in source.module:
             defined = {
                 name for name, value in vars(importlib.import_module(source.module)).items() if inspect.isclass(value)
             }

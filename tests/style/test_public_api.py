@@ -40,7 +40,7 @@ def test_every_class_of_a_recipe_can_be_imported():
         each for module in (coord, coord.aio) for each in exported(module).values() if inspect.isfunction(each)
     ]
     results = {inspect.signature(each).return_annotation for each in functions if "_api" in each.__module__}
-    assert {name for name in results if name.isidentifier() and not name.startswith("T1")} <= set(dir(coord.types))
+    assert {name for name in results if name.isidentifier() and name != "Result"} <= set(dir(coord.types))
 
 
 @pytest.mark.parametrize("module", MODULES)

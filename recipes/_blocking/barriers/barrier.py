@@ -44,7 +44,7 @@ class Barrier(Named):
         True
     """
 
-    what = "barrier"
+    _what = "barrier"
 
     def __init__(
         self,

@@ -39,7 +39,7 @@ class DoubleBarrier(Named):
         1
     """
 
-    what = "double barrier"
+    _what = "double barrier"
 
     def __init__(
         self,

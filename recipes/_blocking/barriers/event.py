@@ -40,7 +40,7 @@ class Event(Named):
         True
     """
 
-    what = "event"
+    _what = "event"
 
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
         super().__init__(client, name)

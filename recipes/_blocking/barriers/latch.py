@@ -36,7 +36,7 @@ class Latch(Named):
         0
     """
 
-    what = "latch"
+    _what = "latch"
 
     def __init__(self, client: RecipeClient, name: str | bytes, count: int) -> None:
         super().__init__(client, name)
