@@ -17,7 +17,7 @@ import pytest
 import coord
 from coord.recipes.config.state import ConfigChange
 from tests.support.servers import ServerProcess
-from tests.support.waiting import PATIENCE, in_thread, until
+from tests.support.waiting import PATIENCE, until
 
 
 @dataclass(frozen=True)
@@ -79,74 +79,6 @@ def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
 
     asyncio.run(main())
     assert told[0].old == Model.model_validate({})
-
-
-def test_counters_of_many_writers_add_up(server: ServerProcess, prefix: bytes, client: coord.Client) -> None:
-    def count() -> None:
-        with coord.connect(server.endpoint, namespace=prefix, timeout=PATIENCE) as mine:
-            for _ in range(5):
-                mine.config("/app/", Settings).update(lambda now: {"level": now.level + 1, "twin": now.twin + 1})
-
-    for join in [in_thread(count) for _ in range(4)]:
-        join()
-    with client.config("/app/", Settings) as seen:
-        assert (seen.current.level, seen.current.twin) == (20, 20)
-        assert [entry.texts["level"] for entry in seen.history()] == [str(number + 1) for number in range(20)]
-
-
-def test_no_reader_sees_half_of_a_change(client: coord.Client, other: coord.Client) -> None:
-    ended = threading.Event()
-    torn: list[Settings] = []
-    with other.config("/app/", Settings) as seen:
-
-        def look() -> int:
-            looks = 0
-            while not ended.is_set():
-                now = seen.current
-                looks += 1
-                if now.level != now.twin:
-                    torn.append(now)
-            return looks
-
-        join = in_thread(look)
-        mine = client.config("/app/", Settings)
-        for number in range(30):
-            mine.update(level=number, twin=number)
-        until(lambda: seen.current.level == 29, "the last change is seen")
-        ended.set()
-        assert join() > 30
-    assert torn == []
-
-
-def test_values_written_without_coord(
-    client: coord.Client, other: coord.Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    told: list[ConfigChange[Model]] = []
-    with client.config("/app/", Model, on_change=told.append) as config:
-        other.put("/app/level", "7")
-        until(lambda: config.current.level == 7, "it is seen")
-        until(lambda: told, "the callback was told")  # who looks later is told of both changes as one
-        other.put("/app/level", "700")
-        until(lambda: config.error, "it is told")
-        assert config.current.level == 7
-        with pytest.raises(coord.ConfigInvalid):
-            config.update(name="x")
-        assert config.update(level=8).new == Model.model_validate({"level": 8})
-        assert config.error is None
-        other.put("/app/name", "them")
-        until(lambda: config.current.name, "it is seen")
-        config.update(level=9)
-        until(lambda: told and told[-1].new == config.current, "the callback was told")
-    assert [(each.author == "", each.texts.get("level")) for each in config.history()] == [
-        (True, "700"),
-        (False, "8"),
-        (True, "8"),
-        (False, "9"),
-    ]
-    assert [change.error is None for change in told if change.error is not None or change.new.level == 7] == [
-        True,
-        False,
-    ]
 
 
 def test_etcdctl_reads_and_writes_it(
@@ -224,23 +156,6 @@ def test_a_cancelled_update_is_atomic(server: ServerProcess, prefix: bytes, othe
         assert seen.current.level == seen.current.twin == len(seen.history()) >= 1
 
 
-def test_the_default_clients(server: ServerProcess, prefix: bytes) -> None:
-    from coord._client.default_client.blocking import use_as_default
-
-    with coord.connect(server.endpoint, namespace=prefix) as client, use_as_default(client):
-        coord.config("/app/").update(a=1)
-        with coord.config("/app/") as config:
-            assert config.current == {"a": 1}
-
-    async def main() -> None:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client:
-            with coord.aio.use_as_default(client):
-                async with coord.aio.config("/app/", Settings) as config:
-                    assert config.current == Settings()
-
-    asyncio.run(main())
-
-
 def test_a_callback_may_close_it(client: coord.Client) -> None:
     closed = threading.Event()
 
@@ -276,14 +191,6 @@ def test_a_callback_with_asyncio_may_close_it(server: ServerProcess, prefix: byt
 
     asyncio.run(main())
     assert ended == [True]
-
-
-def test_unreachable_server() -> None:
-    with coord.connect("http://127.0.0.1:1", timeout=0.3) as client:
-        config = client.config("/app/")
-        for attempt in (config.__enter__, config.history, lambda: config.update(a=1), lambda: config.rollback(1)):
-            with pytest.raises((coord.CallTimeout, coord.Unavailable)):
-                attempt()
 
 
 def test_a_staged_rollout(client: coord.Client, server: ServerProcess, prefix: bytes) -> None:

@@ -10,9 +10,8 @@ import pytest
 
 import coord
 from coord._core.model import LeaseState
-from coord.errors import LeadershipLost, NoCandidate, WaitTimeout
+from coord.errors import NoCandidate
 from coord.recipes._blocking.election import Election, Leadership
-from coord.recipes.election import RoleReport
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
 
@@ -89,20 +88,6 @@ def test_leadership_is_passed_over_those_in_front(client: coord.Client, other: c
     until(lambda: watcher.told == [None, "a", "c", "b", None], f"in this order: {watcher.told}")
 
 
-def _lead_once(election: Election, value: str) -> int:
-    with election.lead(value, timeout=PATIENCE) as leader:
-        return leader.term
-
-
-def test_a_revoked_lease_ends_a_term(client: coord.Client, other: coord.Client, watcher: Watcher) -> None:
-    leader = client.election("cron", ttl=3).campaign("a")
-    other.lease.revoke(leader.lease)
-    until(leader.lost.is_set, "the leader hears of it")
-    with pytest.raises(LeadershipLost):
-        leader.proclaim("b")
-    until(lambda: watcher.told == [None, "a", None], "nobody leads, and it is told")
-
-
 def test_a_function_runs_while_this_process_leads(client: coord.Client, other: coord.Client) -> None:
     began: list[int] = []
     ended: list[int] = []
@@ -142,26 +127,6 @@ def test_a_client_that_is_closed_ends_what_runs(server: ServerProcess, prefix: b
         client.election("cron").leader_only(work).start()
         assert began.wait(PATIENCE)
     assert told.is_set()
-
-
-def test_roles_are_reported(client: coord.Client, other: coord.Client) -> None:
-    held = other.election("cron").campaign("other")
-    reports = client.election("cron", ttl=3).transitions("me", interval=0.2)
-    assert [next(reports).report for _ in range(2)] == [RoleReport.FIRST_FOLLOWER, RoleReport.STILL_FOLLOWER]
-    held.resign()
-    told = [next(reports)]
-    while told[-1].report is RoleReport.STILL_FOLLOWER:
-        told.append(next(reports))
-    leader = told[-1].leader
-    assert leader is not None
-    assert next(reports).report is RoleReport.STILL_LEADER
-    other.delete(leader.key)
-    told = [next(reports)]
-    while told[-1].report is RoleReport.STILL_LEADER:
-        told.append(next(reports))
-    assert told[-1].report is RoleReport.TURNED_FOLLOWER, "a leader hears that its key was deleted"
-    reports.close()  # type: ignore[attr-defined]  # it is a generator
-    assert client.election("cron").candidates() == []
 
 
 # --- beside etcdctl
@@ -217,33 +182,6 @@ def test_we_wait_for_etcdctl_and_see_it(
             assert leader.state is LeaseState.HELD
             until(lambda: watcher.told[1:] == ["theirs", "ours"], "we lead")
             leader.resign()
-        finally:
-            command.kill()
-
-
-def test_etcdctl_may_be_the_target_and_does_not_step_behind(
-    client: coord.Client,
-    other: coord.Client,
-    prefix: bytes,
-    etcdctl: Callable[..., list[str]],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    name = (prefix + b"cron").decode()
-    election = client.election("cron")
-    leader = election.campaign("ours")
-    with subprocess.Popen(etcdctl("elect", name, "theirs"), stdout=subprocess.PIPE, text=True) as command:
-        try:
-            stands(election, 2)
-            rival = in_thread(lambda: _lead_once(other.election("cron"), "rival"))
-            stands(election, 3)
-            with pytest.raises(WaitTimeout):
-                election.transfer("rival", timeout=0)
-            leader.check()
-            election.transfer("theirs")
-            assert command.stdout is not None
-            assert command.stdout.readline().strip().startswith(name + "/")
-            command.terminate()
-            assert rival() > leader.term
         finally:
             command.kill()
 

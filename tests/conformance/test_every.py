@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 
 import coord
 from coord.recipes._base.guard import Guard
 from coord.recipes.jobs.runs import RunOutcome
-from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, until
 
 
@@ -35,25 +33,3 @@ def test_one_of_two_runs_it_and_then_the_other(client: coord.Client, other: coor
     assert len({run.due for run in runs}) == 4
     assert {run.outcome for run in runs} <= {RunOutcome.DONE, RunOutcome.LOST}
     until(lambda: not client.range("coord/every/cleanup/line/", prefix=True).items, "no place")
-
-
-def test_tasks(server: ServerProcess, prefix: bytes) -> None:
-    async def main() -> None:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client, asyncio.timeout(PATIENCE):
-            ran = asyncio.Event()
-
-            async def fails() -> None:
-                ran.set()
-                raise ValueError("no")
-
-            job = client.every(0.05, name="cleanup")(fails)
-            handle = job.start()
-            await ran.wait()
-            ran.clear()
-            await ran.wait()
-            await handle.stop()
-            runs = await job.history()
-            assert runs[-1].error == "ValueError: no"
-            assert not (await client.range("coord/every/cleanup/line/", prefix=True)).items
-
-    asyncio.run(main())

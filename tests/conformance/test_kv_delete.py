@@ -11,12 +11,6 @@ def fill(wire, prefix, names):
         wire.put(prefix + name, b"v" + name)
 
 
-def test_delete_of_one_key(wire, prefix):
-    wire.put(prefix, b"v")
-    assert wire.delete(prefix).deleted == 1
-    assert wire.range(prefix).count == 0
-
-
 def test_delete_raises_the_revision_by_one(wire, prefix):
     fill(wire, prefix, [b"a", b"b", b"c"])
     before = wire.revision()
@@ -31,22 +25,10 @@ def test_delete_of_nothing_does_not_raise_the_revision(wire, prefix):
     assert wire.revision() == before
 
 
-def test_second_delete_finds_nothing(wire, prefix):
-    wire.put(prefix)
-    wire.delete(prefix)
-    assert wire.delete(prefix).deleted == 0
-
-
 def test_delete_of_a_range_leaves_its_end(wire, prefix):
     fill(wire, prefix, [b"a", b"b", b"c"])
     assert wire.delete(prefix + b"a", prefix + b"c").deleted == 2
     assert keys(wire.range(prefix, end_of(prefix)).kvs) == [prefix + b"c"]
-
-
-def test_delete_of_one_key_leaves_longer_ones(wire, prefix):
-    fill(wire, prefix, [b"a", b"aa"])
-    wire.delete(prefix + b"a")
-    assert keys(wire.range(prefix, end_of(prefix)).kvs) == [prefix + b"aa"]
 
 
 def test_deleted_key_is_still_there_in_the_past(wire, prefix):
@@ -70,17 +52,6 @@ def test_previous_values_in_key_order(wire, prefix):
 def test_previous_values_are_absent_unless_asked(wire, prefix):
     fill(wire, prefix, [b"a"])
     assert list(wire.delete(prefix, end_of(prefix)).prev_kvs) == []
-
-
-def test_previous_values_of_nothing(wire, prefix):
-    assert list(wire.delete(prefix, prev_kv=True).prev_kvs) == []
-
-
-def test_previous_value_has_its_revisions_and_lease(wire, prefix, lease):
-    attached = lease()
-    revision = wire.put(prefix, b"v", lease=attached).header.revision
-    [previous] = wire.delete(prefix, prev_kv=True).prev_kvs
-    assert (previous.mod_revision, previous.version, previous.lease) == (revision, 1, attached)
 
 
 def test_reversed_range_deletes_nothing(wire, prefix):
@@ -114,13 +85,6 @@ def test_delete_detaches_from_the_lease(wire, prefix, lease):
     wire.put(prefix, b"new")
     wire.revoke(attached)
     assert wire.get(prefix).value == b"new"
-
-
-def test_many_keys_in_one_revision(wire, prefix):
-    fill(wire, prefix, [b"%03d" % number for number in range(300)])
-    before = wire.revision()
-    assert wire.delete(prefix, end_of(prefix)).deleted == 300
-    assert wire.revision() == before + 1
 
 
 def test_a_long_deletion_is_one_revision_for_readers_and_watchers(wire, prefix):

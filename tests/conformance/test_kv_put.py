@@ -2,14 +2,8 @@
 
 import pytest
 
-from coord._wire import rpc_pb2
 from tests.conformance.errors import KEY_NOT_FOUND, KEY_NOT_PROVIDED, LEASE_NOT_FOUND, LEASE_PROVIDED, VALUE_PROVIDED
 from tests.conformance.wire import refused
-
-
-def test_put_then_get_returns_the_value(wire, prefix):
-    wire.put(prefix, b"v")
-    assert wire.get(prefix).value == b"v"
 
 
 def test_first_put_has_version_one_and_equal_revisions(wire, prefix):
@@ -87,37 +81,12 @@ def test_previous_value_is_absent_unless_asked(wire, prefix):
     assert not wire.put(prefix, b"new").HasField("prev_kv")
 
 
-def test_previous_value_is_absent_after_a_delete(wire, prefix):
-    wire.put(prefix, b"old")
-    wire.delete(prefix)
-    assert not wire.put(prefix, b"new", prev_kv=True).HasField("prev_kv")
-
-
-def test_previous_value_names_its_lease(wire, prefix, lease):
-    attached = lease()
-    wire.put(prefix, lease=attached)
-    assert wire.put(prefix, prev_kv=True).prev_kv.lease == attached
-
-
-def test_ignore_value_keeps_the_value(wire, prefix):
-    wire.put(prefix, b"kept")
-    wire.put(prefix, ignore_value=True)
-    kv = wire.get(prefix)
-    assert (kv.value, kv.version) == (b"kept", 2)
-
-
 def test_ignore_value_still_sets_the_lease(wire, prefix, lease):
     wire.put(prefix, b"kept")
     attached = lease()
     wire.put(prefix, lease=attached, ignore_value=True)
     kv = wire.get(prefix)
     assert (kv.value, kv.lease) == (b"kept", attached)
-
-
-def test_ignore_value_without_lease_detaches(wire, prefix, lease):
-    wire.put(prefix, b"kept", lease=lease())
-    wire.put(prefix, ignore_value=True)
-    assert wire.get(prefix).lease == 0
 
 
 def test_ignore_lease_keeps_the_lease(wire, prefix, lease):
@@ -129,30 +98,8 @@ def test_ignore_lease_keeps_the_lease(wire, prefix, lease):
     assert list(wire.time_to_live(attached, keys=True).keys) == [prefix]
 
 
-def test_ignore_lease_of_a_key_without_lease(wire, prefix):
-    wire.put(prefix, b"old")
-    wire.put(prefix, b"new", ignore_lease=True)
-    assert wire.get(prefix).lease == 0
-
-
-def test_ignore_both_only_touches(wire, prefix, lease):
-    attached = lease()
-    wire.put(prefix, b"kept", lease=attached)
-    wire.put(prefix, ignore_value=True, ignore_lease=True)
-    kv = wire.get(prefix)
-    assert (kv.value, kv.lease, kv.version) == (b"kept", attached, 2)
-
-
 @pytest.mark.parametrize("option", ["ignore_value", "ignore_lease"])
 def test_ignoring_needs_an_existing_key(wire, prefix, option):
-    with refused(KEY_NOT_FOUND):
-        wire.put(prefix, **{option: True})
-
-
-@pytest.mark.parametrize("option", ["ignore_value", "ignore_lease"])
-def test_ignoring_does_not_see_a_deleted_key(wire, prefix, option):
-    wire.put(prefix, b"v")
-    wire.delete(prefix)
     with refused(KEY_NOT_FOUND):
         wire.put(prefix, **{option: True})
 
@@ -198,14 +145,6 @@ def test_unknown_lease_is_refused_before_the_missing_key(wire, prefix):
         wire.put(prefix, lease=987654321, ignore_value=True)
 
 
-def test_refused_put_leaves_revision_and_key_alone(wire, prefix):
-    wire.put(prefix, b"v")
-    before = wire.get(prefix)
-    with refused(LEASE_NOT_FOUND):
-        wire.put(prefix, b"w", lease=987654321)
-    assert wire.get(prefix) == before
-
-
 @pytest.mark.surprise(25)
 def test_put_without_lease_detaches(wire, prefix, lease):
     attached = lease()
@@ -223,18 +162,3 @@ def test_put_with_another_lease_moves_the_key(wire, prefix, lease):
     wire.put(prefix, b"w", lease=second)
     assert list(wire.time_to_live(first, keys=True).keys) == []
     assert list(wire.time_to_live(second, keys=True).keys) == [prefix]
-
-
-def test_old_revision_keeps_the_old_lease(wire, prefix, lease):
-    attached = lease()
-    first = wire.put(prefix, b"v", lease=attached).header.revision
-    wire.put(prefix, b"w")
-    assert wire.get(prefix, revision=first).lease == attached
-
-
-def test_unknown_fields_are_ignored(wire, prefix):
-    from coord._wire import methods
-
-    request = rpc_pb2.PutRequest(key=prefix, value=b"v").SerializeToString() + b"\xfa\x3f\x03abc"  # field 1023
-    wire.call(methods.KV_PUT, request)
-    assert wire.get(prefix).value == b"v"

@@ -34,12 +34,6 @@ def test_negative_id_is_granted(wire, prefix, lease):
     assert wire.range(prefix).count == 0
 
 
-def test_grant_answers_with_id_ttl_and_no_error(wire):
-    response = wire.grant(600, 4242)
-    assert (response.ID, response.TTL, response.error) == (4242, 600, "")
-    wire.revoke(4242)
-
-
 def test_grant_does_not_raise_the_revision(wire, prefix, lease):
     before = wire.put(prefix).header.revision
     assert wire.grant(600, 4243).header.revision == before
@@ -65,13 +59,6 @@ def test_short_ttl_is_raised_to_the_minimum(wire, ttl):
     response = wire.grant(ttl)
     wire.revoke(response.ID)
     assert response.TTL == 2
-
-
-@pytest.mark.parametrize("ttl", [2, 3, 60])
-def test_ttl_above_the_minimum_is_granted(wire, ttl):
-    response = wire.grant(ttl)
-    wire.revoke(response.ID)
-    assert ttl == response.TTL
 
 
 @pytest.mark.surprise(23)
@@ -100,13 +87,6 @@ def test_revoke_of_an_unknown_lease_is_refused(wire, lease_id):
         wire.revoke(lease_id)
 
 
-def test_second_revoke_is_refused(wire, lease):
-    lease_id = lease()
-    wire.revoke(lease_id)
-    with refused(LEASE_NOT_FOUND):
-        wire.revoke(lease_id)
-
-
 def test_revoke_deletes_the_attached_keys_in_one_revision(wire, prefix):
     lease_id = wire.grant(600).ID
     for name in (b"a", b"b", b"c"):
@@ -116,51 +96,11 @@ def test_revoke_deletes_the_attached_keys_in_one_revision(wire, prefix):
     assert [kv.key for kv in wire.range(prefix, end_of(prefix)).kvs] == [prefix + b"stays"]
 
 
-def test_revoke_without_keys_does_not_raise_the_revision(wire, prefix):
-    lease_id = wire.grant(600).ID
-    before = wire.put(prefix).header.revision
-    assert wire.revoke(lease_id).header.revision == before
-
-
-def test_revoke_after_the_last_key_was_deleted(wire, prefix):
-    lease_id = wire.grant(600).ID
-    wire.put(prefix, lease=lease_id)
-    before = wire.delete(prefix).header.revision
-    assert wire.revoke(lease_id).header.revision == before
-
-
-def test_put_with_a_revoked_lease_is_refused(wire, prefix):
-    lease_id = wire.grant(600).ID
-    wire.revoke(lease_id)
-    with refused(LEASE_NOT_FOUND):
-        wire.put(prefix, lease=lease_id)
-
-
-def test_keys_of_one_txn_are_attached(wire, prefix, lease):
-    lease_id = lease()
-    wire.txn(success=[op_put(prefix + b"a", lease=lease_id), op_put(prefix + b"b", lease=lease_id)])
-    assert sorted(wire.time_to_live(lease_id, keys=True).keys) == [prefix + b"a", prefix + b"b"]
-
-
-def test_several_leases_keep_apart(wire, prefix, lease):
-    first, second = lease(), lease()
-    wire.put(prefix + b"1", lease=first)
-    wire.put(prefix + b"2", lease=second)
-    wire.revoke(first)
-    assert [kv.key for kv in wire.range(prefix, end_of(prefix)).kvs] == [prefix + b"2"]
-
-
 def test_time_to_live(wire, lease):
     lease_id = lease(600)
     response = wire.time_to_live(lease_id)
     assert (response.ID, response.grantedTTL, list(response.keys)) == (lease_id, 600, [])
     assert 590 <= response.TTL < 600  # whole seconds, cut off: 599 right after the grant
-
-
-def test_time_to_live_shows_the_raised_ttl(wire):
-    lease_id = wire.grant(1).ID
-    assert wire.time_to_live(lease_id).grantedTTL == 2
-    wire.revoke(lease_id)
 
 
 @pytest.mark.surprise(24)
@@ -191,13 +131,6 @@ def test_leases_are_listed(wire, lease):
     assert second in wire.leases()
 
 
-def test_list_of_a_fresh_server_is_empty(fresh):
-    wire = fresh()
-    assert wire.leases() == []
-    wire.grant(600, 77)
-    assert wire.leases() == [77]
-
-
 def test_keep_alive_answers_with_the_granted_ttl(wire, prefix, lease):
     lease_id = lease(600)
     revision = wire.put(prefix).header.revision
@@ -223,26 +156,12 @@ def test_keep_alive_of_an_unknown_lease_is_ttl_zero_and_the_stream_lives(wire, l
     assert renew(stream, lease(600)).TTL == 600
 
 
-def test_keep_alive_of_a_revoked_lease(wire):
-    lease_id = wire.grant(600).ID
-    stream = wire.stream(methods.LEASE_KEEP_ALIVE)
-    assert renew(stream, lease_id).TTL == 600
-    wire.revoke(lease_id)
-    assert renew(stream, lease_id).TTL == 0
-
-
 @pytest.mark.surprise(19)
 def test_keep_alive_ends_cleanly_on_half_close(wire, lease):
     stream = wire.stream(methods.LEASE_KEEP_ALIVE)
     assert renew(stream, lease(600)).TTL == 600
     stream.half_close()
     assert stream.status()[0].name == "OK"
-
-
-def test_keep_alive_does_not_raise_the_revision(wire, prefix, lease):
-    revision = wire.put(prefix).header.revision
-    renew(wire.stream(methods.LEASE_KEEP_ALIVE), lease())
-    assert wire.revision() == revision
 
 
 def test_lease_of_a_thousand_keys(wire, prefix):

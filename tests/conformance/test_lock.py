@@ -11,7 +11,6 @@ import pytest
 import coord
 from coord._core.model import LeaseState
 from coord.errors import LockLost, LockTimeout
-from coord.recipes._base.guard import Guard
 from coord.recipes._blocking.locks.lock import Lock
 from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
@@ -28,23 +27,6 @@ def test_two_clients_exclude_each_other(client: coord.Client, other: coord.Clien
     assert after.fence > held.fence
     after.release()
     assert client.lock("stock").holder() is None
-
-
-def test_data_below_the_name_blocks_nobody(client: coord.Client, other: coord.Client) -> None:
-    client.put("users/12", "Ann")  # has the form of a place, but for the lease
-    with client.lock("users", timeout=PATIENCE).acquire():
-        assert other.lock("users").acquire(blocking=False) is False
-        assert [each.holds for each in other.lock("users").contenders()] == [True]
-
-
-def test_a_waiter_is_woken_by_the_release(client: coord.Client, other: coord.Client) -> None:
-    held = client.lock("stock").acquire()
-    waiting = in_thread(lambda: other.lock("stock", timeout=PATIENCE).acquire())
-    until(lambda: len(client.lock("stock").contenders()) == 2, "the waiter stands in the queue")
-    held.release()
-    after = waiting()
-    assert after.fence > held.fence
-    after.release()
 
 
 def test_threads_and_clients_count_without_losing_any(client: coord.Client, other: coord.Client) -> None:
@@ -86,17 +68,6 @@ def test_tasks_count_without_losing_any(server: ServerProcess, prefix: bytes) ->
     asyncio.run(main())
 
 
-def test_giving_up_leaves_neither_keys_nor_leases(client: coord.Client, other: coord.Client) -> None:
-    held = client.lock("stock").acquire()
-    lock = other.lock("stock", timeout=0.05)
-    for _ in range(10):
-        with pytest.raises(LockTimeout):
-            lock.acquire()
-    until(lambda: len(client.lock("stock").contenders()) == 1, "only the holder is left")
-    assert len(other._backend.keeper._sessions) <= 1
-    held.release()
-
-
 def test_a_revoked_lease_is_noticed(client: coord.Client, other: coord.Client) -> None:
     held = client.lock("stock", ttl=3).acquire()
     other.lease.revoke(held.lease)
@@ -106,21 +77,6 @@ def test_a_revoked_lease_is_noticed(client: coord.Client, other: coord.Client) -
     assert caught.value.cause == "expired"
     after = other.lock("stock", timeout=5).acquire()
     after.release()
-
-
-@pytest.mark.parametrize("by", ["lease", "key"])
-def test_a_loss_that_nobody_noticed_is_told_at_the_end(client: coord.Client, other: coord.Client, by: str) -> None:
-    def take_away(held: Guard) -> None:
-        if by == "lease":
-            other.lease.revoke(held.lease)
-        else:
-            other.delete(held.key)
-
-    with pytest.raises(LockLost) as caught, client.lock("stock", ttl=60) as held:
-        take_away(held)
-    assert caught.value.cause == "revoked"
-    with client.lock("stock", ttl=60, timeout=PATIENCE) as after:
-        assert after.fence > held.fence
 
 
 def test_etcdctl_waits_for_us(

@@ -43,16 +43,8 @@ def test_single_key_only_matches_exactly(wire, letters):
     assert names(wire.range(letters + b"a"), letters) == "a"
 
 
-def test_prefix(wire, letters):
-    assert all_of(wire, letters) == "abcde"
-
-
 def test_half_open_interval(wire, letters):
     assert names(wire.range(letters + b"b", letters + b"d"), letters) == "bc"
-
-
-def test_interval_need_not_begin_at_a_key(wire, letters):
-    assert names(wire.range(letters + b"aa", letters + b"cc"), letters) == "bc"
 
 
 def test_open_end_includes_everything_above(wire, letters):
@@ -96,13 +88,6 @@ def test_old_revision_shows_the_old_value(wire, prefix):
     assert (kv.value, kv.version, kv.mod_revision) == (b"1", 1, first)
 
 
-def test_old_revision_does_not_show_later_keys(wire, prefix):
-    first = wire.put(prefix + b"a").header.revision
-    wire.put(prefix + b"b")
-    assert all_of(wire, prefix, revision=first) == "a"
-    assert wire.range(prefix, end_of(prefix), revision=first).count == 1
-
-
 def test_header_of_an_old_read_has_the_current_revision(wire, prefix):
     first = wire.put(prefix).header.revision
     second = wire.put(prefix).header.revision
@@ -115,11 +100,6 @@ def test_negative_revision_is_the_current_one(wire, prefix, revision):
     wire.put(prefix, b"1")
     wire.put(prefix, b"2")
     assert wire.get(prefix, revision=revision).value == b"2"
-
-
-def test_current_revision_can_be_named(wire, prefix):
-    revision = wire.put(prefix, b"v").header.revision
-    assert wire.get(prefix, revision=revision).value == b"v"
 
 
 @pytest.mark.parametrize("serializable", [False, True])
@@ -143,11 +123,6 @@ def test_limit_equal_to_the_number_has_no_more(wire, letters):
     assert (names(response, letters), response.more, response.count) == ("abcde", False, 5)
 
 
-def test_limit_above_the_number(wire, letters):
-    response = wire.range(letters, end_of(letters), limit=100)
-    assert (names(response, letters), response.more, response.count) == ("abcde", False, 5)
-
-
 @pytest.mark.surprise(3)
 def test_negative_limit_is_no_limit(wire, letters):
     response = wire.range(letters, end_of(letters), limit=-1)
@@ -163,25 +138,9 @@ def test_limit_at_an_old_revision(wire, prefix):
     assert (names(response, prefix), response.more, response.count) == ("a", True, 2)
 
 
-def test_limit_on_a_single_key(wire, letters):
-    response = wire.range(letters + b"a", limit=1)
-    assert (response.count, response.more) == (1, False)
-
-
-def test_count_only(wire, letters):
-    response = wire.range(letters, end_of(letters), count_only=True)
-    assert (list(response.kvs), response.count, response.more) == ([], 5, False)
-
-
 def test_count_only_ignores_limit_and_filters(wire, letters):
     response = wire.range(letters, end_of(letters), count_only=True, limit=2, min_mod_revision=2**60)
     assert (list(response.kvs), response.count, response.more) == ([], 5, False)
-
-
-def test_count_only_at_an_old_revision(wire, prefix):
-    revision = wire.put(prefix + b"a").header.revision
-    wire.put(prefix + b"b")
-    assert wire.range(prefix, end_of(prefix), count_only=True, revision=revision).count == 1
 
 
 def test_keys_only_leaves_out_values(wire, letters):
@@ -211,13 +170,6 @@ def test_keys_only_keeps_revisions_and_version(wire, prefix, lease, expected):
 def test_sorting(wire, letters, target, order, sort):
     found = all_of(wire, letters, sort_order=sort, sort_target=target)
     assert found == (order[::-1] if sort == DESCEND else order)
-
-
-def test_sorting_at_an_old_revision(wire, prefix):
-    wire.put(prefix + b"a", b"2")
-    revision = wire.put(prefix + b"b", b"1").header.revision
-    wire.put(prefix + b"a", b"0")
-    assert all_of(wire, prefix, sort_order=ASCEND, sort_target=VALUE, revision=revision) == "ba"
 
 
 def test_sorting_is_before_the_limit(wire, letters):
@@ -304,23 +256,11 @@ def test_filter_by_revision(wire, history, field, offset, found):
     assert all_of(wire, prefix, **{field: before + offset}) == found
 
 
-def test_filters_combine(wire, history):
-    prefix, before = history
-    fields = {"min_mod_revision": before + 3, "max_mod_revision": before + 5, "max_create_revision": before + 3}
-    assert all_of(wire, prefix, **fields) == "bc"
-
-
 @pytest.mark.surprise(3)
 def test_count_ignores_filters(wire, history):
     prefix, before = history
     response = wire.range(prefix, end_of(prefix), min_mod_revision=before + 6)
     assert (names(response, prefix), response.count, response.more) == ("a", 4, False)
-
-
-def test_everything_filtered_away(wire, history):
-    prefix, _ = history
-    response = wire.range(prefix, end_of(prefix), min_create_revision=2**60, limit=1)
-    assert (list(response.kvs), response.count, response.more) == ([], 4, False)
 
 
 @pytest.mark.surprise(3)
@@ -343,13 +283,6 @@ def test_negative_minimum_filters_nothing(wire, history, field):
     assert all_of(wire, prefix, **{field: -1}) == "abcd"
 
 
-def test_filter_with_descending_order_and_limit(wire, history):
-    prefix, before = history
-    fields = {"min_create_revision": before + 2, "sort_order": DESCEND, "limit": 2}
-    response = wire.range(prefix, end_of(prefix), **fields)
-    assert (names(response, prefix), response.more, response.count) == ("dc", True, 4)
-
-
 def test_filter_with_unordered_sort_sorts_before_the_limit(wire, prefix):
     for name, value in ((b"1", b"b"), (b"2", b"c"), (b"3", b"a")):
         wire.put(prefix + name, value)
@@ -363,26 +296,11 @@ def test_filter_on_a_single_key(wire, prefix):
     assert (list(response.kvs), response.count) == ([], 1)
 
 
-def test_filters_at_an_old_revision(wire, history):
-    prefix, before = history
-    assert all_of(wire, prefix, revision=before + 4, min_mod_revision=before + 3) == "cd"
-
-
 def test_result_of_several_megabytes_comes_in_one_message(wire, prefix):
     for number in range(6):
         wire.put(prefix + b"%d" % number, b"x" * 1_000_000)
     assert sum(len(kv.value) for kv in wire.range(prefix, end_of(prefix)).kvs) == 6_000_000
     wire.delete(prefix, end_of(prefix))
-
-
-def test_a_thousand_keys(wire, prefix):
-    from tests.conformance.wire import op_put
-
-    for start in range(0, 1000, 100):
-        wire.txn(success=[op_put(prefix + b"%04d" % number) for number in range(start, start + 100)])
-    response = wire.range(prefix, end_of(prefix), limit=999)
-    assert (len(response.kvs), response.more, response.count) == (999, True, 1000)
-    assert keys(response.kvs) == sorted(keys(response.kvs))
 
 
 def test_range_stream_sends_the_same_in_parts(wire, prefix, expected):

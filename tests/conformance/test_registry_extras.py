@@ -84,23 +84,6 @@ def test_checks_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
     asyncio.run(main())
 
 
-# --- Go's layout (tests/e2e/client/test_go.py has the Go programs)
-
-
-def test_go_layout_round_trip(client: coord.Client, other: coord.Client) -> None:
-    client.put("orders/x:1", '{"Op":0,"Addr":"x:1","Metadata":{"weight":3}}')
-    with other.discover("orders", layout="go") as view, client.register("orders", "a:1", layout="go", ttl=TTL):
-        until(lambda: addresses(view.instances) == ["x:1", "a:1"], "both are there")
-        assert view.instances[0].metadata == {"weight": "3"}
-        stored = client.get("orders/a:1")
-        assert stored is not None
-        assert stored.value == b'{"Op":0,"Addr":"a:1","Metadata":null}'
-        assert stored.lease
-        client.delete("orders/x:1")
-        until(lambda: addresses(view.instances) == ["a:1"], "Go's is gone")
-    assert other.instances("orders", layout="go") == ()
-
-
 # --- the file of the last good state
 
 

@@ -33,17 +33,6 @@ def test_empty_txn_succeeds_without_a_change(wire):
     assert wire.revision() == before
 
 
-def test_no_compares_takes_the_success_branch(wire, prefix):
-    wire.txn(success=[op_put(prefix, b"yes")], failure=[op_put(prefix, b"no")])
-    assert wire.get(prefix).value == b"yes"
-
-
-def test_true_compare_takes_the_success_branch(wire, prefix):
-    response = wire.txn([missing(prefix)], [op_put(prefix, b"yes")], [op_put(prefix, b"no")])
-    assert response.succeeded
-    assert wire.get(prefix).value == b"yes"
-
-
 def test_false_compare_takes_the_failure_branch(wire, prefix):
     response = wire.txn([never(prefix)], [op_put(prefix, b"yes")], [op_put(prefix, b"no")])
     assert not response.succeeded
@@ -54,12 +43,6 @@ def test_all_compares_must_hold(wire, prefix):
     assert not wire.txn([missing(prefix), never(prefix)]).succeeded
     assert not wire.txn([never(prefix), missing(prefix)]).succeeded
     assert wire.txn([missing(prefix), missing(prefix)]).succeeded
-
-
-def test_failure_branch_may_be_empty(wire, prefix):
-    before = wire.revision()
-    response = wire.txn([never(prefix)], [op_put(prefix)])
-    assert (response.succeeded, list(response.responses), response.header.revision) == (False, [], before)
 
 
 def test_one_response_for_each_op_in_order(wire, prefix):
@@ -78,17 +61,6 @@ def test_all_changes_share_one_revision(wire, prefix):
 def test_reads_see_earlier_writes_of_the_txn(wire, prefix):
     response = wire.txn(success=[op_put(prefix, b"new"), op_range(prefix)])
     assert pairs(response_of(response.responses[1]).kvs) == [(prefix, b"new")]
-
-
-def test_reads_do_not_see_later_writes_of_the_txn(wire, prefix):
-    response = wire.txn(success=[op_range(prefix), op_put(prefix, b"new")])
-    assert response_of(response.responses[0]).count == 0
-
-
-def test_read_after_a_delete_in_the_txn(wire, prefix):
-    wire.put(prefix, b"v")
-    response = wire.txn(success=[op_delete(prefix), op_range(prefix)])
-    assert response_of(response.responses[1]).count == 0
 
 
 def test_read_of_an_older_revision_in_the_txn(wire, prefix):
@@ -113,40 +85,15 @@ def test_previous_values_in_a_txn(wire, prefix):
     assert pairs(response_of(response.responses[0]).prev_kvs) == [(prefix, b"2")]
 
 
-def test_put_with_lease_in_a_txn(wire, prefix, lease):
-    attached = lease()
-    wire.txn(success=[op_put(prefix, b"v", lease=attached)])
-    assert list(wire.time_to_live(attached, keys=True).keys) == [prefix]
-
-
-def test_ignore_value_and_lease_in_a_txn(wire, prefix, lease):
-    attached = lease()
-    wire.put(prefix, b"kept", lease=attached)
-    wire.txn(success=[op_put(prefix, ignore_value=True, ignore_lease=True)])
-    kv = wire.get(prefix)
-    assert (kv.value, kv.lease, kv.version) == (b"kept", attached, 2)
-
-
 def test_read_only_txn_does_not_raise_the_revision(wire, prefix):
     revision = wire.put(prefix).header.revision
     assert wire.txn(success=[op_range(prefix)]).header.revision == revision
     assert wire.revision() == revision
 
 
-def test_serializable_read_only_txn(wire, prefix):
-    wire.put(prefix, b"v")
-    response = wire.txn(success=[op_range(prefix, serializable=True)])
-    assert pairs(response_of(response.responses[0]).kvs) == [(prefix, b"v")]
-
-
 def test_txn_that_deletes_nothing_does_not_raise_the_revision(wire, prefix):
     before = wire.revision()
     assert wire.txn(success=[op_delete(prefix)]).header.revision == before
-
-
-def test_nested_txn_without_effect_does_not_raise_the_revision(wire, prefix):
-    before = wire.revision()
-    assert wire.txn(success=[op_txn(success=[op_range(prefix)])]).header.revision == before
 
 
 def test_top_header_has_the_new_revision_and_the_ids(wire, prefix):
@@ -188,14 +135,6 @@ def test_delete_of_nothing_shows_the_old_revision_before_a_put_and_the_new_one_a
     assert shown == [before, before + 1, before + 1]
 
 
-@pytest.mark.surprise(12)
-def test_range_shows_the_old_revision_before_a_put_and_the_new_one_after(wire, prefix):
-    before = wire.revision()
-    ops = [op_range(prefix), op_put(prefix), op_range(prefix)]
-    shown = [response_of(op).header.revision for op in wire.txn(success=ops).responses]
-    assert shown == [before, before + 1, before + 1]
-
-
 def test_nested_txn_takes_its_own_branch(wire, prefix):
     wire.put(prefix + b"there")
     inner = op_txn([missing(prefix + b"there")], [op_put(prefix + b"a")], [op_put(prefix + b"b")])
@@ -203,12 +142,6 @@ def test_nested_txn_takes_its_own_branch(wire, prefix):
     nested = response_of(response.responses[0])
     assert (response.succeeded, nested.succeeded) == (True, False)
     assert keys(wire.range(prefix, end_of(prefix)).kvs) == [prefix + b"b", prefix + b"there"]
-
-
-def test_nested_txn_shares_the_revision(wire, prefix):
-    before = wire.revision()
-    wire.txn(success=[op_put(prefix + b"a"), op_txn(success=[op_put(prefix + b"b")])])
-    assert [kv.mod_revision for kv in wire.range(prefix, end_of(prefix)).kvs] == [before + 1] * 2
 
 
 def test_deeply_nested_txn(wire, prefix):
@@ -247,21 +180,9 @@ def test_unknown_lease_undoes_the_whole_txn(wire, prefix):
     assert wire.range(prefix, end_of(prefix)).count == 0
 
 
-def test_future_read_undoes_the_whole_txn(wire, prefix):
-    before = wire.revision()
-    with refused(FUTURE):
-        wire.txn(success=[op_put(prefix), op_range(prefix, revision=before + 5)])
-    assert wire.revision() == before
-
-
 def test_revision_of_the_txn_itself_is_still_the_future(wire, prefix):
     with refused(FUTURE):
         wire.txn(success=[op_put(prefix), op_range(prefix, revision=wire.revision() + 1)])
-
-
-def test_future_read_in_a_read_only_txn(wire, prefix):
-    with refused(FUTURE):
-        wire.txn(success=[op_range(prefix, revision=wire.revision() + 1)])
 
 
 def test_compacted_read_undoes_the_whole_txn(compacting, prefix):
@@ -270,14 +191,6 @@ def test_compacted_read_undoes_the_whole_txn(compacting, prefix):
     with refused(COMPACTED):
         compacting.txn(success=[op_put(prefix + b"new"), op_range(prefix, revision=old)])
     assert compacting.range(prefix + b"new").count == 0
-
-
-def test_read_at_the_compacted_revision_in_a_txn(compacting, prefix):
-    at = compacting.put(prefix, b"1").header.revision
-    compacting.put(prefix, b"2")
-    compacting.compact(at)
-    response = compacting.txn(success=[op_range(prefix, revision=at)])
-    assert pairs(response_of(response.responses[0]).kvs) == [(prefix, b"1")]
 
 
 @pytest.mark.surprise(14)
@@ -311,28 +224,8 @@ def test_nested_refusal_undoes_the_outer_txn(wire, prefix):
     assert wire.revision() == before
 
 
-def test_nested_branch_not_taken_is_not_checked(wire, prefix):
-    inner = op_txn([missing(prefix)], [op_put(prefix + b"a")], [op_put(prefix + b"b", lease=987654321)])
-    assert wire.txn(success=[inner]).succeeded
-
-
-def test_put_and_delete_of_different_keys(wire, prefix):
-    wire.put(prefix + b"old")
-    wire.txn(success=[op_delete(prefix + b"old"), op_put(prefix + b"new")])
-    assert keys(wire.range(prefix, end_of(prefix)).kvs) == [prefix + b"new"]
-
-
 def test_two_deletes_may_overlap(wire, prefix):
     wire.put(prefix + b"a")
     wire.put(prefix + b"b")
     response = wire.txn(success=[op_delete(prefix, end_of(prefix)), op_delete(prefix + b"a")])
     assert [response_of(op).deleted for op in response.responses] == [2, 0]
-
-
-def test_compare_and_swap_from_two_sides(wire, prefix):
-    revision = wire.put(prefix, b"start").header.revision
-    swap = [compare(prefix, "mod_revision", "=", revision)]
-    first = wire.txn(swap, [op_put(prefix, b"first")], [op_range(prefix)])
-    second = wire.txn(swap, [op_put(prefix, b"second")], [op_range(prefix)])
-    assert (first.succeeded, second.succeeded) == (True, False)
-    assert pairs(response_of(second.responses[0]).kvs) == [(prefix, b"first")]

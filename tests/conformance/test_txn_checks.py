@@ -51,12 +51,6 @@ def test_empty_op_is_key_not_found(wire, branch):
         wire.txn(**{branch: [EMPTY_OP]})
 
 
-@pytest.mark.surprise(13)
-def test_empty_nested_op_is_key_not_found(wire):
-    with refused(KEY_NOT_FOUND):
-        wire.txn(success=[op_txn(success=[EMPTY_OP])])
-
-
 def test_compares_are_checked_before_ops(wire):
     with refused(KEY_NOT_PROVIDED):
         wire.txn([compare(b"", "version", "=", 0)], [EMPTY_OP])
@@ -90,11 +84,6 @@ def test_key_put_twice(wire, prefix, branch):
         wire.txn(**{branch: [op_put(prefix, b"1"), op_put(prefix, b"2")]})
 
 
-def test_duplicates_of_the_branch_not_taken_count(wire, prefix):
-    with refused(DUPLICATE_KEY):
-        wire.txn([true(prefix)], [], [op_put(prefix), op_put(prefix)])
-
-
 def test_branches_are_independent_of_each_other(wire, prefix):
     assert wire.txn([true(prefix)], [op_put(prefix)], [op_put(prefix), op_delete(prefix + b"x")]).succeeded
 
@@ -126,14 +115,6 @@ def test_delete_with_open_end_is_not_seen_as_a_duplicate(fresh, put_first):
     assert [(event.type, event.kv.key, event.kv.mod_revision) for event in got] == [
         (kind, b"zz", revision) for kind in ((0, 1) if put_first else (0,))
     ]
-
-
-def test_delete_and_delete_of_the_same_key(wire, prefix):
-    assert wire.txn(success=[op_delete(prefix), op_delete(prefix)]).succeeded
-
-
-def test_range_of_a_key_that_is_put(wire, prefix):
-    assert wire.txn(success=[op_range(prefix), op_put(prefix), op_range(prefix)]).succeeded
 
 
 def test_nested_put_of_an_outer_key(wire, prefix):

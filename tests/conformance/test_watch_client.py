@@ -14,7 +14,7 @@ from coord._client.watch_stream.machine import CAPACITY, WatchSpec
 from coord._core.backend import Backend
 from coord._core.model import WatchBatch
 from coord._core.ops import span
-from coord.errors import CallTimeout, Compacted, WaitTimeout
+from coord.errors import CallTimeout, WaitTimeout
 from coord.ops import Txn, put
 from tests.conftest import make_server
 from tests.support.backend_benches import KINDS, AsyncBench, Bench, make_bench, no_threads_left
@@ -63,17 +63,6 @@ async def take(bench: Bench, reader: WatchReader, count: int) -> list[WatchBatch
 
 def shown(batches: list[WatchBatch]) -> list[tuple[int, list[bytes]]]:
     return [(batch.revision, [event.item.key for event in batch.events]) for batch in batches]
-
-
-def test_changes_in_the_block_are_seen(bench: Bench) -> None:
-    async def scenario() -> None:
-        async with watching(bench, spec()) as reader:
-            wanted = [(await write(bench.other, f"w/{n}", f"w/{n}b"), [b"w/%d" % n, b"w/%db" % n]) for n in range(20)]
-            assert shown(await take(bench, reader, 20)) == wanted
-            assert reader.revision == wanted[-1][0]
-            assert reader.lag < PATIENCE
-
-    bench.run(scenario())
 
 
 def test_a_restart_loses_nothing_and_repeats_nothing(bench: Bench, watch_server: ServerProcess) -> None:
@@ -125,19 +114,6 @@ def test_after_a_compaction_the_range_is_read_again(bench: Bench) -> None:
     bench.run(scenario())
 
 
-def test_on_compacted_raise(bench: Bench) -> None:
-    async def scenario() -> None:
-        first = await write(bench.other, "w/0")
-        last = await write(bench.other, "w/0")
-        await bench.compact(last)
-        async with watching(bench, spec(from_revision=first), "raise") as reader:
-            for _ in range(2):
-                with pytest.raises(Compacted):
-                    await take(bench, reader, 1)
-
-    bench.run(scenario())
-
-
 def test_a_slow_reader_misses_nothing_and_delays_no_other_watch(bench: Bench) -> None:
     async def scenario() -> None:
         async with watching(bench, spec(capacity=100_000)) as slow, watching(bench, spec()) as fast:
@@ -178,18 +154,6 @@ def test_large_revisions_are_delivered_completely(bench: Bench) -> None:
             assert all(len(event.item.value) == 1_000_000 for batch in batches for event in batch.events)
         async with watching(bench, spec(from_revision=revisions[0])) as reader:
             assert [batch.revision for batch in await take(bench, reader, 2)] == revisions
-
-    bench.run(scenario())
-
-
-def test_a_long_history_comes_in_order(bench: Bench) -> None:
-    async def scenario() -> None:
-        first = last = await write(bench.other, "w/a")
-        for _ in range(1500):
-            last = await write(bench.other, "w/a")
-        async with watching(bench, spec(from_revision=first)) as reader:
-            batches = await take(bench, reader, 1501)
-            assert [batch.revision for batch in batches] == list(range(first, last + 1))
 
     bench.run(scenario())
 

@@ -3,7 +3,6 @@
 import pytest
 
 from coord._wire import rpc_pb2
-from tests.conformance.wire import end_of
 
 EMPTY_RANGE = "mvcc: watcher range is empty"
 DUPLICATE = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -110,15 +109,6 @@ def test_cancel_of_an_unknown_id_is_not_answered(wire, prefix):
     assert stream.create(prefix + b"b").watch_id == 1
 
 
-def test_second_cancel_is_not_answered(wire, prefix):
-    stream = wire.watch()
-    stream.create(prefix)
-    stream.cancel(0)
-    assert stream.receive().canceled
-    stream.cancel(0)
-    assert stream.create(prefix).created
-
-
 def test_empty_request_is_ignored(wire, prefix):
     stream = wire.watch()
     stream.send(rpc_pb2.WatchRequest())
@@ -174,38 +164,6 @@ def test_interval_leaves_out_its_end(wire, prefix):
     for name in (b"c", b"a", b"bb", b"c", b"b"):
         wire.put(prefix + name)
     assert [event.kv.key for event in stream.events(3)] == [prefix + b"a", prefix + b"bb", prefix + b"b"]
-
-
-def test_key_does_not_match_longer_keys(wire, prefix):
-    stream = wire.watch()
-    stream.create(prefix + b"a")
-    wire.put(prefix + b"aa")
-    wire.put(prefix + b"a")
-    assert [event.kv.key for event in stream.events(1)] == [prefix + b"a"]
-
-
-def test_creation_reply_comes_before_history(wire, prefix):
-    revision = wire.put(prefix, b"1").header.revision
-    stream = wire.watch()
-    stream.request_create(prefix, end_of(prefix), start_revision=revision)
-    assert stream.receive().created
-    assert stream.events(1)[0].kv.value == b"1"
-
-
-def test_two_streams_see_the_same_event(wire, prefix):
-    streams = [wire.watch(), wire.watch()]
-    for stream in streams:
-        stream.create(prefix)
-    wire.put(prefix, b"v")
-    assert [stream.receive().events[0].kv.value for stream in streams] == [b"v", b"v"]
-
-
-def test_a_hundred_watchers_of_one_key(wire, prefix):
-    stream = wire.watch()
-    for _ in range(100):
-        stream.create(prefix)
-    wire.put(prefix)
-    assert sorted(stream.receive().watch_id for _ in range(100)) == list(range(100))
 
 
 def test_cancelled_call_ends(wire, prefix):

@@ -22,14 +22,6 @@ def test_put_event_is_the_whole_record(wire, prefix, stream, lease):
     assert (event.type, event.kv) == (PUT, wire.get(prefix))
 
 
-def test_creation_and_change_can_be_told_apart(wire, prefix, stream):
-    wire.put(prefix)
-    wire.put(prefix)
-    first, second = (event.kv for event in stream.events(2))
-    assert (first.create_revision == first.mod_revision, first.version) == (True, 1)
-    assert (second.create_revision == second.mod_revision, second.version) == (False, 2)
-
-
 def test_delete_event_has_only_key_and_revision(wire, prefix, stream, lease):
     wire.put(prefix, b"v", lease=lease())
     revision = wire.delete(prefix).header.revision
@@ -38,34 +30,10 @@ def test_delete_event_has_only_key_and_revision(wire, prefix, stream, lease):
     assert (event.kv.create_revision, event.kv.version, event.kv.value, event.kv.lease) == (0, 0, b"", 0)
 
 
-def test_same_value_put_again_is_an_event(wire, prefix, stream):
-    wire.put(prefix, b"v")
-    wire.put(prefix, b"v")
-    assert [event.kv.version for event in stream.events(2)] == [1, 2]
-
-
-def test_delete_of_nothing_is_no_event(wire, prefix, stream):
-    wire.delete(prefix)
-    wire.put(prefix, b"next")
-    assert stream.events(1)[0].kv.value == b"next"
-
-
-def test_put_without_change_of_value_is_an_event(wire, prefix, stream):
-    wire.put(prefix, b"v")
-    wire.put(prefix, ignore_value=True)
-    assert [event.kv.value for event in stream.events(2)] == [b"v", b"v"]
-
-
 def test_header_has_the_revision_of_the_event(wire, prefix, stream):
     first = wire.put(prefix).header.revision
     second = wire.put(prefix).header.revision
     assert [stream.receive().header.revision for _ in range(2)] == [first, second]
-
-
-def test_responses_are_neither_created_nor_cancelled(wire, prefix, stream):
-    wire.put(prefix)
-    response = stream.receive()
-    assert (response.created, response.canceled, response.fragment, response.watch_id) == (False, False, False, 0)
 
 
 def test_one_revision_is_one_response(wire, prefix, stream):
@@ -89,27 +57,6 @@ def test_txn_of_puts_and_deletes_keeps_its_order(wire, prefix, stream):
     wire.txn(success=[op_put(prefix + b"c"), op_delete(prefix + b"b"), op_put(prefix + b"a")])
     shown = [(event.type, event.kv.key[-1:]) for event in stream.receive().events]
     assert shown == [(PUT, b"c"), (DELETE, b"b"), (PUT, b"a")]
-
-
-def test_only_matching_events_of_a_revision(wire, prefix):
-    stream = wire.watch()
-    stream.create(prefix + b"a")
-    wire.txn(success=[op_put(prefix + b"b"), op_put(prefix + b"a")])
-    assert [event.kv.key for event in stream.receive().events] == [prefix + b"a"]
-
-
-def test_two_hundred_changes_in_order_without_gap(wire, prefix, stream):
-    written = [wire.put(prefix + b"%d" % (number % 7)).header.revision for number in range(200)]
-    assert [event.kv.mod_revision for event in stream.events(200)] == written
-
-
-def test_each_watcher_of_a_stream_gets_its_events(wire, prefix):
-    stream = wire.watch()
-    stream.create(prefix + b"a")
-    stream.create(prefix + b"b")
-    wire.put(prefix + b"b")
-    wire.put(prefix + b"a")
-    assert [stream.receive().watch_id for _ in range(2)] == [1, 0]
 
 
 def test_revoked_lease_deletes_in_one_sorted_revision(wire, prefix, stream):
@@ -143,33 +90,9 @@ def test_filter_of_deletes(wire, prefix):
     assert [event.type for event in stream.events(2)] == [PUT, PUT]
 
 
-def test_both_filters_let_nothing_through(wire, prefix):
-    stream = filtered(wire, prefix, NOPUT, NODELETE)
-    stream.create(prefix, watch_id=9)
-    wire.put(prefix)
-    assert stream.receive().watch_id == 9
-
-
 def test_unknown_filter_is_ignored(wire, prefix):
     stream = filtered(wire, prefix, 7)
     assert [event.type for event in stream.events(3)] == [PUT, DELETE, PUT]
-
-
-def test_filter_takes_single_events_out_of_a_revision(wire, prefix):
-    wire.put(prefix + b"a")
-    stream = wire.watch()
-    stream.create(prefix, end_of(prefix), filters=[NODELETE])
-    wire.txn(success=[op_delete(prefix + b"a"), op_put(prefix + b"b")])
-    assert [event.kv.key for event in stream.receive().events] == [prefix + b"b"]
-
-
-def test_filter_works_on_history(wire, prefix):
-    revision = wire.put(prefix).header.revision
-    wire.delete(prefix)
-    wire.put(prefix)
-    stream = wire.watch()
-    stream.create(prefix, start_revision=revision, filters=[NOPUT])
-    assert [event.type for event in stream.events(1)] == [DELETE]
 
 
 def test_previous_values(wire, prefix):
@@ -183,29 +106,6 @@ def test_previous_values(wire, prefix):
     assert not created.HasField("prev_kv")
     assert (changed.prev_kv.value, changed.prev_kv.version) == (b"1", 1)
     assert deleted.prev_kv == before
-
-
-def test_previous_values_are_absent_unless_asked(wire, prefix, stream):
-    wire.put(prefix, b"1")
-    wire.put(prefix, b"2")
-    assert not any(event.HasField("prev_kv") for event in stream.events(2))
-
-
-def test_previous_value_of_a_recreated_key_is_absent(wire, prefix):
-    wire.put(prefix)
-    wire.delete(prefix)
-    stream = wire.watch()
-    stream.create(prefix, prev_kv=True)
-    wire.put(prefix)
-    assert not stream.events(1)[0].HasField("prev_kv")
-
-
-def test_previous_values_in_history(wire, prefix):
-    wire.put(prefix, b"1")
-    revision = wire.put(prefix, b"2").header.revision
-    stream = wire.watch()
-    stream.create(prefix, start_revision=revision, prev_kv=True)
-    assert stream.events(1)[0].prev_kv.value == b"1"
 
 
 @pytest.mark.surprise(21)

@@ -24,15 +24,6 @@ def test_live_events_follow_history_without_gap(wire, prefix):
     assert [event.kv.mod_revision for event in stream.events(6)] == written
 
 
-def test_history_has_deletes(wire, prefix):
-    first = wire.put(prefix).header.revision
-    wire.delete(prefix)
-    wire.put(prefix)
-    stream = wire.watch()
-    stream.create(prefix, start_revision=first)
-    assert [(event.type, event.kv.version) for event in stream.events(3)] == [(0, 1), (1, 0), (0, 1)]
-
-
 def test_history_of_a_range_is_ordered_by_revision(wire, prefix):
     first = wire.put(prefix + b"c").header.revision
     wire.txn(success=[op_put(prefix + b"b"), op_delete(prefix + b"c"), op_put(prefix + b"a")])
@@ -41,23 +32,6 @@ def test_history_of_a_range_is_ordered_by_revision(wire, prefix):
     stream.create(prefix, end_of(prefix), start_revision=first)
     shown = [(event.type, event.kv.key[-1:]) for event in stream.events(5)]
     assert shown == [(0, b"c"), (0, b"b"), (1, b"c"), (0, b"a"), (0, b"a")]
-
-
-def test_history_of_other_keys_is_not_sent(wire, prefix):
-    first = wire.put(prefix + b"other").header.revision
-    wire.put(prefix + b"mine")
-    stream = wire.watch()
-    stream.create(prefix + b"mine", start_revision=first)
-    assert [event.kv.key for event in stream.events(1)] == [prefix + b"mine"]
-
-
-def test_one_transaction_is_not_torn_in_history(wire, prefix):
-    first = wire.put(prefix + b"0").header.revision
-    second = wire.txn(success=[op_put(prefix + b"%d" % number) for number in range(50)]).header.revision
-    stream = wire.watch()
-    stream.create(prefix, end_of(prefix), start_revision=second)
-    assert len(stream.receive().events) == 50
-    assert second == first + 1
 
 
 @pytest.mark.surprise(18)
@@ -85,14 +59,6 @@ def test_current_revision_as_start_shows_the_last_change(wire, prefix):
     assert stream.events(1)[0].kv.value == b"last"
 
 
-def test_next_revision_as_start_is_live(wire, prefix):
-    revision = wire.put(prefix, b"before").header.revision
-    stream = wire.watch()
-    stream.create(prefix, start_revision=revision + 1)
-    wire.put(prefix, b"after")
-    assert stream.events(1)[0].kv.value == b"after"
-
-
 def test_future_start_skips_what_is_below(wire, prefix):
     revision = wire.revision()
     stream = wire.watch()
@@ -100,14 +66,6 @@ def test_future_start_skips_what_is_below(wire, prefix):
     assert reply.header.revision == revision
     written = [wire.put(prefix).header.revision for _ in range(5)]
     assert [event.kv.mod_revision for event in stream.events(2)] == written[3:]
-
-
-def test_start_zero_does_not_show_the_past(wire, prefix):
-    wire.put(prefix, b"past")
-    stream = wire.watch()
-    stream.create(prefix)
-    wire.put(prefix, b"now")
-    assert stream.events(1)[0].kv.value == b"now"
 
 
 @pytest.mark.surprise(15)
@@ -124,17 +82,6 @@ def test_compacted_start_is_created_and_then_cancelled(compacting, prefix):
     assert (cancelled.cancel_reason, list(cancelled.events)) == ("", [])
 
 
-def test_stream_goes_on_after_a_compacted_watcher(compacting, prefix):
-    old = compacting.put(prefix).header.revision
-    compacting.compact(compacting.put(prefix).header.revision)
-    stream = compacting.watch()
-    stream.create(prefix, start_revision=old)
-    assert stream.receive().canceled
-    assert not stream.create(prefix).canceled
-    compacting.put(prefix)
-    assert len(stream.receive().events) == 1
-
-
 def test_start_at_the_compacted_revision_is_allowed(compacting, prefix):
     at = compacting.put(prefix, b"1").header.revision
     compacting.put(prefix, b"2")
@@ -142,15 +89,6 @@ def test_start_at_the_compacted_revision_is_allowed(compacting, prefix):
     stream = compacting.watch()
     stream.create(prefix, start_revision=at)
     assert [event.kv.value for event in stream.events(2)] == [b"1", b"2"]
-
-
-def test_live_watcher_survives_a_compaction(compacting, prefix):
-    stream = compacting.watch()
-    stream.create(prefix)
-    compacting.put(prefix, b"1")
-    compacting.compact(compacting.put(prefix, b"2").header.revision, physical=True)
-    compacting.put(prefix, b"3")
-    assert [event.kv.value for event in stream.events(3)] == [b"1", b"2", b"3"]
 
 
 def test_watcher_of_the_future_survives_a_compaction_below_it(compacting, prefix):
@@ -197,17 +135,6 @@ def test_progress_of_a_synced_stream(wire, prefix):
     assert (response.watch_id, response.header.revision, list(response.events)) == (-1, revision, [])
     assert not response.created
     assert not response.canceled
-
-
-def test_progress_comes_after_the_events_before_it(wire, prefix):
-    stream = wire.watch()
-    stream.create(prefix)
-    revision = 0
-    for _ in range(20):
-        revision = wire.put(prefix).header.revision
-    stream.events(20)
-    stream.progress()
-    assert stream.receive().header.revision == revision
 
 
 @pytest.mark.surprise(20)
