@@ -11,11 +11,10 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote
 
+from coord._system.local_sockets import PATH_MAX
 from coord.errors import UsageError
 
 DEFAULT_PORT: Final = 2379
-
-_UNIX_PATH_MAX: Final = 107  # on Linux
 
 SCHEME_USES_TLS: Final = {
     "": False,
@@ -106,8 +105,8 @@ def _unix(rest: str) -> str:
     path = unquote(rest)
     if not path:
         raise UsageError("a unix:// address needs the path of a socket")
-    if len(path.encode()) > _UNIX_PATH_MAX:
-        raise UsageError(f"the path of a unix socket can have at most {_UNIX_PATH_MAX} bytes: {path!r}")
+    if len(path.encode()) > PATH_MAX:
+        raise UsageError(f"the path of a unix socket can have at most {PATH_MAX} bytes: {path!r}")
     return f"unix:{path}"
 
 

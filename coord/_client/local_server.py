@@ -2,8 +2,8 @@
 
 The first process that needs it starts it. All its files are in one directory, which only the user can enter::
 
-    start.lock    locked with flock while a process starts the server, and while the server stops because it is idle
-    data.lock     locked with flock by the server as long as it runs
+    start.lock    locked while a process starts the server, and while the server stops because it is idle
+    data.lock     locked by the server as long as it runs
     server.sock   the socket that it listens on
     server.json   its process id, host, version and start time, for people and for `coord local status`
     server.log    its log
@@ -21,13 +21,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import json
 import os
-import signal
 import socket
-import stat
-import struct
 import subprocess
 import sys
 import time
@@ -37,13 +33,12 @@ from pathlib import Path
 from typing import Any
 
 from coord._core.warn import warn_caller
+from coord._system import files, local_sockets, processes
+from coord._system.peers import peer_pid
 from coord.errors import CallTimeout, CoordError, LocalServerError, LocalServerNotice, NotConfigured
 
 START_TIMEOUT = 60.0
 """How long to wait until a new server accepts connections."""
-
-SOCKET_PATH_LIMIT = 100
-"""In bytes. The limit of the kernel is 107, and the server first uses a slightly longer name and renames the socket."""
 
 _POLL_SECONDS = 0.02
 
@@ -68,13 +63,11 @@ class LocalStatus:
 
 
 def default_directory() -> Path:
-    """Return `COORD_LOCAL_DIR`, or ``coord`` in the XDG state directory if that is not set."""
+    """Return `COORD_LOCAL_DIR`, or ``coord`` in the user's state directory if that is not set."""
     chosen = os.environ.get("COORD_LOCAL_DIR")
     if chosen:
         return Path(chosen).expanduser().absolute()
-    state = os.environ.get("XDG_STATE_HOME")
-    base = Path(state) if state and os.path.isabs(state) else Path.home() / ".local" / "state"
-    return base / "coord"
+    return files.state_directory("coord")
 
 
 def check_allowed() -> None:
@@ -134,10 +127,10 @@ class LocalServer:
     def __init__(self, directory: Path | str | None = None) -> None:
         self.directory = Path(directory).expanduser().absolute() if directory else default_directory()
         self.socket_path = self.directory / "server.sock"
-        if len(os.fsencode(self.socket_path)) > SOCKET_PATH_LIMIT:
+        if len(os.fsencode(self.socket_path)) > local_sockets.PATH_MAX:
             raise LocalServerError(
-                f"the path of the local server's socket is longer than {SOCKET_PATH_LIMIT} bytes: {self.socket_path}; "
-                "set COORD_LOCAL_DIR to a shorter directory"
+                f"the path of the local server's socket is longer than {local_sockets.PATH_MAX} bytes: "
+                f"{self.socket_path}; set COORD_LOCAL_DIR to a shorter directory"
             )
 
     @property
@@ -203,8 +196,7 @@ class LocalServer:
                 raise LocalServerError(
                     f"the local server runs, but its process id is not in {self.directory}/server.json"
                 )
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGTERM)
+            processes.terminate(pid)
             while self._data_locked():
                 if time.monotonic() > deadline:
                     raise LocalServerError(f"the local server (process {pid}) did not stop within {timeout:g} s")
@@ -212,16 +204,16 @@ class LocalServer:
             return True
 
     def _connects(self) -> bool:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+        with local_sockets.new_socket() as probe:
             probe.settimeout(1.0)
             try:
                 probe.connect(str(self.socket_path))
             except TimeoutError:
                 # The backlog is full, so there is a server. Whether it responds is checked by the caller's own timeout.
                 return True
+            except (FileNotFoundError, NotADirectoryError, ConnectionError):
+                return False
             except OSError as error:
-                if error.errno in (errno.ENOENT, errno.ECONNREFUSED, errno.ENOTDIR):
-                    return False
                 if error.errno == errno.EAGAIN:
                     return True
                 raise LocalServerError(f"cannot reach the local server at {self.socket_path}: {error}") from error
@@ -229,57 +221,44 @@ class LocalServer:
 
     def _listener(self) -> int:
         """Return the ID of the process that listens on the socket, 0 if unknown."""
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+        with local_sockets.new_socket() as probe:
             probe.settimeout(1.0)
             try:
                 probe.connect(str(self.socket_path))
             except OSError:
                 return 0
-            if not hasattr(socket, "SO_PEERCRED"):
-                return 0  # only Linux has it
-            pid, _, _ = struct.unpack("3i", probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            return int(pid)
+            return peer_pid(probe)
 
     def _prepare(self) -> None:
         try:
-            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            found = self.directory.stat()
+            files.make_private_directory(self.directory)
         except OSError as error:
             raise LocalServerError(
                 f"cannot create the directory {self.directory} of the local server: {error}"
             ) from error
-        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
+        if not self.directory.is_dir() or not files.is_own(self.directory):
             raise LocalServerError(f"{self.directory} is not a directory of this user; set COORD_LOCAL_DIR to another")
-        if found.st_mode & 0o077:
+        if not files.is_private(self.directory):
             raise LocalServerError(
-                f"{self.directory} is accessible to other users; set COORD_LOCAL_DIR to another directory, or run "
-                "chmod 700 on this one if it contains nothing else"
+                f"{self.directory} is accessible to other users; set COORD_LOCAL_DIR to a new directory, or "
+                "restrict this one to your user (chmod 700) if it contains nothing else"
             )
 
     @contextlib.contextmanager
     def _start_lock(self, deadline: float, timeout_error: type[CoordError] = LocalServerError) -> Iterator[None]:
-        handle = os.open(self.directory / "start.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        while (lock := files.try_lock(self.directory / "start.lock")) is None:
+            if time.monotonic() > deadline:
+                raise timeout_error(
+                    f"another process is still starting the local server ({self.directory}/start.lock is locked)"
+                )
+            time.sleep(_POLL_SECONDS)
         try:
-            while not _try_flock(handle):
-                if time.monotonic() > deadline:
-                    raise timeout_error(
-                        f"another process is still starting the local server ({self.directory}/start.lock is locked)"
-                    )
-                time.sleep(_POLL_SECONDS)
             yield
         finally:
-            fcntl.flock(handle, fcntl.LOCK_UN)  # a child that was forked in the meantime would keep it locked
-            os.close(handle)
+            files.unlock(lock)
 
     def _data_locked(self) -> bool:
-        try:
-            handle = os.open(self.directory / "data.lock", os.O_RDWR | os.O_CLOEXEC)
-        except FileNotFoundError:
-            return False
-        try:
-            return not _try_flock(handle)
-        finally:
-            os.close(handle)
+        return files.is_locked(self.directory / "data.lock")
 
     def _start(self, deadline: float, timeout_error: type[CoordError]) -> None:
         """Start a server and wait until it accepts connections.
@@ -313,7 +292,7 @@ class LocalServer:
 
         Hosts may share a home directory, and so the server's, but its socket works only on the host where it runs.
         """
-        here, there = os.uname().nodename, self._server_info().get("host", "")
+        here, there = socket.gethostname(), self._server_info().get("host", "")
         if there and there != here:
             raise LocalServerError(
                 f"the local server in {self.directory} runs on {there}, and this is {here}; set COORD_ENDPOINTS to a "
@@ -332,16 +311,8 @@ class LocalServer:
         }
         environment["PYTHONPATH"] = os.pathsep.join(_python_path())
         with open(log, "ab") as sink:
-            child = subprocess.Popen(
-                [sys.executable, "-m", "coord.server.local", str(self.directory)],
-                stdin=subprocess.DEVNULL,
-                stdout=sink,
-                stderr=sink,
-                start_new_session=True,
-                close_fds=True,
-                cwd="/",
-                env=environment,
-            )
+            command = [sys.executable, "-m", "coord.server.local", str(self.directory)]
+            child = processes.start_daemon(command, sink, environment)
         _children[self.directory] = child
         return child
 
@@ -366,16 +337,7 @@ def _python_path() -> list[str]:
     The standard library comes first. Otherwise the server could import a `resource.py` or `platform.py` that happens to
     be next to the user's script.
     """
-    standard = os.path.dirname(os.__file__)
-    return [standard, os.path.join(standard, "lib-dynload"), *map(os.path.abspath, sys.path)]
-
-
-def _try_flock(handle: int) -> bool:
-    try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
+    return [*processes.standard_library_path(), *map(os.path.abspath, sys.path)]
 
 
 class _Log:

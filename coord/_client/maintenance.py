@@ -11,6 +11,7 @@ from coord._client.caller import AsyncCaller
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Alarm, ClusterMember, KeyspaceHash
 from coord._core.waiting import async_in_thread
+from coord._system import files
 from coord._wire import methods
 
 
@@ -21,7 +22,7 @@ class _PartialFile:
         self._path = Path(path)
         self._temporary = Path(f"{os.fspath(path)}.part")
         self._temporary.unlink(missing_ok=True)  # an existing file would keep its mode, or be a link to another one
-        self._file = os.fdopen(os.open(self._temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+        self._file = os.fdopen(files.open_private(self._temporary, os.O_CREAT | os.O_EXCL), "wb")
         self.size = 0
 
     def write(self, blob: bytes) -> None:
@@ -29,7 +30,7 @@ class _PartialFile:
 
     def finish(self) -> None:
         self._file.flush()
-        os.fsync(self._file.fileno())
+        files.sync(self._file.fileno())
         self._temporary.replace(self._path)
 
     def close(self) -> None:

@@ -7,6 +7,7 @@ import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
+from coord._system.files import secret_file
 from coord.errors import UsageError
 
 PathOrPem = str | os.PathLike[str] | bytes
@@ -76,12 +77,9 @@ def ssl_context(tls: Tls) -> ssl.SSLContext:
 
 
 def _load_client_certificate(context: ssl.SSLContext, cert: bytes, key: bytes) -> None:
-    # OpenSSL only reads certificates from files. This one exists in memory until it is closed.
-    with open(os.memfd_create("coord-certificate"), "wb") as file:
-        file.write(key + b"\n" + cert)
-        file.flush()
+    with secret_file(key + b"\n" + cert) as path:  # OpenSSL reads certificates only from files
         try:
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=_no_passphrase)
+            context.load_cert_chain(path, password=_no_passphrase)
         except ssl.SSLError as error:
             raise UsageError(f"cert and key cannot be used: {error.reason or error}") from error
 

@@ -20,6 +20,8 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
+from coord._system import processes
+
 if TYPE_CHECKING:
     import socket
 
@@ -106,4 +108,4 @@ def _after_fork_in_child() -> None:
         callback()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
+processes.at_fork(_before_fork, _after_fork_in_parent, _after_fork_in_child)

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final
 
+from coord._system.processes import signal_main_thread
+
 EXIT_CODE: Final = 128 + signal.SIGTERM
 """The exit code that a shell reports for a program that was ended by SIGTERM."""
 
@@ -74,8 +76,7 @@ class BeforeSigterm:
         """Pass the signal on if it has arrived. May be called in any thread."""
         self._done = True
         if self._begun:
-            # To the main thread: one that waits in a system call would not notice a signal that another thread gets.
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+            signal_main_thread(signal.SIGTERM)
 
     def remove(self) -> None:
         """Restore the program's own handler, unless another one was installed in the meantime."""

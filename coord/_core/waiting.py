@@ -18,11 +18,12 @@ from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
 from coord._core import clock
+from coord._system.clock import LONGEST_WAIT
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-MAX_SLEEP: Final = 10.0
+MAX_SLEEP: Final = LONGEST_WAIT
 """Seconds that a thread or task sleeps at most before it looks at the clock again."""
 
 Post = Callable[[], None]

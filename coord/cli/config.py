@@ -5,8 +5,7 @@ The command does not know the models of the programs, so it cannot check values.
 
 from __future__ import annotations
 
-import getpass
-import os
+import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 import coord
+from coord._system.processes import user_name
 from coord.cli import output
 from coord.cli.options import options_of
 from coord.recipes.config.history import ConfigDifference
@@ -173,7 +173,7 @@ def _config(
     context: typer.Context, prefix: str, keep: int = DEFAULT_KEEP, author: str | None = None
 ) -> Iterator[coord.Config]:
     with options_of(context).connect() as client:
-        yield client.config(prefix, keep=keep, author=author or f"{_user()} on {os.uname().nodename}")
+        yield client.config(prefix, keep=keep, author=author or f"{user_name()} on {socket.gethostname()}")
 
 
 def _report(context: typer.Context, result: coord.ConfigChange[Any]) -> None:
@@ -182,13 +182,6 @@ def _report(context: typer.Context, result: coord.ConfigChange[Any]) -> None:
     else:
         _differences(False, result.differences)
         output.line(f"revision {result.revision}")
-
-
-def _user() -> str:
-    try:
-        return getpass.getuser()
-    except (KeyError, OSError):  # the user id has no name, as in some containers
-        return f"user {os.getuid()}"
 
 
 def _fields(texts: Mapping[str, str]) -> None:

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from coord.cli import launch, processes
+from coord._system import commands
+from coord.cli import processes
 from coord.cli.options import options_of
 from coord.errors import CoordError
 from coord.recipes.config.keys import key_ranges_of
@@ -45,7 +46,7 @@ def env(
         if restart:
             raise typer.Exit(_run(command, prefix, cache))
         os.environ.update(_variables(prefix, cache))
-    raise typer.Exit(launch.replace_process(command))
+    raise typer.Exit(commands.replace_process(command))
 
 
 def fields(prefix: str, cache: KeyCache) -> dict[str, str]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coord._system.processes import KILL
 from coord.cli import output, processes
 from coord.cli.options import Options, options_of
 from coord.errors import LockLost, LockTimeout
@@ -108,7 +109,7 @@ def _run(guard: Guard, command: Sequence[str], ttl: float) -> int:
             output.problem(f"coord lock: cannot renew the lock, which expires in {left:.1f} s: ending the command")
             ending = True
             return signal.SIGTERM
-        return signal.SIGKILL if left <= ttl * _KILL_SHARE else None
+        return KILL if left <= ttl * _KILL_SHARE else None
 
     names = {"ETCD_LOCK_KEY": os.fsdecode(guard.key), "ETCD_LOCK_REV": str(guard.fence)}
     code = processes.run(command, environment=names, signal_to_send=signal_to_send)

@@ -1,19 +1,14 @@
-"""Runs other programs, as in `coord lock NAME -- command`, and handles signals.
-
-The program is started by `coord.cli.launch`, a process that also ends everything the program has started.
-"""
+"""Runs other programs, as in `coord lock NAME -- command`, and handles signals."""
 
 from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from types import FrameType
 
-from coord.cli import launch
+from coord._system import commands, processes
 
 _POLL_SECONDS = 0.1
 
@@ -37,17 +32,9 @@ def run(
         before_sigterm: Called before a received SIGTERM is forwarded.
     """
     received: list[int] = []
-    with handle_signals(launch.FORWARDED, lambda number, _frame: received.append(number)):
-        child = subprocess.Popen(
-            [sys.executable, "-I", "-S", launch.__file__, "run", str(os.getpid()), *command],
-            env={**os.environ, **(environment or {})},
-        )
-        while True:
-            try:
-                code = child.wait(_POLL_SECONDS)
-                return 128 - code if code < 0 else code
-            except subprocess.TimeoutExpired:
-                pass
+    with handle_signals(commands.FORWARDED, lambda number, _frame: received.append(number)):
+        child = commands.Command(command, {**os.environ, **(environment or {})})
+        while (code := child.wait(_POLL_SECONDS)) is None:
             while received:
                 number = received.pop(0)
                 if number == signal.SIGTERM:
@@ -55,7 +42,8 @@ def run(
                 child.send_signal(number)
             wanted = signal_to_send()
             if wanted is not None:
-                child.send_signal(launch.KILL_ALL if wanted == signal.SIGKILL else wanted)
+                child.send_signal(wanted)
+        return code
 
 
 @contextmanager
@@ -81,5 +69,5 @@ def exit_on_signals() -> Iterator[None]:
     def leave(number: int, _frame: FrameType | None) -> None:
         raise SystemExit(128 + number)
 
-    with handle_signals((signal.SIGTERM, signal.SIGHUP), leave):
+    with handle_signals((signal.SIGTERM, processes.HANGUP), leave):
         yield

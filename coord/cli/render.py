@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
-import shutil
 import signal
 import subprocess
 import threading
@@ -17,6 +15,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from coord._core.waiting import Mailbox
+from coord._system import commands, files
+from coord._system.processes import HANGUP
 from coord.cli import output, processes
 from coord.cli.env import fields
 from coord.cli.options import options_of
@@ -72,7 +72,7 @@ def render(
         changed.post()
 
     with (
-        processes.handle_signals((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), end),
+        processes.handle_signals((signal.SIGTERM, signal.SIGINT, HANGUP), end),
         options_of(context).connect() as client,
     ):
         store = Store(client, changed.post)
@@ -239,7 +239,7 @@ class Files:
     def _run_check(self, path: Path, fresh: Path) -> None:
         if self._check is None:
             return
-        command = self._check.replace("{}", shlex.quote(str(fresh)))
+        command = self._check.replace("{}", commands.quote(str(fresh)))
         done = subprocess.run(command, shell=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False)
         if done.returncode:
             said = done.stdout.decode(errors="replace").strip()
@@ -260,7 +260,4 @@ def _write(fresh: Path, text: bytes, target: Path) -> None:
     fresh.touch(0o600 if replaces else 0o666)  # the text may have passwords that only some may read
     fresh.write_bytes(text)
     if replaces:
-        shutil.copymode(target, fresh)
-        if os.geteuid() == 0:
-            status = target.stat()
-            os.chown(fresh, status.st_uid, status.st_gid)
+        files.copy_permissions(target, fresh)

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from coord._core.waiting import Mailbox
+from coord._system.processes import HANGUP
 from coord.cli import output, processes
 from coord.cli.options import options_of
 from coord.recipes.registry.layouts import Layout
@@ -47,7 +48,7 @@ def register(
     options = options_of(context)
     ended = Mailbox()
     with (
-        processes.handle_signals((signal.SIGTERM, signal.SIGINT, signal.SIGHUP), lambda _number, _frame: ended.post()),
+        processes.handle_signals((signal.SIGTERM, signal.SIGINT, HANGUP), lambda _number, _frame: ended.post()),
         options.connect() as client,
         client.register(
             service, address, metadata=metadata, weight=weight, zone=zone, ttl=ttl, layout=layout

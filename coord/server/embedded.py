@@ -10,7 +10,6 @@ import asyncio
 import os
 import secrets
 import shutil
-import tempfile
 import threading
 import weakref
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from types import TracebackType
 from typing import Any
 
 from coord._core.shutdown import ExitStage, at_exit
+from coord._system import event_loops, local_sockets
 from coord.errors import ForkedError, LocalServerError
 from coord.server.server import Server
 from coord.server.settings.config import ServerConfig
@@ -26,17 +26,6 @@ from coord.server.transport.handler_table import Table
 
 _START_SECONDS = 60.0
 _STOP_SECONDS = 30.0
-_TEMPORARY_PATH_MAX = 70
-
-
-def private_directory(prefix: str) -> str:
-    """Create a temporary directory for sockets.
-
-    The path of a socket is limited to 107 bytes. Some build tools set a longer directory for temporary files; then /tmp
-    is used.
-    """
-    default = tempfile.gettempdir()
-    return tempfile.mkdtemp(prefix=prefix, dir="/tmp" if len(os.fsencode(default)) > _TEMPORARY_PATH_MAX else default)
 
 
 class EmbeddedServer:
@@ -112,7 +101,7 @@ class EmbeddedServer:
                 self._run.stop()  # the server failed: its thread has ended, but its socket directory is left
                 self._run = None
             if self._run is None:
-                home = private_directory("coord-")
+                home = local_sockets.temporary_directory("coord-")
                 run = _Run(
                     self._config(f"unix://{home}/s"),
                     home,
@@ -240,7 +229,7 @@ class _Run:
 
     def _main(self) -> None:
         try:
-            asyncio.run(self._serve())
+            event_loops.run(self._serve())
         except BaseException as error:  # noqa: BLE001 - raised by `start`
             self._failure = error
         finally:

@@ -8,14 +8,15 @@ by default, 0 for never).
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
+import socket
 import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from coord._system.files import try_lock, unlock
 from coord.server.process import serve
 from coord.server.server import Server
 from coord.server.settings.config import ServerConfig
@@ -40,11 +41,11 @@ class LocalServerFiles:
         The process id is written now and not when the server is ready: the file may still contain the id of an earlier
         server, which may belong to another program by now. Whoever stops a starting server would end that program.
         """
-        if _lock(self._directory / "data.lock") is None:
+        if try_lock(self._directory / "data.lock") is None:
             return False
         facts = {
             "pid": os.getpid(),
-            "host": os.uname().nodename,
+            "host": socket.gethostname(),
             "version": coord_version(),
             "started": round(time.time(), 3),
         }
@@ -59,25 +60,15 @@ class LocalServerFiles:
         The lock on ``start.lock`` is then held until the process ends. A process that wants to start a server waits for
         it, and finds ``data.lock`` free afterwards.
         """
-        handle = _lock(self._directory / "start.lock")
+        handle = try_lock(self._directory / "start.lock")
         if handle is None:
             return False
         # A client may have connected since the last idle check, and not have sent a request yet.
         if server.connections or server.leases:
-            os.close(handle)
+            unlock(handle)
             return False
         self.socket.unlink(missing_ok=True)
         return True
-
-
-def _lock(path: Path) -> int | None:
-    handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(handle)
-        return None
-    return handle
 
 
 def idle_seconds() -> float:

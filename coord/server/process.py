@@ -6,16 +6,14 @@ Only for processes that do nothing else, because these settings affect the whole
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import importlib.util
 import os
-import resource
 import signal
-import socket
 import sys
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
+from coord._system import event_loops, local_sockets, processes
 from coord.errors import CoordError
 from coord.server import logs
 from coord.server.member.housekeeping import (
@@ -58,18 +56,15 @@ def serve(config: ServerConfig, *, on_idle: Callable[[Server], bool] | None = No
     finally:
         logs.release(handlers)
         sys.stderr.flush()
-    if ended_by is not None and os.getpid() != 1:
-        # The first process of a container cannot end itself by a signal.
-        signal.signal(ended_by, signal.SIG_DFL)
-        os.kill(os.getpid(), ended_by)
+    if ended_by is not None:
+        processes.exit_by_signal(ended_by)
     return code
 
 
 def _run(config: ServerConfig, on_idle: Callable[[Server], bool] | None) -> tuple[int, signal.Signals | None]:
     sys.setswitchinterval(_SWITCH_SECONDS)
-    raise_file_limit()
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        return runner.run(_serve(config, on_idle))
+    processes.raise_file_limit()
+    return event_loops.run(_serve(config, on_idle), prefer_uvloop=True)
 
 
 async def _serve(config: ServerConfig, on_idle: Callable[[Server], bool] | None) -> tuple[int, signal.Signals | None]:
@@ -90,19 +85,16 @@ async def _serve(config: ServerConfig, on_idle: Callable[[Server], bool] | None)
 
 
 def _handle_signals(received: list[signal.Signals], stopping: asyncio.Event) -> None:
-    loop = asyncio.get_running_loop()
-
     def on_signal(number: signal.Signals) -> None:
         # A second signal ends the process at once. Nothing is lost: acknowledged writes are on disk.
         for one in _SIGNALS:
-            loop.remove_signal_handler(one)
-            signal.signal(one, signal.SIG_DFL)
+            event_loops.reset_signal_handler(one)
         received.append(number)
         _log.info("received signal; shutting down", signal=_NAMES[number])
         stopping.set()
 
     for one in _SIGNALS:
-        loop.add_signal_handler(one, on_signal, one)
+        event_loops.add_signal_handler(one, partial(on_signal, one))
 
 
 async def _run_server(server: Server, stopping: asyncio.Event) -> int:
@@ -190,26 +182,7 @@ def notify_systemd(state: str) -> None:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return
-    if address.startswith("@"):  # abstract socket
-        address = "\0" + address[1:]
     try:
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify:
-            notify.sendto(state.encode(), address)
+        local_sockets.send_datagram(address, state.encode())
     except OSError as error:
         _log.warning("cannot notify systemd", state=state, error=str(error))
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    if importlib.util.find_spec("uvloop") is None:
-        return None
-    import uvloop
-
-    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
-    return factory
-
-
-def raise_file_limit() -> None:
-    """Raise the soft limit of open files to the hard limit, since every client needs one."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

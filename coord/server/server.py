@@ -143,7 +143,7 @@ class Server:
     @property
     def connections(self) -> int:
         """Number of open client connections."""
-        return listeners.count_connections(self._urls)
+        return 0 if self._grpc is None else self._grpc.connection_count
 
     @property
     def leases(self) -> int:

@@ -6,16 +6,20 @@ It survives the crash of a member, but not that of the machine. In production ea
 from __future__ import annotations
 
 import os
-import select
 import signal
+import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from coord._system import commands, local_sockets
+from coord._system.processes import KILL, resume
 from coord.errors import Unavailable, UsageError
 
 STOP_SECONDS: Final = 15.0
@@ -66,7 +70,7 @@ class TrialCluster:
             directory: Directory for the data of all members, created if needed.
             size: Number of members, 1 to 9. An even number tolerates no more failures than the odd one below it.
             port: Client port of the first member. Each further member uses a port that is ten higher, and the next port
-                for other members. None uses Unix sockets in the directory.
+                for other members. None uses Unix sockets in the directory, or free ports on Windows.
             flags: Additional server flags for all members.
 
         Raises:
@@ -80,6 +84,8 @@ class TrialCluster:
 
     def _member(self, number: int, port: int | None) -> TrialMember:
         name, directory = f"m{number}", self.directory / f"m{number}"
+        if port is None and not local_sockets.NATIVE:  # gRPC, which members also use, cannot reach the emulated ones
+            return TrialMember(name, f"unix://{directory}.sock", f"http://127.0.0.1:{_free_port()}", directory)
         if port is None:
             return TrialMember(name, f"unix://{directory}.sock", f"unix://{directory}.peer", directory)
         host = "http://127.0.0.1"
@@ -100,16 +106,16 @@ class TrialCluster:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         deadline = time.monotonic() + seconds
         starting = [(member, self._spawn(member)) for member in self.members if not member.running]
-        for member, fd in starting:
-            with os.fdopen(fd, "rb") as ready:
-                _wait_ready(member, ready.fileno(), deadline)
+        for member, ready in starting:
+            _wait_ready(member, ready, deadline)
 
-    def _spawn(self, member: TrialMember) -> int:
-        """Start one member; returns a file descriptor that becomes readable when it serves clients or has ended."""
-        ready, member_end = os.pipe()
+    def _spawn(self, member: TrialMember) -> Future[bytes]:
+        """Start one member; returns a future for its message that it serves clients, which is empty if it exits."""
+        pipe, member_end = os.pipe()
+        ready: Future[bytes] = Future()
+        threading.Thread(target=_read_message, args=(pipe, ready), name="coord-trial-member", daemon=True).start()
         cluster = ",".join(f"{each.name}={each.peer_url}" for each in self.members)
         command = [
-            *(sys.executable, "-m", "coord.cli.launch", "exec", str(os.getpid())),  # ends with this process
             *(sys.executable, "-m", "coord.server"),
             f"--name={member.name}",
             f"--data-dir={member.directory}",
@@ -118,25 +124,28 @@ class TrialCluster:
             f"--listen-peer-urls={member.peer_url}",
             f"--initial-advertise-peer-urls={member.peer_url}",
             f"--initial-cluster={cluster}",
-            f"--ready-fd={member_end}",
+            "--ready-fd=0",  # Windows passes on only the standard descriptors
             *self._flags,
         ]
         # If this process is a systemd service, the notifications of one member would change the state of the service.
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         try:
             with open(member.log, "ab") as log:
-                member.process = subprocess.Popen(
-                    command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, pass_fds=(member_end,), env=environment
+                member.process = commands.start_child(
+                    command, stdin=member_end, stdout=log, stderr=log, env=environment
                 )
         finally:
             os.close(member_end)
         return ready
 
     def signal(self, member: TrialMember, number: int) -> None:
-        """Send a signal to a running member: SIGKILL simulates a crash, SIGSTOP and SIGCONT a machine that hangs."""
+        """Send a signal to a running member: SIGKILL simulates a crash, SIGSTOP and SIGCONT a machine that hangs.
+
+        Windows has only SIGTERM, which kills the member.
+        """
         if member.process is not None and member.running:
             member.process.send_signal(number)
-            if number in (signal.SIGKILL, signal.SIGTERM):
+            if number in (KILL, signal.SIGTERM):
                 member.process.wait(STOP_SECONDS)
 
     def stop(self) -> None:
@@ -144,7 +153,7 @@ class TrialCluster:
         processes = [member.process for member in self.members if member.process is not None]
         for process in processes:
             if process.poll() is None:
-                process.send_signal(signal.SIGCONT)
+                resume(process.pid)
                 process.terminate()
         deadline = time.monotonic() + STOP_SECONDS
         for process in processes:
@@ -166,11 +175,22 @@ class TrialCluster:
         self.stop()
 
 
-def _wait_ready(member: TrialMember, fd: int, deadline: float) -> None:
-    readable, _, _ = select.select([fd], [], [], max(0.0, deadline - time.monotonic()))
-    if not readable:
-        raise Unavailable(f"member {member.name} was not ready in time; {_log_end(member)}")
-    if not os.read(fd, 64):
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+def _read_message(pipe: int, message: Future[bytes]) -> None:
+    with open(pipe, "rb", buffering=0) as file:
+        message.set_result(file.read(64))
+
+
+def _wait_ready(member: TrialMember, ready: Future[bytes], deadline: float) -> None:
+    try:
+        message = ready.result(max(0.0, deadline - time.monotonic()))
+    except TimeoutError:
+        raise Unavailable(f"member {member.name} was not ready in time; {_log_end(member)}") from None
+    if not message:
         raise Unavailable(f"member {member.name} ended; {_log_end(member)}")
 
 

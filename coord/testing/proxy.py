@@ -10,13 +10,16 @@ import asyncio
 import enum
 import os
 import socket
-import struct
 import threading
 from collections import Counter
 from concurrent.futures import Future
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
+
+from coord._system import event_loops, local_sockets
+from coord._system.peers import peer_pid
+from coord.server.settings.config import parse_url
+from coord.server.transport import listeners
 
 _CHUNK: Final = 1 << 16
 _START_SECONDS: Final = 10.0
@@ -118,7 +121,7 @@ class Proxy:
 
     def _main(self) -> None:
         try:
-            asyncio.run(self._serve())
+            event_loops.run(self._serve())
         except BaseException as error:  # noqa: BLE001  # raised by `start` in the calling thread
             if not self._ready.done():
                 self._ready.set_exception(error)
@@ -126,18 +129,14 @@ class Proxy:
     async def _serve(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._stop = asyncio.Event()
-        if self._path.startswith("/"):
-            server = await asyncio.start_unix_server(self._accept, self._path)
-        else:
-            host, _, port = self._path.rpartition(":")
-            server = await asyncio.start_server(self._accept, host, int(port))
+        url, sockets = listeners.listen(parse_url(f"{'unix' if os.path.isabs(self._path) else 'http'}://{self._path}"))
+        for listening in sockets:
+            self._loop.add_reader(listening, self._accept, listening)
         self._ready.set_result(None)
         await self._stop.wait()
-        # asyncio leaks connections that are half accepted when their server closes, so let those arrive first.
-        for listening in server.sockets:
-            self._loop.remove_reader(listening.fileno())
-        await asyncio.sleep(0.01)
-        server.close()
+        for listening in sockets:
+            self._loop.remove_reader(listening)
+        listeners.close(url, sockets)
         self._rate = 0
         self._set_link(Link.UP, None)  # wakes the tasks that hold data back
         self._break_connections()
@@ -145,19 +144,25 @@ class Proxy:
             await asyncio.wait(self._connections)
             await asyncio.sleep(0)  # lets the transports close
 
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self._connections.add(task)
-        try:
-            await self._connect(reader, writer)
-        finally:
-            self._connections.discard(task)
+    def _accept(self, listening: socket.socket) -> None:
+        with suppress(BlockingIOError, ConnectionError):  # the client has given up
+            task = asyncio.create_task(self._connect(listening, listening.accept()[0]))
+            self._connections.add(task)
+            task.add_done_callback(self._connections.discard)
 
-    async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        pid = _client_pid(writer)
+    async def _connect(self, listening: socket.socket, client: socket.socket) -> None:
+        client.setblocking(False)
         try:
-            server_reader, server_writer = await asyncio.open_unix_connection(self._target)
+            await local_sockets.admit(listening, client)
+        except OSError:
+            client.close()
+            return
+        if client.family != local_sockets.FAMILY:
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        pid = peer_pid(client)
+        reader, writer = await asyncio.open_connection(sock=client)
+        try:
+            server_reader, server_writer = await local_sockets.open_connection(self._target)
         except OSError:  # the server is not running
             writer.transport.abort()
             return
@@ -191,38 +196,3 @@ class Proxy:
             pass  # one side has closed the connection; the other side is closed below
         finally:
             writer.transport.abort()
-
-
-def _client_pid(writer: asyncio.StreamWriter) -> int:
-    """Return the process ID of the client; 0 if it has ended or, over TCP, is not a child of this process."""
-    connection: socket.socket = writer.get_extra_info("socket")
-    if connection.family == socket.AF_UNIX:
-        size = struct.calcsize("3i")
-        return int(struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))[0])
-    client, server = writer.get_extra_info("peername"), writer.get_extra_info("sockname")
-    if client is None:
-        return 0
-    ports = (client[1], server[1])
-    # A client may have connected to an IPv4 address from an IPv6 socket.
-    lines = [line for name in ("tcp", "tcp6") for line in Path(f"/proc/net/{name}").read_text().splitlines()[1:]]
-    for line in lines:
-        fields = line.split()
-        if tuple(int(each.rpartition(":")[2], 16) for each in fields[1:3]) == ports:
-            return _child_with_file(f"socket:[{fields[9]}]")
-    return 0
-
-
-def _child_with_file(name: str) -> int:
-    """Return the child process that has opened a file, 0 if there is none.
-
-    Searching all processes would take longer than a client waits for its connection.
-    """
-    children: list[str] = []
-    for task in Path("/proc/self/task").glob("*/children"):
-        with suppress(OSError):  # the thread has ended
-            children += task.read_text().split()
-    for child in children:
-        with suppress(OSError):  # the process has ended
-            if any(os.readlink(each) == name for each in Path(f"/proc/{child}/fd").iterdir()):
-                return int(child)
-    return 0

@@ -13,10 +13,11 @@ from types import TracebackType
 from typing import Any, Final, NoReturn, Self
 
 from coord import Client, connect
+from coord._system.local_sockets import temporary_directory
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import AUTH_FAILED, INVALID_AUTH_TOKEN, UNAVAILABLE, Refused, Status
 from coord.errors import UsageError
-from coord.server.embedded import EmbeddedServer, private_directory
+from coord.server.embedded import EmbeddedServer
 from coord.server.machine.txn import is_readonly
 from coord.server.transport.handler_table import Context, Row, Table
 from coord.testing.proxy import Link, Proxy
@@ -45,7 +46,7 @@ class FaultyServer:
     """
 
     def __init__(self, *, user: str | None = None, password: str = "", **settings: Any) -> None:
-        self._directory = Path(private_directory("coord-test-"))
+        self._directory = Path(temporary_directory("coord-test-"))
         # The socket of the server, which stays the same after a restart. Clients connect to the proxy.
         server_url = f"unix://{self._directory}/behind"
         urls = {"listen_client_urls": (server_url,), "advertise_client_urls": (self.url,)}

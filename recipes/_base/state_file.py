@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from coord._system import files
 from coord.recipes._base.failures import PARSE_ERRORS
 
 T = TypeVar("T")
@@ -54,16 +55,12 @@ class StateFile:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(content)
                 file.flush()
-                os.fsync(file.fileno())
+                files.sync(file.fileno())
             os.replace(name, self.path)
         except BaseException:
             os.unlink(name)
             raise
-        directory = os.open(self.path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        files.sync_directory(self.path.parent)
 
     def load(self, parse: Callable[[Any], T]) -> tuple[T, int] | None:
         """The parsed state and its revision; None if there is no usable file."""

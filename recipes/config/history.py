@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import secrets
+import socket
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
@@ -69,7 +70,7 @@ class ChangeMetadata:
 
 def new_metadata(author: str | None) -> ChangeMetadata:
     """Create the metadata of a new change. The author defaults to this process."""
-    return ChangeMetadata(secrets.token_hex(8), author or f"pid {os.getpid()} on {os.uname().nodename}", time.time())
+    return ChangeMetadata(secrets.token_hex(8), author or f"pid {os.getpid()} on {socket.gethostname()}", time.time())
 
 
 def encode_entry(

@@ -7,7 +7,7 @@ locally whether it is included, so no process sees a partial rollout.
 from __future__ import annotations
 
 import json
-import os
+import socket
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from hashlib import blake2b
@@ -41,7 +41,7 @@ def this_process(name: str | None, labels: Mapping[str, str] | None) -> Process:
     """
     if name is not None and not (isinstance(name, str) and name):
         raise UsageError(f"id must be a non-empty str, got {name!r}")
-    return Process(name or os.uname().nodename, check_labels(labels))
+    return Process(name or socket.gethostname(), check_labels(labels))
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,17 +9,14 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from coord._core import fork
+from coord._system import listening
 from coord.errors import UsageError
 
 ANY_HOST: Final = ("", "0.0.0.0", "::")
-
-Address = tuple[str, int] | str
-"""Host and port, or the path of a Unix socket."""
 
 
 def served_address(given: str | None = None, *, event_loop: bool = False) -> str | None:
@@ -35,7 +32,7 @@ def served_address(given: str | None = None, *, event_loop: bool = False) -> str
         UsageError: If the port is not given, and the process listens on several.
     """
     given = given or os.environ.get("COORD_ADVERTISE") or os.environ.get("POD_IP") or ""
-    sockets = _listening()
+    sockets = listening.listeners()
     if not sockets:
         return None
     if "//" in given:
@@ -44,7 +41,7 @@ def served_address(given: str | None = None, *, event_loop: bool = False) -> str
     parts = urlsplit(f"//[{given}]" if given.count(":") > 1 and "[" not in given else f"//{given}")
     host, port = parts.hostname or "", parts.port
     if port is None:
-        found = sorted(each for each in _without_side_ports(sockets, event_loop) if isinstance(each, tuple))
+        found = sorted(_without_side_ports(sockets, event_loop))
         if not found:
             return None
         if len({number for _, number in found}) > 1:
@@ -60,38 +57,15 @@ def async_served_address(given: str | None = None) -> str | None:
     return served_address(given, event_loop=True)
 
 
-def _without_side_ports(sockets: dict[int, Address], event_loop: bool) -> list[Address]:
+def _without_side_ports(sockets: list[listening.Listener], event_loop: bool) -> list[tuple[str, int]]:
     ignored = set()
     for thread in threading.enumerate():
         # prometheus_client keeps no list of its servers. Each runs `serve_forever` in a thread.
         server: Any = getattr(getattr(thread, "_target", None), "__self__", None)
         if type(server).__module__.startswith("prometheus_client."):
-            ignored.add(server.fileno())
-    found = []
-    for descriptor, address in sockets.items():
-        with suppress(OSError):  # it was closed
-            if descriptor not in ignored and not (event_loop and os.get_blocking(descriptor)):
-                found.append(address)
-    return found
-
-
-def _listening() -> dict[int, Address]:
-    """The sockets on which this process accepts connections, by file descriptor."""
-    found: dict[int, Address] = {}
-    for descriptor in os.listdir("/proc/self/fd"):
-        try:  # SOCK_NONBLOCK: otherwise Python changes the mode of borrowed sockets after `setdefaulttimeout`
-            each = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=int(descriptor))
-        except OSError:
-            continue  # not a socket, or was closed
-        try:
-            if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                name = each.getsockname()
-                # gRPC listens on IPv4 addresses through IPv6 sockets.
-                is_unix = each.family == socket.AF_UNIX
-                found[int(descriptor)] = str(name) if is_unix else (name[0].removeprefix("::ffff:"), name[1])
-        finally:
-            each.detach()  # without closing it
-    return found
+            ignored.add(server.server_port)
+    addresses = [each.address for each in sockets if each.address and not (event_loop and each.blocking)]
+    return [address for address in addresses if address[1] not in ignored]
 
 
 def _own_address() -> str:
@@ -119,16 +93,14 @@ class GunicornMaster:
         self._worker = os.getpid()
         self._sockets: set[str] = set()
         if "gunicorn.arbiter" in sys.modules:
-            own = _open_files(self._worker)
-            self._sockets = {own.get(descriptor, "") for descriptor in _listening()}
-            self._sockets &= set(_open_files(os.getppid()).values())
+            self._sockets = {each.identity for each in listening.listeners()} & listening.identities(os.getppid())
 
     @property
     def listening(self) -> bool:
         """True if this process is a gunicorn worker whose master still has the port open."""
         if not self._sockets or os.getpid() != self._worker:
             return False
-        return self._sockets <= set(_open_files(os.getppid()).values())
+        return self._sockets <= listening.identities(os.getppid())
 
 
 def before_worker_exit(master: GunicornMaster, stop: Callable[[], object]) -> None:
@@ -142,36 +114,27 @@ def async_before_worker_exit(master: GunicornMaster, stop: Callable[[], object])
     """Do nothing: the application's lifespan ends while the event loop still runs."""
 
 
-def _open_files(pid: int) -> dict[int, str]:
-    """What the file descriptors of a process refer to; empty if it belongs to another user."""
-    found = {}
-    with suppress(OSError):
-        for descriptor in os.listdir(f"/proc/{pid}/fd"):
-            with suppress(OSError):  # it was closed
-                found[int(descriptor)] = os.readlink(f"/proc/{pid}/fd/{descriptor}")
-    return found
-
-
 class Claim:
     """The right of one process of this machine to register an address for all others that serve it.
 
-    It is a Unix socket that is bound to an abstract name. The kernel frees the name when the process dies. Like ports,
-    such names belong to the network namespace.
+    The system frees it when the process dies.
     """
 
     def __init__(self, service: str, address: str) -> None:
-        self._name = b"\0coord-" + hashlib.sha256(f"{service} {address}".encode()).hexdigest().encode()
-        self._socket = socket.socket(socket.AF_UNIX)
-        fork.close_in_child(self._socket)  # a child may live longer than this process
+        self._name = "coord-" + hashlib.sha256(f"{service} {address}".encode()).hexdigest()
+        self._descriptor: int | None = None
+        fork.reset_in_child(self)  # a child may live longer than this process
 
     def take(self) -> bool:
         """Try to acquire the claim, without waiting."""
-        try:
-            self._socket.bind(self._name)
-        except OSError:
-            return False
-        return True
+        if self._descriptor is None:
+            self._descriptor = listening.claim(self._name)
+        return self._descriptor is not None
 
     def close(self) -> None:
         """Release the claim."""
-        self._socket.close()
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            os.close(descriptor)
+
+    after_fork = close

@@ -119,7 +119,7 @@ def api_server(kind: str, program: Path) -> Iterator[ApiServer]:
         subprocess.run(["openssl", "genpkey", "-algorithm", "RSA", "-out", key], check=True, capture_output=True)
         tokens.write_text('secret,tester,1,"system:masters"\n')  # the rate of this group's requests is not limited
         command = [
-            *(sys.executable, "-m", "coord.cli.launch", "exec", str(os.getpid())),  # ends with this process
+            *(sys.executable, "-m", "coord._system.launch", "exec", str(os.getpid())),  # ends with this process
             str(program),
             f"--etcd-servers={','.join(member.endpoint for member in members)}",
             "--bind-address=127.0.0.1",

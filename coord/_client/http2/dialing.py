@@ -24,6 +24,7 @@ from coord._client.tls import Tls, file_stamps, ssl_context
 from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox
+from coord._system import local_sockets, sockets
 from coord._wire.status import NOT_ACCEPTED, NOT_TRUSTED
 
 _READ_BYTES: Final = 1 << 16
@@ -193,7 +194,7 @@ class Address:
         self._known: list[SocketAddress] | None = None
         self._lookup: _Lookup | None = None
         if address.startswith(_UNIX):
-            self._known = [(socket.AF_UNIX, address.removeprefix(_UNIX))]
+            self._known = [(local_sockets.FAMILY, address.removeprefix(_UNIX))]
             return
         self._name = _split(address)
         try:
@@ -287,7 +288,7 @@ async def connect(addresses: Sequence[SocketAddress], seconds: float) -> socket.
         try:
             made.setblocking(False)
             async with asyncio.timeout((until - loop.time()) / left):
-                await loop.sock_connect(made, address)
+                await local_sockets.connect(made, address)
         except OSError as error:
             made.close()
             if left == 1:
@@ -312,12 +313,11 @@ def not_made(error: OSError) -> OSError:
 
 def new_socket(family: int) -> socket.socket:
     """A socket with the options that connections need."""
-    made = socket.socket(family, socket.SOCK_STREAM)
+    made = local_sockets.new_socket(family)
     fork.close_in_child(made)
-    if family != socket.AF_UNIX:
+    if family != local_sockets.FAMILY:
         made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if hasattr(socket, "TCP_USER_TIMEOUT"):  # on Linux; otherwise a dead connection is detected only after minutes
-            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(KEEPALIVE_TIMEOUT_SECONDS * 1000))
+        sockets.limit_retransmission(made, KEEPALIVE_TIMEOUT_SECONDS)
     return made
 
 

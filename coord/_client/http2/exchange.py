@@ -9,8 +9,6 @@ Sources: RFC 9113; gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md.
 from __future__ import annotations
 
 import math
-import os
-import socket
 import struct
 from collections import deque
 from collections.abc import Sequence
@@ -20,6 +18,7 @@ from urllib.parse import unquote
 
 from coord._client.address import Endpoint
 from coord._core.clock import now
+from coord._system import sockets
 from coord._wire import frames, status, statuses
 from coord._wire.frames import (
     DATA,
@@ -52,8 +51,6 @@ RECEIVE_BYTES: Final = 1 << 16
 """Size of a read. Python allocates this much each time; from 128 KiB on, the C library maps new pages for it, which
 made a call a third slower."""
 
-SEND_FLAGS: Final = getattr(socket, "MSG_NOSIGNAL", 0)
-"""Without it a broken connection ends the process if the program has reset SIGPIPE, as command line tools do."""
 
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 """Called to see whether a server is there. Any answer will do, even "no such method". Not a PING, because Go's servers
@@ -148,10 +145,7 @@ def is_network_error(error: BaseException) -> bool:
 
 def reason(error: Exception) -> str:
     """Why a connection ended or was not made, in the words of the operating system."""
-    if not isinstance(error, OSError):
-        return str(error)
-    # asyncio puts other words into errors that have the system's number. Name lookups have numbers of their own.
-    return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
+    return sockets.describe(error) if isinstance(error, OSError) else str(error)
 
 
 # --- Connecting

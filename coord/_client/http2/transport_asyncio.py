@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import select
 import socket
 from collections.abc import Callable
 from typing import Any, Final
@@ -24,7 +23,6 @@ from coord._client.http2.exchange import (
     KEEPALIVE_SECONDS,
     KEEPALIVE_TIMEOUT_SECONDS,
     RECEIVE_BYTES,
-    SEND_FLAGS,
     SILENT_SERVER,
     TIMED_OUT,
     Broken,
@@ -43,10 +41,10 @@ from coord._client.tls import Tls
 from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import AsyncMailbox
+from coord._system import event_loops
+from coord._system.sockets import SEND_FLAGS, hangup_check
 from coord._wire import status, statuses
 from coord._wire.statuses import Status
-
-_CLOSED_BY_SERVER: Final = getattr(select, "POLLRDHUP", 0)  # Linux; elsewhere only broken connections are noticed
 
 _BLOCKED_SECONDS: Final = 0.01
 """A timer that is later than this says that the loop was blocked."""
@@ -256,8 +254,8 @@ class SharedConnection:
         self._socket = connected
         self._on_end = on_end
         self._exchange = exchange
-        self._closed_by_server = select.poll()
-        self._closed_by_server.register(connected, _CLOSED_BY_SERVER)
+        self._closed_by_server = hangup_check(connected)
+        self._readiness = event_loops.readiness(loop)
         self._ended = self._retired = False
         self._heard = 0.0  # by the loop's clock
         self._pinged = False  # since then
@@ -265,13 +263,13 @@ class SharedConnection:
         self._outgoing: list[bytes] = []
         self._sent_this_turn = False  # of the loop
         self._blocked = False  # until the network accepts more
-        loop.add_reader(connected, self._read)
+        self._readiness.add_reader(connected, self._read)
         self._write(self._exchange.preface())
 
     @property
     def is_open(self) -> bool:
         """Whether it accepts calls. Also notices that the server closed it before the loop does."""
-        if self._ended or self._retired or self._exchange.exhausted or self._closed_by_server.poll(0):
+        if self._ended or self._retired or self._exchange.exhausted or self._closed_by_server():
             return False
         # A firewall may have forgotten an idle connection silently.
         return bool(self._exchange.calls) or self._loop.time() - self._heard < IDLE_SECONDS
@@ -336,8 +334,8 @@ class SharedConnection:
             self._socket.close()
             self._on_end(self)
             return
-        self._loop.remove_reader(self._socket)
-        self._loop.remove_writer(self._socket)
+        self._readiness.remove_reader(self._socket)
+        self._readiness.remove_writer(self._socket)
         with contextlib.suppress(OSError):  # a forked child may have the socket too; closing would not tell the server
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
@@ -428,10 +426,10 @@ class SharedConnection:
         if size < len(data):
             self._outgoing.append(data[size:])
             self._blocked = True
-            self._loop.add_writer(self._socket, self._writable)
+            self._readiness.add_writer(self._socket, self._writable)
 
     def _writable(self) -> None:
-        self._loop.remove_writer(self._socket)
+        self._readiness.remove_writer(self._socket)
         self._blocked = False
         self._send()
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import select
 import socket
 import threading
 import weakref
@@ -34,7 +33,6 @@ from coord._client.http2.exchange import (
     KEEPALIVE_SECONDS,
     KEEPALIVE_TIMEOUT_SECONDS,
     RECEIVE_BYTES,
-    SEND_FLAGS,
     SILENT_SERVER,
     TIMED_OUT,
     Broken,
@@ -59,6 +57,7 @@ from coord._client.tls import Tls
 from coord._core import fork
 from coord._core.clock import now
 from coord._core.waiting import Mailbox, next_sleep
+from coord._system.sockets import READABLE, SEND_FLAGS, WRITABLE, new_poll
 from coord._wire import status, statuses
 from coord._wire.statuses import Status
 
@@ -280,13 +279,13 @@ class PooledConnection:
         self.exhausted = False
         self.heard = now()
         self._pinged = float("-inf")
-        self.readable = select.poll()
+        self.readable = new_poll()
         try:
             places = connector.find(dialer.address, until)
             self.exchange: Exchange[UnaryCall] = dialer.exchange()
             limit = connect_deadline(until)
             self._socket = connector.connect(places, limit)
-            self.readable.register(self._socket, select.POLLIN)
+            self.readable.register(self._socket, READABLE)
             self.send(self.exchange.preface(), limit)
             while not self.exchange.established:
                 self.send(self.exchange.receive(self.receive(limit)), limit)
@@ -366,8 +365,8 @@ class PooledConnection:
         if size == len(data):
             return
         rest = memoryview(data)[size:]
-        writable = select.poll()
-        writable.register(self._socket, select.POLLOUT)
+        writable = new_poll()
+        writable.register(self._socket, WRITABLE)
         progress = instant = now()
         while rest:
             if self.connector.generation != fork.generation:
@@ -456,7 +455,7 @@ class RawStream:
         self._until = until
         self._waker = waker
         if waker is not None:
-            connection.readable.register(waker, select.POLLIN)
+            connection.readable.register(waker, READABLE)
         self.resume()
         self._send(self._exchange.start(self._stream, headers, message))
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import select
-
 from coord._core import fork
 from coord._core.waiting import next_sleep
+from coord._system import sockets
+from coord._system.wakeup import Wakeup
 from coord.errors import UsageError
 
 
@@ -17,38 +16,37 @@ class Waker:
     """
 
     def __init__(self) -> None:
-        self._events: list[int] = []  # if two threads open one at the same time, both use the first
+        self._events: list[Wakeup] = []  # if two threads open one at the same time, both use the first
         fork.reset_in_child(self)
 
     def after_fork(self) -> None:
         """Close the descriptor."""
         while self._events:
-            os.close(self._events.pop())
+            self._events.pop().close()
 
     __del__ = after_fork
 
     def fileno(self) -> int:
         """The descriptor, to be polled for input."""
         if not self._events:
-            self._events.append(os.eventfd(1, os.EFD_NONBLOCK | os.EFD_CLOEXEC))
-        return self._events[0]
+            self._events.append(Wakeup())
+            self.post()
+        return self._events[0].fileno()
 
     def post(self) -> None:
         """Wake the thread."""
         if self._events:
-            os.eventfd_write(self._events[0], 1)
+            self._events[0].post()
 
     def clear(self) -> None:
         """Forget earlier posts."""
-        try:
-            os.eventfd_read(self.fileno())
-        except BlockingIOError:
-            return  # there were none
+        self.fileno()
+        self._events[0].clear()
 
     def wait(self, seconds: float | None) -> None:
         """Return after a post, or after at most `seconds`."""
-        waiting = select.poll()
-        waiting.register(self, select.POLLIN)
+        waiting = sockets.new_poll()
+        waiting.register(self, sockets.READABLE)
         waiting.poll(1000 * next_sleep(seconds))
         self.clear()
 
@@ -59,5 +57,5 @@ def check_poll() -> None:
     Raises:
         UsageError: If eventlet has removed it.
     """
-    if not hasattr(select, "poll"):
+    if not sockets.can_poll():
         raise UsageError("coord does not support eventlet, which removes select.poll; use gevent or threads instead")

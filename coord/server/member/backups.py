@@ -19,6 +19,7 @@ from hashlib import file_digest
 from pathlib import Path
 from typing import Final
 
+from coord._system.files import open_private
 from coord.server.logs import logger
 from coord.server.member.boot import warn_if_accessible
 from coord.server.member.journal import run_in_thread
@@ -107,7 +108,7 @@ class Backups:
         warn_if_accessible(self._directory)
         self._remove_partial()  # left by a crash
         shared = self._shares_disk()
-        with open(os.open(self._partial, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600), "r+b") as file:
+        with open(open_private(self._partial, os.O_CREAT | os.O_EXCL), "r+b") as file:
             synced = start = file.seek(2 * bbolt.PAGE)
             for part in tree_parts(state):
                 self._check_stopping()

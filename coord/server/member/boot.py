@@ -14,6 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from coord._system.files import is_private
 from coord._wire.rpc_pb2 import Member as MemberMessage
 from coord.errors import CoordError
 from coord.server.consensus import CONF_CHANGE, NORMAL, Entry, SnapshotMetadata
@@ -203,7 +204,7 @@ def _open_on_disk(
 def warn_if_accessible(directory: Path) -> None:
     """Warn if other users have any permission on a directory that holds the data."""
     mode = directory.stat().st_mode & 0o777
-    if mode & 0o077:
+    if not is_private(directory):
         _log.warning(
             "other users have permissions on a directory with data; run chmod 700",
             path=str(directory),

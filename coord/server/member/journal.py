@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import sys
 import threading
@@ -13,6 +12,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
+from coord._system.files import open_private
+from coord._system.wakeup import Wakeup
 from coord.server.consensus import HardState, Ready, SnapshotMetadata
 from coord.server.member.metrics import Metrics
 from coord.server.storage.files import DatabaseFiles, OpenFile, RealDatabaseFiles, RealFile, RealFiles
@@ -187,7 +188,7 @@ class WorkerThread:
     A job should be one long C call (`writev` and `fdatasync`, an LMDB commit). A Python loop would compete with the
     event loop for the interpreter lock.
 
-    Both threads are woken through an eventfd. Writing to it releases the interpreter lock, so the other thread gets it
+    Both threads are woken through a `Wakeup`. Writing to it releases the interpreter lock, so the other thread gets it
     at once. uvloop's `call_soon_threadsafe` and the lock of a queue keep it while they wake the other thread, which
     made a hand-over take three times as long.
     """
@@ -196,9 +197,9 @@ class WorkerThread:
         self._loop = loop
         self._jobs: deque[tuple[Callable[[], Any], Done] | None] = deque()
         self._results: deque[tuple[Done, Any, BaseException | None]] = deque()
-        self._jobs_event = os.eventfd(0)
-        self._results_event = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
-        loop.add_reader(self._results_event, self._report)
+        self._jobs_event = Wakeup(blocking=True)
+        self._results_event = Wakeup()
+        loop.add_reader(self._results_event.fileno(), self._report)
         # A daemon thread: a server that ends after a fatal error must not wait for a disk that does not respond.
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
@@ -206,7 +207,7 @@ class WorkerThread:
     def submit(self, work: Callable[[], Any], done: Done) -> None:
         """Run `work`, then call `done(result, exception)` on the loop. One of the two arguments is None."""
         self._jobs.append((work, done))
-        os.eventfd_write(self._jobs_event, 1)
+        self._jobs_event.post()
 
     async def call(self, work: Callable[[], Any]) -> Any:
         """Run `work` after the queued jobs and return its result.
@@ -230,18 +231,18 @@ class WorkerThread:
     def stop(self) -> None:
         """Wait until the queued jobs are done and the thread has ended. Their results are reported afterwards."""
         self._jobs.append(None)
-        os.eventfd_write(self._jobs_event, 1)
+        self._jobs_event.post()
         self._thread.join()
-        self._loop.remove_reader(self._results_event)
-        os.close(self._results_event)
-        os.close(self._jobs_event)
+        self._loop.remove_reader(self._results_event.fileno())
+        self._results_event.close()
+        self._jobs_event.close()
         while self._results:
             done, result, failure = self._results.popleft()
             self._loop.call_soon(done, result, failure)
 
     def _run(self) -> None:
         while True:
-            os.eventfd_read(self._jobs_event)
+            self._jobs_event.clear()
             while self._jobs:
                 job = self._jobs.popleft()
                 if job is None:
@@ -253,18 +254,17 @@ class WorkerThread:
                 except BaseException as error:  # noqa: BLE001 - the loop handles it; here it would silently end the thread
                     failure = error
                 self._results.append((done, result, failure))
-                os.eventfd_write(self._results_event, 1)
+                self._results_event.post()
 
     def _report(self) -> None:
-        with contextlib.suppress(BlockingIOError):  # an earlier call has already handled this result
-            os.eventfd_read(self._results_event)
+        self._results_event.clear()
         try:
             while self._results:
                 done, result, failure = self._results.popleft()
                 done(result, failure)
         finally:
             if self._results:  # a `done` raised an exception: report the other results in the next turn
-                os.eventfd_write(self._results_event, 1)
+                self._results_event.post()
 
 
 async def run_in_thread(work: Callable[..., Any], *arguments: Any) -> Any:
@@ -287,10 +287,10 @@ class UnsyncedFiles(RealFiles):
     """Files that are never synced."""
 
     def create(self, path: Path) -> OpenFile:
-        return UnsyncedFile(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), 0)
+        return UnsyncedFile(open_private(path, os.O_CREAT | os.O_EXCL), 0)
 
     def open(self, path: Path, position: int) -> OpenFile:
-        return UnsyncedFile(os.open(path, os.O_RDWR | os.O_CLOEXEC), position)
+        return UnsyncedFile(open_private(path), position)
 
     def sync_directory(self, path: Path) -> None:
         """Do nothing."""

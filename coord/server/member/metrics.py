@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import resource
 import time
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
+
+from coord._system.processes import resource_usage
 
 _START_TIME = time.time()
 _SECONDS = tuple(0.0001 * 2**n for n in range(17))
@@ -108,13 +108,4 @@ class Metrics:
 
 def process_numbers() -> dict[str, float]:
     """Return what this process uses, by the names of Prometheus' client libraries."""
-    with open("/proc/self/statm", encoding="ascii") as file:
-        size, resident = (int(pages) * resource.getpagesize() for pages in file.read().split()[:2])
-    return {
-        "cpu_seconds_total": time.process_time(),
-        "resident_memory_bytes": resident,
-        "virtual_memory_bytes": size,
-        "open_fds": len(os.listdir("/proc/self/fd")),
-        "max_fds": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-        "start_time_seconds": _START_TIME,
-    }
+    return {"cpu_seconds_total": time.process_time(), **resource_usage(), "start_time_seconds": _START_TIME}

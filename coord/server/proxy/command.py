@@ -12,9 +12,11 @@ import signal
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
+from coord._system import event_loops
+from coord._system.processes import raise_file_limit
 from coord.errors import CoordError
 from coord.server import logs
-from coord.server.process import notify_systemd, raise_file_limit
+from coord.server.process import notify_systemd
 from coord.server.proxy.grpc_proxy import GrpcProxy
 from coord.server.proxy.members import Members
 from coord.server.proxy.tcp import TcpGateway
@@ -61,7 +63,7 @@ def run(command: str, words: Sequence[str]) -> int:
     handlers = logs.configure("debug" if flags.debug else "info", "json", ("default",))
     raise_file_limit()
     try:
-        asyncio.run(_serve(command, flags))
+        event_loops.run(_serve(command, flags))
     except (CoordError, OSError, ValueError) as error:
         _log.fatal(f"failed to start the {command}", error=str(error))
         return 1
@@ -107,7 +109,7 @@ def _url(text: str, *, secure: bool) -> Url:
 async def _serve(command: str, flags: argparse.Namespace) -> None:
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+        event_loops.add_signal_handler(number, stopping.set)
     url = _url(flags.listen_addr, secure=command == "grpc-proxy" and bool(flags.cert_file))
     members = await _members(flags, url)
     try:

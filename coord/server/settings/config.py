@@ -622,8 +622,6 @@ class ServerConfig:
             raise ConfigError("--auto-compaction-retention must not be negative")
         if self.lease_checkpoint_persist and not self.lease_checkpoint:
             raise ConfigError("enabling --enable-lease-checkpoint-persist requires --enable-lease-checkpoint")
-        if self.idle_stop_s > 0 and not os.path.exists("/proc/self/net/unix"):
-            raise ConfigError("--idle-stop requires /proc, which this system does not have")
         if self.log_level not in ("debug", "info", "warn", "error", "panic", "fatal"):
             raise ConfigError(f'unknown log level "{self.log_level}"')
         if self.log_format not in ("json", "console"):

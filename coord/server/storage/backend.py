@@ -33,6 +33,7 @@ from typing import Any, Protocol
 
 import lmdb
 
+from coord._system.files import SPARSE_MAPS
 from coord.server.invariant import DEEP, invariant
 from coord.server.storage.files import (
     DATABASE_FILE,
@@ -118,9 +119,9 @@ _COPY = "copy"
 def default_map_size(quota: int) -> int:
     """Return the size of the memory map for a quota in bytes.
 
-    It is generous, because only written pages use disk space.
+    It is generous where only written pages use disk space. Elsewhere it starts small and grows with the data.
     """
-    return max(16 << 30, 8 * quota)
+    return max(16 << 30, 8 * quota) if SPARSE_MAPS else 2 * _MAP_RESERVE
 
 
 class LmdbBackend:
@@ -153,7 +154,7 @@ class LmdbBackend:
         self._readers: set[object] = set()
 
     @classmethod
-    def open(cls, files: Files, directory: Path, *, map_size: int = 16 << 30, overlay_limit: int = 0) -> LmdbBackend:
+    def open(cls, files: Files, directory: Path, *, map_size: int = 0, overlay_limit: int = 0) -> LmdbBackend:
         """Open the backend in `directory`, creating it if necessary.
 
         Raises:
@@ -162,7 +163,7 @@ class LmdbBackend:
         """
         database_files = files.database(directory)
         try:
-            environment = _open_environment(database_files, map_size)
+            environment = _open_environment(database_files, map_size or default_map_size(0))
         except lmdb.Error as error:
             raise BackendFailed(f"{directory} cannot be opened: {error}") from error
         try:
@@ -325,7 +326,7 @@ class LmdbBackend:
             copy.mkdir(mode=0o700)
             self._environment.copy(str(copy), compact=True)
             (copy / DATABASE_FILE).chmod(0o600)  # LMDB ignores the mode of the environment
-            with open(copy / DATABASE_FILE, "rb") as file:
+            with open(copy / DATABASE_FILE, "r+b") as file:
                 os.fsync(file.fileno())
         except (lmdb.Error, OSError) as error:
             shutil.rmtree(copy, ignore_errors=True)
@@ -520,8 +521,7 @@ class FlushJob:
         """
         if not isinstance(error, lmdb.Error) or os.strerror(errno.EIO) not in str(error):
             return False
-        stats = os.statvfs(self._environment.path())
-        return stats.f_bavail * stats.f_frsize < _NEARLY_FULL_BYTES
+        return shutil.disk_usage(self._environment.path()).free < _NEARLY_FULL_BYTES
 
 
 def _write_applied(transaction: lmdb.Transaction[bytes], meta: Any, applied: tuple[int, int]) -> None:

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final
 
+from coord._system.files import read_at
 from coord.server.storage.files import StorageError
 
 Pair = tuple[bytes, bytes]
@@ -151,7 +152,7 @@ class FileBytes:
 
     def __getitem__(self, part: slice) -> bytes:
         start, stop, _ = part.indices(self._size)
-        return os.pread(self._descriptor, stop - start, start)
+        return read_at(self._descriptor, stop - start, start)
 
 
 class Database:

@@ -9,7 +9,6 @@ An `OpenFile` may be used by one thread at a time, `Files` by any thread.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
@@ -17,7 +16,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Protocol
 
-IOV_MAX = min(os.sysconf("SC_IOV_MAX"), 1024)
+from coord._system import files as system
+
 DATABASE_FILE = "data.mdb"  # LMDB's name
 SECTOR = 512
 """The smallest unit that a disk writes atomically. After a crash, each sector is either old or new."""
@@ -113,7 +113,7 @@ class OpenFile(Protocol):
 
 
 class FileLock(Protocol):
-    """An flock, held until it is released or the process ends."""
+    """A file lock, held until it is released or the process ends."""
 
     def release(self) -> None: ...
 
@@ -204,10 +204,10 @@ class RealFile:
         self._position = write_at(self._descriptor, buffers, self._position)
 
     def sync(self) -> None:
-        os.fdatasync(self._descriptor)
+        system.sync(self._descriptor)
 
     def preallocate(self, size: int) -> None:
-        os.posix_fallocate(self._descriptor, 0, size)
+        system.preallocate(self._descriptor, size)
 
     def close(self) -> None:
         if self._descriptor >= 0:
@@ -223,9 +223,7 @@ class RealLock:
 
     def release(self) -> None:
         if self._descriptor >= 0:
-            # Unlock explicitly: a forked child has a copy of the descriptor, and closing this one would keep the lock.
-            fcntl.flock(self._descriptor, fcntl.LOCK_UN)
-            os.close(self._descriptor)
+            system.unlock(self._descriptor)
             self._descriptor = -1
 
 
@@ -248,11 +246,10 @@ class RealFiles:
     """Implements `Files` with system calls."""
 
     def create(self, path: Path) -> OpenFile:
-        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        return RealFile(os.open(path, flags, 0o600), 0)
+        return RealFile(system.open_private(path, os.O_CREAT | os.O_EXCL), 0)
 
     def open(self, path: Path, position: int) -> OpenFile:
-        return RealFile(os.open(path, os.O_RDWR | os.O_CLOEXEC), position)
+        return RealFile(system.open_private(path), position)
 
     def read(self, path: Path) -> bytes:
         return path.read_bytes()
@@ -261,35 +258,27 @@ class RealFiles:
         return sorted(os.listdir(directory)) if directory.is_dir() else []
 
     def rename(self, old: Path, new: Path) -> None:
-        os.rename(old, new)
+        os.replace(old, new)
 
     def unlink(self, path: Path) -> None:
         os.unlink(path)
 
     def mkdir(self, path: Path) -> None:
-        path.mkdir(mode=0o700, exist_ok=True)
+        system.make_private_directory(path)
 
     def sync_directory(self, path: Path) -> None:
-        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        system.sync_directory(path)
 
     def lock(self, path: Path) -> FileLock | None:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            os.close(descriptor)
+        descriptor = system.try_lock(path)
+        if descriptor is None:
             return None
         os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
+        system.write_at(descriptor, [b"%d\n" % os.getpid()], 0)
         return RealLock(descriptor)
 
     def free_space(self, path: Path) -> int:
-        stats = os.statvfs(path)
-        return stats.f_bavail * stats.f_frsize
+        return shutil.disk_usage(path).free
 
     def database(self, directory: Path) -> DatabaseFiles:
         return RealDatabaseFiles(directory)
@@ -312,19 +301,19 @@ def write_at(descriptor: int, buffers: Sequence[bytes], position: int) -> int:
 
 def _buffer_groups(buffers: Sequence[bytes]) -> Iterator[list[bytes]]:
     rest = iter(buffers)
-    while group := list(islice(rest, IOV_MAX)):
+    while group := list(islice(rest, system.IOV_MAX)):
         yield group
 
 
 def _write_group(descriptor: int, group: list[bytes], position: int) -> int:
     total = sum(map(len, group))
-    done = os.pwritev(descriptor, group, position)
+    done = system.write_at(descriptor, group, position)
     if done < total:
         # The kernel may write only a part, after a signal or on a nearly full disk. The rest is written from one
         # buffer.
         rest = memoryview(b"".join(group))
         while done < total:
-            done += os.pwrite(descriptor, rest[done:], position + done)
+            done += system.write_at(descriptor, [rest[done:]], position + done)
     return total
 
 
@@ -408,7 +397,7 @@ def make_directories(files: Files, directory: Path) -> None:
     """
     missing = [one for one in (directory, *directory.parents) if not one.exists()]
     for one in reversed(missing):
-        one.mkdir(mode=0o700, exist_ok=True)
+        system.make_private_directory(one)
         files.sync_directory(one.parent)
 
 

@@ -10,6 +10,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
+from coord._system import local_sockets
 from coord.server.settings.config import Url
 from coord.server.transport.listeners import parse_ip
 
@@ -47,7 +48,7 @@ async def connect(url: Url, **tls: Any) -> Streams:
         OSError: No address accepts the connection.
     """
     if url.is_unix:
-        return await asyncio.open_unix_connection(url.path, **tls)
+        return await local_sockets.open_connection(url.path, **tls)
     hosts = await _resolve(url)
     errors = [OSError(f"cannot resolve {url.host}")]
     # In random order, so that a retry gets past an address that drops packets.

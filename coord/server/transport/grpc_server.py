@@ -22,6 +22,7 @@ from functools import partial
 from time import perf_counter
 from typing import Any, TypeVar
 
+from coord._system import local_sockets
 from coord._wire import frames, statuses
 from coord._wire.frames import PREFACE, PREFIX, PREFIX_BYTES
 from coord._wire.hpack import Header
@@ -103,6 +104,11 @@ class GrpcServer:
         self._no_connections = asyncio.Event()
         self._no_connections.set()
 
+    @property
+    def connection_count(self) -> int:
+        """The number of open connections, including those that were just accepted."""
+        return len(self._connections) + len(self._connecting)
+
     def listen(self, url: Url, certificates: Certificates | None = None, http_only: Handler | None = None) -> Url:
         """Bind an address; returns it with the port that was chosen for port 0. An https address needs `certificates`.
 
@@ -167,13 +173,13 @@ class GrpcServer:
                 _log.warning("cannot accept a connection", address=str(listener.url), error=str(error))
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
-            if listener.certificates is None:
+            if listener.certificates is None and not local_sockets.needs_admission(listening):
                 _run(self._connect(listener, client), self._connecting)
             else:
-                waiting = _run(self._await_handshake(listener, client), self._accepting)
+                waiting = _run(self._await_handshake(listener, listening, client), self._accepting)
                 waiting.add_done_callback(partial(_close_if_cancelled, client))
 
-    async def _await_handshake(self, listener: _Listener, client: socket.socket) -> None:
+    async def _await_handshake(self, listener: _Listener, listening: socket.socket, client: socket.socket) -> None:
         """Start TLS handshakes one at a time, and let the loop do other work in between.
 
         A handshake takes a millisecond or more: a thousand clients that reconnected together blocked the loop for
@@ -181,8 +187,9 @@ class GrpcServer:
         """
         try:
             async with asyncio.timeout(_FIRST_BYTES_TIMEOUT_S):
+                await local_sockets.admit(listening, client)
                 await listeners.readable(client)
-        except TimeoutError:
+        except OSError:
             client.close()
             return
         async with self._handshake_lock:

@@ -1,7 +1,6 @@
 """Listening sockets and TLS certificates of the server.
 
-`check_free`, `listen` and `close` handle TCP and Unix sockets, with etcd's error messages. `count_connections` asks the
-kernel how many clients are connected.
+`check_free`, `listen` and `close` handle TCP and Unix sockets, with etcd's error messages.
 
 `Certificates` reads its files again for each new connection, so that renewed certificates need no restart. While files
 are being replaced they may not match each other; the last ones that did are used until they do again.
@@ -16,13 +15,14 @@ import errno
 import os
 import socket
 import ssl
-import stat
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import Any
 
+from coord._system import local_sockets
+from coord._system.sockets import prepare_to_listen
 from coord.errors import CoordError
 from coord.server.logs import logger
 from coord.server.settings.config import CIPHER_SUITES, Security, TlsLimits, Url
@@ -64,7 +64,7 @@ def listen(url: Url) -> tuple[Url, list[socket.socket]]:
     """
     if url.is_unix:
         _free_path(url.path)
-        sockets = [socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)]
+        sockets = [local_sockets.new_socket()]
         sockets[0].bind(url.path)
     else:
         sockets = _bind_port(url.host, url.port)
@@ -136,7 +136,7 @@ def _bind_any_address(host: str, port: int) -> socket.socket:
 def _bind(family: int, address: Any, *, dual_stack: bool = False) -> socket.socket:
     bound = socket.socket(family, socket.SOCK_STREAM)
     try:
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        prepare_to_listen(bound)
         if family == socket.AF_INET6:
             bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(not dual_stack))
         bound.bind(address)
@@ -158,12 +158,12 @@ def _free_path(path: str) -> None:
         ListenError: A server listens on it, or the file is not a socket.
     """
     try:
-        mode = os.stat(path).st_mode
+        is_socket = local_sockets.is_socket_file(path)
     except FileNotFoundError:
         return
-    if not stat.S_ISSOCK(mode):
+    if not is_socket:
         raise ListenError(f"listen unix {path}: bind: the file exists and is not a socket")
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
+    with local_sockets.new_socket() as probe:
         probe.settimeout(1.0)
         try:
             probe.connect(path)
@@ -176,45 +176,6 @@ def _free_path(path: str) -> None:
             # A full backlog or a timeout means that a server listens.
             raise ListenError(f"listen unix {path}: bind: address already in use") from error
     raise ListenError(f"listen unix {path}: bind: address already in use")
-
-
-_TCP_ESTABLISHED = "01"
-_UNIX_CONNECTED = "03"
-
-
-def count_connections(urls: list[Url]) -> int:
-    """Count the connections that clients have to these addresses, as the kernel reports them (Linux only)."""
-    ports = {url.port for url in urls if not url.is_unix}
-    paths = {url.path for url in urls if url.is_unix}
-    return (_count_tcp(ports) if ports else 0) + (_count_unix(paths) if paths else 0)
-
-
-def _count_tcp(ports: set[int]) -> int:
-    count = 0
-    for table in ("/proc/self/net/tcp", "/proc/self/net/tcp6"):
-        for line in _read_table(table):
-            fields = line.split()
-            if len(fields) > 3 and fields[3] == _TCP_ESTABLISHED and int(fields[1].rpartition(":")[2], 16) in ports:
-                count += 1
-    return count
-
-
-def _count_unix(paths: set[str]) -> int:
-    """Only the server's ends of connections have the path of the socket, so each connection counts once."""
-    count = 0
-    for line in _read_table("/proc/self/net/unix"):
-        fields = line.split(maxsplit=7)
-        if len(fields) == 8 and fields[5] == _UNIX_CONNECTED and fields[7].rstrip("\n") in paths:
-            count += 1
-    return count
-
-
-def _read_table(path: str) -> list[str]:
-    try:
-        with open(path, encoding="utf-8", errors="surrogateescape") as file:
-            return file.readlines()[1:]
-    except FileNotFoundError:
-        return []
 
 
 def client_address(transport: Any) -> str:

@@ -17,6 +17,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
+from coord._system.files import open_private
 from coord.server.logs import logger
 from coord.server.settings.config import ServerConfig, parse_url
 from coord.server.storage.files import RealFiles, make_directories
@@ -55,7 +56,7 @@ def _files(directory: Path, hosts: Sequence[str], years: int, issuer_seed: int =
         if not all(path.exists() for path in paths):
             make_directories(RealFiles(), directory)  # on the first start also the data directory
             for path, content in zip(paths, _make(hosts, years, issuer_seed), strict=True):
-                with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+                with open(open_private(path, os.O_CREAT | os.O_TRUNC), "wb") as file:
                     file.write(content)
             _log.warning("made a certificate; it encrypts but does not authenticate", path=str(paths[0]))
     except ImportError as error:

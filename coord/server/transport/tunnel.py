@@ -1,7 +1,7 @@
 """gRPC channels whose TLS is done by Python's `ssl`.
 
 grpcio judges certificates differently than etcd and cannot be configured otherwise: it needs the root of each chain,
-accepts SHA-1, and cannot skip the verification. So it speaks plain HTTP/2 to a Unix socket of this process, and each
+accepts SHA-1, and cannot skip the verification. So it speaks plain HTTP/2 to a socket of this process, and each
 connection is relayed from there over TLS.
 """
 
@@ -10,21 +10,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import secrets
-import socket
-import struct
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import grpc
 
+from coord._system import local_sockets
+from coord._system.peers import peer_pid
 from coord.server.settings.config import Url
 from coord.server.transport import addresses
 from coord.server.transport.listeners import Certificates, readable
 
 _CONNECT_S = 5.0
 _ACCEPT_RETRY_S = 0.1
-_CREDENTIALS = struct.Struct("iII")  # struct ucred: pid, uid, gid
 
 
 class TlsChannel:
@@ -38,10 +36,7 @@ class TlsChannel:
         Calls cannot report the reason, because grpcio only sees a closed socket.
         """
         self._url, self._certificates, self._report = url, certificates, report
-        # An abstract socket needs no writable directory and leaves no file behind.
-        name = f"coord-tls-{secrets.token_hex(8)}"
-        self._listening = socket.socket(socket.AF_UNIX)
-        self._listening.bind(f"\0{name}")
+        self._listening, target = local_sockets.bind_unnamed()
         self._listening.listen()
         self._listening.setblocking(False)
         accepting = asyncio.create_task(self._accept())
@@ -50,7 +45,7 @@ class TlsChannel:
         authority = "localhost" if url.is_unix else url.grpc_address
         # etcd ignores the client's certificate in requests with the scheme http.
         headers = ("grpc.default_authority", authority), ("grpc.http2_scheme", "https")
-        self._channel = grpc.aio.insecure_channel(f"unix-abstract:{name}", options=[*options, *headers])
+        self._channel = grpc.aio.insecure_channel(target, options=[*options, *headers])
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._channel, name)
@@ -77,10 +72,9 @@ class TlsChannel:
                 self._report(str(error))
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
-            # Any process can connect to an abstract socket, and would then act with our certificate.
-            pid, _, _ = _CREDENTIALS.unpack(local.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
-            if pid == os.getpid():
-                self._start_relay(*await asyncio.open_unix_connection(sock=local))
+            # Any process can connect to this socket, and would then act with our certificate.
+            if peer_pid(local) == os.getpid():
+                self._start_relay(*await asyncio.open_connection(sock=local))
             else:
                 local.close()
 

@@ -200,7 +200,7 @@ def test_all_processes_of_the_command_are_ended(number: int, server: ServerProce
 
 def test_processes_that_ignore_sigterm_are_killed() -> None:
     launching = (
-        "import os, sys; from coord.cli import launch; launch.GRACE_SECONDS = 0.3;"
+        "import os, sys; from coord._system import launch; launch.GRACE_SECONDS = 0.3;"
         "sys.exit(launch.main('run', os.getppid(), sys.argv[1:]))"
     )
     with python(launching, "sh", "-c", "sh -c 'trap \"\" TERM; echo pid $$; sleep 60; sleep 60' & wait") as launcher:
@@ -212,7 +212,7 @@ def test_processes_that_ignore_sigterm_are_killed() -> None:
 
 def test_background_processes_continue_if_the_command_survives_ctrl_c() -> None:
     launching = (
-        "import os, sys; from coord.cli import launch; launch.GRACE_SECONDS = 0.3;"
+        "import os, sys; from coord._system import launch; launch.GRACE_SECONDS = 0.3;"
         "sys.exit(launch.main('run', os.getppid(), sys.argv[1:]))"
     )
     script = (

@@ -12,14 +12,19 @@ import prometheus_client
 import pytest
 
 import coord
+from coord._system import listening as system
 from coord.recipes.registry import listening
 from tests.support.waiting import until
+
+
+def listen_on(monkeypatch, *addresses):
+    monkeypatch.setattr(system, "listeners", lambda: [system.Listener(each, False, "") for each in addresses])
 
 
 @pytest.fixture
 def port(monkeypatch):
     """A port on which this process seems to listen, and no other."""
-    monkeypatch.setattr(listening, "_listening", lambda: {3: ("0.0.0.0", 8080)})
+    listen_on(monkeypatch, ("0.0.0.0", 8080))
     monkeypatch.setattr(listening, "_own_address", lambda: "10.0.0.7")
 
 
@@ -40,7 +45,7 @@ def test_the_address(port, monkeypatch, given, environment, address):
 
 
 def test_a_process_with_several_ports_must_name_one(monkeypatch):
-    monkeypatch.setattr(listening, "_listening", lambda: {3: ("127.0.0.1", 80), 4: ("127.0.0.1", 81)})
+    listen_on(monkeypatch, ("127.0.0.1", 80), ("127.0.0.1", 81))
     with pytest.raises(coord.UsageError, match="listens on several ports"):
         listening.served_address()
     assert listening.served_address("127.0.0.1:80") == "127.0.0.1:80"
@@ -50,8 +55,8 @@ def test_a_process_with_several_ports_must_name_one(monkeypatch):
 def test_a_side_port_that_opens_first_is_not_the_address(monkeypatch, event_loop):
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.delenv(name, raising=False)
-    all_sockets, unrelated = listening._listening, listening._listening()
-    monkeypatch.setattr(listening, "_listening", lambda: {k: v for k, v in all_sockets().items() if k not in unrelated})
+    all_sockets, unrelated = system.listeners, system.listeners()
+    monkeypatch.setattr(system, "listeners", lambda: [each for each in all_sockets() if each not in unrelated])
     with ExitStack() as stack:
         metrics, _ = prometheus_client.start_http_server(0, "127.0.0.1")
         stack.enter_context(metrics)

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from coord._system import files as system
 from coord.server.invariant import InvariantBroken
 from coord.server.storage.files import (
-    IOV_MAX,
     DataDir,
     Files,
     RealFiles,
@@ -71,7 +71,7 @@ def test_all_files_behave_alike_without_a_crash(files: Files, tmp_path: Path) ->
 
 
 def test_a_write_of_many_buffers_is_complete(tmp_path: Path) -> None:
-    buffers = [bytes([number % 251]) * (number % 7) for number in range(3 * IOV_MAX + 5)]
+    buffers = [bytes([number % 251]) * (number % 7) for number in range(3 * system.IOV_MAX + 5)]
     with (tmp_path / "f").open("w+b") as file:
         end = write_at(file.fileno(), buffers, 10)
     assert (tmp_path / "f").read_bytes() == bytes(10) + b"".join(buffers)
@@ -79,8 +79,8 @@ def test_a_write_of_many_buffers_is_complete(tmp_path: Path) -> None:
 
 
 def test_a_short_write_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    real = os.pwritev
-    monkeypatch.setattr(os, "pwritev", lambda fd, buffers, at: real(fd, [b"".join(buffers)[:5]], at))
+    real = system.write_at
+    monkeypatch.setattr(system, "write_at", lambda fd, buffers, at: real(fd, [b"".join(buffers)[:5]], at))
     with (tmp_path / "f").open("w+b") as file:
         assert write_at(file.fileno(), [b"abc", b"defghi", b"j"], 0) == 10
     assert (tmp_path / "f").read_bytes() == b"abcdefghij"

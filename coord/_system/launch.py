@@ -1,9 +1,10 @@
 """Starts a command that must not outlive its parent process.
 
-This file runs as a script, in one of two modes:
+This file runs as a script, in one of three modes:
 
     launch.py exec PARENT COMMAND…   is replaced by the command, which the kernel kills when the parent dies
     launch.py run  PARENT COMMAND…   supervises the command, and also ends the processes that the command has started
+    launch.py poll PIPE COMMAND…     like `run`, without Linux's facilities
 
 `coord lock NAME -- COMMAND` uses `run`. It is not enough to send a signal to the command: `sh -c 'work; more'` is ended
 by SIGTERM at once, but `work` would continue while the next owner has the lock. A separate process group would break
@@ -13,12 +14,17 @@ its "subreaper": the kernel makes it the parent of all orphaned descendants, so 
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import math
 import os
+import select
 import signal
 import sys
 import time
+
+assert sys.platform != "win32"
+
 
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
@@ -35,6 +41,7 @@ _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _HANDLED = {*FORWARDED, KILL_ALL, signal.SIGCHLD}
 _DUPLICATE_SECONDS = 1.0  # in which the same signal from two senders counts as one
+_POLL_SECONDS = 0.1
 
 
 def exec_command(parent: int, command: list[str]) -> int:
@@ -62,21 +69,20 @@ def replace_process(command: list[str]) -> int:
 class Supervisor:
     """Runs a command. Forwards signals to all its descendants, and ends those that are left after a signal."""
 
-    def __init__(self, parent: int, command: list[str]) -> None:
-        """Start the command."""
-        self._parent = parent
+    def __init__(self) -> None:
+        self._command = 0
         self._code: int | None = None
         self._ending_until = 0.0  # if the command ends before this time, the reason is a signal
         self._terminated: set[int] = set()  # have got SIGTERM; a second one could interrupt their clean-up
         self._received: dict[int, float] = {}  # when the whole process group got a signal
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)
-        _prctl(_PR_SET_CHILD_SUBREAPER, 1)
-        _signal_on_death(parent, KILL_ALL)
-        me = os.getpid()
-        self._command = os.fork()
-        if self._command == 0:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            os._exit(exec_command(me, command))
+
+    def _next_signal(self, seconds: float | None) -> tuple[int, bool] | None:
+        """Wait for a signal; returns its number and whether the parent sent it."""
+        raise NotImplementedError
+
+    def _descendants(self) -> list[int]:
+        """Return all descendants, parents first: a shell that outlives its child would start the next command."""
+        raise NotImplementedError
 
     def run(self) -> int:
         """Wait for the end of the command and return its exit code, or 128 plus the signal that ended it.
@@ -84,13 +90,16 @@ class Supervisor:
         Background processes that it leaves are ended if it was ended by a signal. Otherwise they continue.
         """
         while self._code is None:
-            self._handle(signal.sigwaitinfo(_HANDLED))
+            self._handle_next(None)
         if self._code < 0 or time.monotonic() < self._ending_until:
             self._end_the_rest()
         return 128 - self._code if self._code < 0 else self._code
 
-    def _handle(self, got: signal.struct_siginfo) -> None:
-        number, now = got.si_signo, time.monotonic()
+    def _handle_next(self, seconds: float | None) -> None:
+        got = self._next_signal(seconds)
+        if got is None:
+            return
+        (number, from_parent), now = got, time.monotonic()
         if number == signal.SIGCHLD:
             self._reap()
             return
@@ -99,8 +108,8 @@ class Supervisor:
             sys.exit(128 + signal.SIGKILL)
         ending_until = now + GRACE_SECONDS if number == signal.SIGINT else math.inf
         self._ending_until = max(self._ending_until, ending_until)
-        below = _descendants()
-        if got.si_pid != self._parent:
+        below = self._descendants()
+        if not from_parent:
             # Sent to the whole process group by the terminal or systemd, so the command and the parent have got it too.
             self._received[number] = now
         elif now - self._received.get(number, -_DUPLICATE_SECONDS) >= _DUPLICATE_SECONDS:
@@ -111,7 +120,7 @@ class Supervisor:
 
     def _end_the_rest(self) -> None:
         deadline = time.monotonic() + GRACE_SECONDS
-        while left := _descendants():
+        while left := self._descendants():
             if time.monotonic() > deadline:
                 self._kill_all()
                 return
@@ -119,16 +128,14 @@ class Supervisor:
                 if process not in self._terminated:
                     self._terminated.add(process)
                     _send(process, signal.SIGTERM)
-            got = signal.sigtimedwait(_HANDLED, 0.1)
-            if got is not None:
-                self._handle(got)
+            self._handle_next(_POLL_SECONDS)
 
     def _kill_all(self) -> None:
         """Kill all descendants, including those that are started at the same time."""
         refused: set[int] = set()
-        while left := [process for process in _descendants() if process not in refused]:
+        while left := [process for process in self._descendants() if process not in refused]:
             refused.update(process for process in left if not _send(process, signal.SIGKILL))
-            signal.sigtimedwait({signal.SIGCHLD}, 0.01)
+            self._next_signal(0.01)
             self._reap()
 
     def _reap(self) -> None:
@@ -141,21 +148,85 @@ class Supervisor:
             pass  # there are no children
 
 
-def _descendants() -> list[int]:
-    """Return all descendants, parents first: a shell that is ended after its child would start the next command."""
-    children: dict[int, list[int]] = {}
-    for name in os.listdir("/proc"):
-        if name.isdigit():
-            try:
-                with open(f"/proc/{name}/stat", "rb") as file:
-                    parent = int(file.read().rpartition(b")")[2].split()[1])
-            except OSError:
-                continue  # it has ended
-            children.setdefault(parent, []).append(int(name))
-    processes = [os.getpid()]
-    for process in processes:  # the loop also visits the added processes
-        processes += children.get(process, ())
-    return processes[1:]
+if sys.platform == "linux":
+
+    class Subreaper(Supervisor):
+        """Becomes the parent of orphaned descendants, so that none can escape."""
+
+        def __init__(self, parent: int, command: list[str]) -> None:
+            super().__init__()
+            self._parent = parent
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)
+            _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+            _signal_on_death(parent, KILL_ALL)
+            me = os.getpid()
+            self._command = os.fork()
+            if self._command == 0:
+                signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+                os._exit(exec_command(me, command))
+
+        def _next_signal(self, seconds: float | None) -> tuple[int, bool] | None:
+            got = signal.sigwaitinfo(_HANDLED) if seconds is None else signal.sigtimedwait(_HANDLED, seconds)
+            return None if got is None else (got.si_signo, got.si_pid == self._parent)
+
+        def _descendants(self) -> list[int]:
+            children: dict[int, list[int]] = {}
+            for name in os.listdir("/proc"):
+                if name.isdigit():
+                    try:
+                        with open(f"/proc/{name}/stat", "rb") as file:
+                            parent = int(file.read().rpartition(b")")[2].split()[1])
+                    except OSError:
+                        continue  # it has exited
+                    children.setdefault(parent, []).append(int(name))
+            processes = [os.getpid()]
+            for process in processes:  # the loop also visits the added processes
+                processes += children.get(process, ())
+            return processes[1:]
+
+
+class PollingSupervisor(Supervisor):
+    """Looks for new descendants ten times a second. A process that is orphaned before it was seen escapes.
+
+    macOS does not tell who sent a signal, so the parent writes its signals to a pipe, which also closes when it dies.
+    """
+
+    def __init__(self, pipe: int, command: list[str]) -> None:
+        import psutil
+
+        super().__init__()
+        self._pipe = pipe
+        self._known = [psutil.Process()]
+        os.set_inheritable(pipe, False)
+        self._signals, wakeup = os.pipe()
+        os.set_blocking(wakeup, False)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)
+        self._command = os.fork()
+        if self._command == 0:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+            os._exit(replace_process(command))
+        signal.set_wakeup_fd(wakeup)
+        for number in _HANDLED:
+            signal.signal(number, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED)
+
+    def _next_signal(self, seconds: float | None) -> tuple[int, bool] | None:
+        ready = select.select([self._signals, self._pipe], [], [], seconds or _POLL_SECONDS)[0]
+        if not ready:
+            self._descendants()
+            return None
+        return (os.read(ready[0], 1) or [KILL_ALL])[0], ready[0] == self._pipe
+
+    def _descendants(self) -> list[int]:
+        import psutil
+
+        found: dict[psutil.Process, None] = {}
+        for process in self._known:
+            with contextlib.suppress(psutil.Error):  # it has exited
+                if process not in found and process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                    found |= dict.fromkeys([process, *process.children(recursive=True)])
+        self._known = list(found)
+        return [process.pid for process in self._known[1:]]
 
 
 def _send(process: int, number: int) -> bool:
@@ -171,9 +242,28 @@ def _send(process: int, number: int) -> bool:
 
 
 def _signal_on_death(parent: int, number: int) -> None:
-    _prctl(_PR_SET_PDEATHSIG, number)
+    if sys.platform == "linux":
+        _prctl(_PR_SET_PDEATHSIG, number)
+    else:
+        _start_watchdog(parent, number)
     if os.getppid() != parent:  # it died before prctl, so the kernel will not send the signal
         os.kill(os.getpid(), number)
+
+
+def _start_watchdog(parent: int, number: int) -> None:
+    """Fork a process that sends the signal to this one when `parent` has exited."""
+    watched = os.getpid()
+    if os.fork():
+        return
+    try:
+        os.closerange(0, 3)
+        while os.getppid() == watched:
+            os.kill(parent, 0)
+            time.sleep(_POLL_SECONDS)
+    except ProcessLookupError:
+        os.kill(watched, number)
+    finally:
+        os._exit(0)
 
 
 def _prctl(option: int, value: int) -> None:
@@ -183,8 +273,13 @@ def _prctl(option: int, value: int) -> None:
 
 
 def main(mode: str, parent: int, command: list[str]) -> int:
-    """Run the command in one of the two modes and return the exit code."""
-    return Supervisor(parent, command).run() if mode == "run" else exec_command(parent, command)
+    """Run the command in one of the modes and return the exit code."""
+    if mode == "exec":
+        return exec_command(parent, command)
+    if sys.platform == "linux" and mode == "run":
+        return Subreaper(parent, command).run()
+    else:
+        return PollingSupervisor(parent, command).run()
 
 
 if __name__ == "__main__":

@@ -1,0 +1,133 @@
+"""Other programs that must not outlive this process.
+
+Linux and macOS start them through `coord._system.launch`, and Windows in a job object.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from coord._system import processes
+
+if sys.platform == "win32":
+    from coord._system import win32
+
+    FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGBREAK)
+
+    _GRACE_SECONDS = 5.0
+
+    class Command:
+        """A running command with all the processes that it starts. They are killed if this process dies."""
+
+        def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+            self._ending_until = 0.0
+            self._process: subprocess.Popen[bytes] | None = None
+            try:
+                self._process = subprocess.Popen(
+                    _resolve(command), env=environment, creationflags=win32.CREATE_SUSPENDED
+                )
+            except OSError as failure:
+                self._failure = _report(command, failure)
+            else:
+                self._job = win32.Job(self._process)
+
+        def send_signal(self, number: int) -> None:
+            """Kill all processes, unless the signal came from the console, which has sent it to them too."""
+            self._ending_until = time.monotonic() + _GRACE_SECONDS
+            if self._process is not None and number in (signal.SIGTERM, processes.KILL):
+                self._job.kill(128 + signal.SIGTERM)
+
+        def wait(self, seconds: float) -> int | None:
+            """Return the exit code, or None if the command still runs after `seconds`."""
+            if self._process is None:
+                return self._failure
+            try:
+                code = self._process.wait(seconds)
+            except subprocess.TimeoutExpired:
+                return None
+            if time.monotonic() < self._ending_until:
+                self._job.kill(code)
+                while not self._job.empty:
+                    time.sleep(0.01)
+            self._job.release()
+            return code
+
+    def start_child(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+        """Like `subprocess.Popen`, but the process is killed if this one dies."""
+        process = subprocess.Popen(command, creationflags=win32.CREATE_SUSPENDED, **options)
+        win32.Job(process)  # its handle stays open until this process exits
+        return process
+
+    def replace_process(command: list[str]) -> int:
+        """Run a command in place of this process and return its exit code. Windows has no exec(), so this one waits."""
+        signal.signal(signal.SIGINT, lambda *_: None)
+        running = Command(command, os.environ)
+        while (code := running.wait(1.0)) is None:
+            pass
+        return code
+
+    def quote(argument: str) -> str:
+        """Quote an argument for the system's shell."""
+        return f'"{argument}"'
+
+    def _resolve(command: Sequence[str]) -> list[str]:
+        return [shutil.which(command[0]) or command[0], *command[1:]]  # Windows itself finds only .exe files
+
+    def _report(command: Sequence[str], failure: OSError) -> int:
+        sys.stderr.write(f"coord: cannot run {command[0]}: {failure.strerror}\n")
+        return 127 if isinstance(failure, FileNotFoundError) else 126
+
+else:
+    from shlex import quote as quote
+
+    from coord._system import launch
+    from coord._system.launch import FORWARDED as FORWARDED
+    from coord._system.launch import replace_process as replace_process
+
+    class Command:
+        """A running command with all the processes that it starts. They are killed if this process dies."""
+
+        def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+            self._pipe: int | None = None
+            if sys.platform == "linux":
+                arguments = ["-I", "-S", launch.__file__, "run", str(os.getpid())]
+                self._process = subprocess.Popen([sys.executable, *arguments, *command], env=environment)
+            else:
+                theirs, self._pipe = os.pipe()
+                arguments = ["-P", launch.__file__, "poll", str(theirs)]
+                with open(theirs, "rb"):
+                    self._process = subprocess.Popen(
+                        [sys.executable, *arguments, *command], env=environment, pass_fds=(theirs,)
+                    )
+
+        def send_signal(self, number: int) -> None:
+            """Send one of `FORWARDED`, or `processes.KILL`, to all processes."""
+            number = launch.KILL_ALL if number == processes.KILL else number
+            if self._pipe is None:
+                self._process.send_signal(number)
+                return
+            with contextlib.suppress(BrokenPipeError):  # it has exited
+                os.write(self._pipe, bytes([number]))
+
+        def wait(self, seconds: float) -> int | None:
+            """Return the exit code or 128 plus the fatal signal, or None if the command still runs after `seconds`."""
+            try:
+                code = self._process.wait(seconds)
+            except subprocess.TimeoutExpired:
+                return None
+            if self._pipe is not None:
+                os.close(self._pipe)
+                self._pipe = None
+            return 128 - code if code < 0 else code
+
+    def start_child(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+        """Like `subprocess.Popen`, but the process is killed if this one dies."""
+        return subprocess.Popen([sys.executable, "-P", launch.__file__, "exec", str(os.getpid()), *command], **options)

@@ -1,0 +1,203 @@
+"""Files: private access, positioned reads and writes, durability and locks."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import stat
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+StrPath = str | os.PathLike[str]
+
+IOV_MAX = 1024
+"""The most buffers that `write_at` accepts."""
+
+SPARSE_MAPS = sys.platform != "win32"
+"""Whether a memory map can be larger than its file. Windows extends the file to the size of the map."""
+
+# --- Opening
+
+if sys.platform == "win32":
+    import msvcrt
+
+    from coord._system import win32
+else:
+    import fcntl
+
+
+def open_private(path: StrPath, flags: int = 0) -> int:
+    """Open a file for reading and writing bytes. A new file is accessible only to this user.
+
+    The file can be renamed and deleted while it is open. `flags` may be ``O_CREAT``, with ``O_EXCL`` or ``O_TRUNC``.
+    """
+    if sys.platform == "win32":
+        return win32.open_file(os.fspath(path), flags)
+    else:
+        return os.open(path, os.O_RDWR | flags, 0o600)
+
+
+def make_private_directory(path: Path) -> None:
+    """Create a directory that only this user can access, and its parents. Does nothing if it exists."""
+    if sys.platform == "win32":
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            win32.make_private_directory(str(path))
+    else:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+
+def is_own(path: Path) -> bool:
+    """Whether the file belongs to this user. On Windows, `is_private` checks that."""
+    if sys.platform == "win32":
+        return True
+    else:
+        return path.stat().st_uid == os.getuid()
+
+
+def is_private(path: Path) -> bool:
+    """Whether other users have no access to the file."""
+    if sys.platform == "win32":
+        return win32.is_private(str(path))
+    else:
+        return not path.stat().st_mode & 0o077
+
+
+def copy_permissions(source: Path, target: Path) -> None:
+    """Copy the mode of a file, and its owner if this process may do so."""
+    status = source.stat()
+    target.chmod(stat.S_IMODE(status.st_mode))
+    if sys.platform != "win32" and os.geteuid() == 0:
+        os.chown(target, status.st_uid, status.st_gid)
+
+
+def state_directory(name: str) -> Path:
+    """Return where this user's application `name` keeps its state."""
+    import platformdirs
+
+    found = platformdirs.user_state_path(name, appauthor=False)
+    return found if found.is_absolute() else Path.home() / ".local" / "state" / name  # XDG_STATE_HOME is relative
+
+
+@contextlib.contextmanager
+def secret_file(content: bytes) -> Iterator[str]:
+    """Yield the path of a private temporary file. It never reaches the disk where the system allows that."""
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):  # conda-forge's builds lack it
+        with open(os.memfd_create("coord-secret"), "wb") as file:
+            file.write(content)
+            file.flush()
+            yield f"/proc/self/fd/{file.fileno()}"
+            return
+    import tempfile
+
+    with tempfile.TemporaryDirectory(prefix="coord-") as directory:
+        path = os.path.join(directory, "secret")
+        with open(open_private(path, os.O_CREAT | os.O_EXCL), "wb") as file:
+            file.write(content)
+        yield path
+
+
+# --- Reading and writing. One thread at a time may use a descriptor.
+
+
+def read_at(descriptor: int, size: int, position: int) -> bytes:
+    """Read up to `size` bytes."""
+    if sys.platform == "win32":
+        os.lseek(descriptor, position, os.SEEK_SET)
+        return os.read(descriptor, size)
+    else:
+        return os.pread(descriptor, size, position)
+
+
+def write_at(descriptor: int, buffers: Sequence[bytes | memoryview], position: int) -> int:
+    """Write with one system call; returns the number of bytes written, which may be less than given."""
+    if sys.platform == "linux":
+        return os.pwritev(descriptor, buffers, position)
+    else:
+        os.lseek(descriptor, position, os.SEEK_SET)
+        return os.write(descriptor, b"".join(buffers))
+
+
+def preallocate(descriptor: int, size: int) -> None:
+    """Reserve disk space for an empty file, which then reads as `size` zeros."""
+    if sys.platform == "linux":
+        os.posix_fallocate(descriptor, 0, size)
+    else:
+        # Extending a file allocates its space on NTFS. APFS copies on write, so no reservation would hold there.
+        os.ftruncate(descriptor, size)
+
+
+# --- Durability
+
+
+def sync(descriptor: int) -> None:
+    """Make the content of a file durable."""
+    if sys.platform == "linux":
+        os.fdatasync(descriptor)
+    elif sys.platform == "darwin":
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # fsync() leaves the data in the drive's cache
+        except OSError as error:
+            if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+                raise
+            os.fsync(descriptor)  # a network file system
+    else:
+        os.fsync(descriptor)
+
+
+def sync_directory(path: StrPath) -> None:
+    """Make created, renamed and deleted names durable. Windows has no such call."""
+    if sys.platform != "win32":
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+# --- Locks
+
+_LOCKED_BYTE = 1 << 30
+"""Far beyond the content, because Windows does not let other processes read a locked range."""
+
+
+def try_lock(path: StrPath, *, create: bool = True) -> int | None:
+    """Lock a file until `unlock` or the exit of this process; returns its descriptor, or None if it is locked."""
+    descriptor = open_private(path, os.O_CREAT if create else 0)
+    try:
+        if sys.platform == "win32":
+            os.lseek(descriptor, _LOCKED_BYTE, os.SEEK_SET)
+            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+        else:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        os.close(descriptor)
+        if error.errno in (errno.EAGAIN, errno.EACCES):
+            return None
+        raise
+    return descriptor
+
+
+def unlock(descriptor: int) -> None:
+    """Release a lock and close its descriptor. Closing alone would leave the lock to a forked child."""
+    try:
+        if sys.platform == "win32":
+            os.lseek(descriptor, _LOCKED_BYTE, os.SEEK_SET)
+            msvcrt.locking(descriptor, msvcrt.LK_UNLCK, 1)
+        else:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)
+    finally:
+        os.close(descriptor)
+
+
+def is_locked(path: StrPath) -> bool:
+    """Whether the file exists and is locked."""
+    try:
+        descriptor = try_lock(path, create=False)
+    except FileNotFoundError:
+        return False
+    if descriptor is not None:
+        unlock(descriptor)
+    return descriptor is None

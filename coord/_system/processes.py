@@ -1,0 +1,132 @@
+"""This process: its signals, forks and resources, and daemons that it starts."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from typing import IO, TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import subprocess
+
+if sys.platform == "win32":
+    HANGUP = signal.SIGBREAK  # the console was closed, or Ctrl-Break was pressed
+    KILL = signal.SIGABRT  # a stand-in, which only `coord._system.commands` interprets
+else:
+    HANGUP = signal.SIGHUP
+    KILL = signal.SIGKILL
+
+
+def signal_main_thread(number: int) -> None:
+    """Send a signal to the main thread, which would not notice one that another thread gets while it is blocked."""
+    if sys.platform == "win32":
+        signal.raise_signal(number)
+    else:
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
+
+
+def exit_by_signal(number: int) -> None:
+    """End this process by a signal. Returns on Windows and in the first process of a container, which cannot."""
+    if sys.platform != "win32" and os.getpid() != 1:
+        signal.signal(number, signal.SIG_DFL)
+        os.kill(os.getpid(), number)
+
+
+def terminate(pid: int) -> None:
+    """Send SIGTERM to a process, if it still runs. Windows kills it instead."""
+    try:
+        os.kill(pid, signal.SIGTERM)
+    except OSError as error:
+        if not isinstance(error, ProcessLookupError) and getattr(error, "winerror", None) not in (5, 87):
+            raise
+
+
+def resume(pid: int) -> None:
+    """Continue a process if it was stopped by a signal."""
+    if sys.platform != "win32":
+        os.kill(pid, signal.SIGCONT)
+
+
+def at_fork(before: Callable[[], object], in_parent: Callable[[], object], in_child: Callable[[], object]) -> None:
+    """Like `os.register_at_fork`."""
+    if sys.platform != "win32":
+        os.register_at_fork(before=before, after_in_parent=in_parent, after_in_child=in_child)
+
+
+def start_daemon(command: Sequence[str], log: IO[bytes], environment: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    """Start a process that outlives this one and its terminal."""
+    import subprocess
+
+    def start(flags: int = 0) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            cwd=os.path.abspath(os.sep),
+            env=environment,
+            start_new_session=True,
+            creationflags=flags,
+        )
+
+    if sys.platform == "win32":
+        flags = subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP
+        try:
+            return start(flags | subprocess.CREATE_BREAKAWAY_FROM_JOB)
+        except PermissionError:  # this process is in a job that its children may not leave
+            return start(flags)
+    else:
+        return start()
+
+
+def standard_library_path() -> list[str]:
+    """Return the directories of the standard library and of its extension modules."""
+    standard = os.path.dirname(os.__file__)
+    if sys.platform == "win32":
+        return [standard, os.path.join(sys.base_exec_prefix, "DLLs")]
+    else:
+        return [standard, os.path.join(standard, "lib-dynload")]
+
+
+def user_name() -> str:
+    """Return the name of this process's user, or the user id if it has none, as in some containers."""
+    import getpass
+
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError, ImportError):
+        if sys.platform == "win32":
+            return "an unknown user"
+        else:
+            return f"user {os.getuid()}"
+
+
+def raise_file_limit() -> None:
+    """Raise the soft limit of open files as far as allowed."""
+    if sys.platform != "win32":
+        import resource
+
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        for wanted in (hard, max(soft, 10240)):  # macOS reports no hard limit, but refuses more than OPEN_MAX
+            with contextlib.suppress(ValueError, OSError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                return
+
+
+def resource_usage() -> dict[str, float]:
+    """Return the memory and descriptors of this process, by the names of Prometheus' client libraries."""
+    import psutil
+
+    process = psutil.Process()
+    memory = process.memory_info()
+    usage: dict[str, float] = {"resident_memory_bytes": memory.rss, "virtual_memory_bytes": memory.vms}
+    if sys.platform == "win32":
+        return usage | {"open_fds": process.num_handles(), "max_fds": 1 << 24}
+    else:
+        import resource
+
+        return usage | {"open_fds": process.num_fds(), "max_fds": resource.getrlimit(resource.RLIMIT_NOFILE)[0]}

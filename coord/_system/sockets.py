@@ -1,0 +1,106 @@
+"""Socket options, and waiting for sockets in a thread."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import sys
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+
+class HasFileno(Protocol):
+    """A socket or a `Wakeup`."""
+
+    def fileno(self) -> int: ...
+
+
+class Poll(Protocol):
+    """The part of `select.poll` that exists everywhere."""
+
+    def register(self, source: HasFileno, event: int, /) -> None: ...
+
+    def poll(self, milliseconds: float, /) -> object:
+        """Wait for an event; the result is true if there is one."""
+
+
+SEND_FLAGS: int = getattr(socket, "MSG_NOSIGNAL", 0)
+"""Without it, a broken connection kills a program that has reset SIGPIPE, as command line tools do."""
+
+READABLE, WRITABLE = 0x1, 0x4  # POLLIN and POLLOUT
+
+
+class _SelectPoll:
+    def __init__(self) -> None:
+        self._sources: dict[int, list[int]] = {READABLE: [], WRITABLE: []}
+
+    def register(self, source: HasFileno, event: int) -> None:
+        self._sources[event].append(source.fileno())
+
+    def poll(self, milliseconds: float) -> bool:
+        try:
+            return any(select.select(self._sources[READABLE], self._sources[WRITABLE], [], milliseconds / 1000))
+        except OSError as error:
+            if error.errno is None:
+                raise  # from a signal handler
+            return True  # a socket was closed, which poll() reports as an event
+
+
+def can_poll() -> bool:
+    """False if eventlet has removed `select.poll`."""
+    return sys.platform == "win32" or hasattr(select, "poll")
+
+
+def new_poll() -> Poll:
+    """Return an object that waits for sockets."""
+    if sys.platform == "win32":
+        return _SelectPoll()
+    else:
+        return select.poll()
+
+
+def hangup_check(connected: socket.socket) -> Callable[[], object]:
+    """Return a function that tells, without reading, whether the peer has closed a non-blocking socket."""
+    if sys.platform == "linux":
+        hangups = select.poll()
+        hangups.register(connected, getattr(select, "POLLRDHUP", 0))  # gevent's select module may lack it
+        return partial(hangups.poll, 0)
+    else:
+        return partial(_is_at_end, connected)
+
+
+def _is_at_end(connected: socket.socket) -> bool:
+    try:
+        return not connected.recv(1, socket.MSG_PEEK)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
+
+
+def limit_retransmission(tcp: socket.socket, seconds: float) -> None:
+    """Break the connection if sent data stays unacknowledged for that long. Only Linux can."""
+    if sys.platform == "linux":
+        tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(seconds * 1000))
+
+
+def prepare_to_listen(tcp: socket.socket) -> None:
+    """Let the socket bind a port that was just in use, but not share it with another listener."""
+    if sys.platform == "win32":
+        tcp.setsockopt(socket.SOL_SOCKET, socket.SO_EXCLUSIVEADDRUSE, 1)  # SO_REUSEADDR would allow hijacking
+    else:
+        tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+
+def describe(error: OSError) -> str:
+    """Return the system's text for a network error, which asyncio replaces with its own."""
+    if sys.platform == "win32":
+        known: dict[type, str] = {
+            ConnectionRefusedError: "Connection refused",
+            ConnectionResetError: "Connection reset by peer",
+        }
+        return known.get(type(error)) or error.strerror or str(error)
+    else:
+        # Failed name lookups have negative numbers on Linux, and positive ones on macOS.
+        is_system_error = error.errno and error.errno > 0 and not isinstance(error, socket.gaierror)
+        return os.strerror(error.errno or 0) if is_system_error else error.strerror or str(error)
