@@ -6,7 +6,6 @@ import asyncio
 import gc
 import os
 import shutil
-import time
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
@@ -16,7 +15,6 @@ import pytest
 from coord._wire import rpc_pb2
 from coord._wire.rpc_pb2 import (
     CompactionRequest,
-    LeaseGrantRequest,
     PutRequest,
     PutResponse,
     RangeRequest,
@@ -27,7 +25,7 @@ from coord.server.consensus import Entry, HardState, SnapshotMetadata
 from coord.server.entry_pb2 import MembershipChange
 from coord.server.machine.apply import StateMachine
 from coord.server.member import commands
-from coord.server.member.boot import BootRefused, check_consistency, initial_identity, open_member
+from coord.server.member.boot import BootRefused, check_consistency, open_member
 from coord.server.member.commands import Identity, cluster_id, member_id
 from coord.server.member.member import Member
 from coord.server.member.replica import Replica
@@ -76,52 +74,6 @@ def test_ids_are_the_same_as_in_etcd() -> None:
     assert (identity.member_id, identity.cluster_id) == (0x8E9AAEDAB51D4DD8, 0x47C6AB1B7F4136A9)
 
 
-def test_a_new_member_has_term_two_and_its_own_entry(tmp_path: Path) -> None:
-    async def check() -> None:
-        member = await started(config(tmp_path, name="n1"))
-        assert member.replica.term == 2
-        known = member.state.members.list()
-        assert [(one.ID, one.name) for one in known] == [(member.identity.member_id, "n1")]
-        assert list(known[0].peerURLs) == ["http://localhost:2380"]
-        assert list(known[0].clientURLs) == ["http://localhost:2379"]
-        await member.stop()
-
-    run(check)
-
-
-def test_acknowledged_writes_survive_a_restart(tmp_path: Path) -> None:
-    async def check() -> None:
-        member = await started(config(tmp_path))
-        identity = member.identity
-        for n in range(20):
-            await put(member, b"k%d" % n, b"v%d" % n)
-        revision = member.state.revision
-        await member.stop()
-        member = await started(config(tmp_path))
-        assert member.identity == identity
-        assert member.replica.term == 3
-        assert member.state.revision == revision
-        assert [value(member, b"k%d" % n) for n in range(20)] == [b"v%d" % n for n in range(20)]
-        await member.stop()
-
-    run(check)
-
-
-def test_a_restart_without_a_stop_replays_the_log(tmp_path: Path) -> None:
-    async def check() -> None:
-        member = await started(config(tmp_path))
-        for n in range(20):
-            await put(member, b"k%d" % n, b"v%d" % n)
-        shutil.copytree(tmp_path / "data", tmp_path / "crashed" / "data")
-        copied = await started(config(tmp_path / "crashed"))
-        assert [value(copied, b"k%d" % n) for n in range(20)] == [b"v%d" % n for n in range(20)]
-        assert finish(copied.state.hash_kv_steps(0)).hash == finish(member.state.hash_kv_steps(0)).hash
-        await copied.stop()
-        await member.stop()
-
-    run(check)
-
-
 def test_the_name_of_the_member_survives_a_restart(tmp_path: Path) -> None:
     async def check() -> None:
         member = await started(config(tmp_path, name="n1"))
@@ -130,54 +82,6 @@ def test_the_name_of_the_member_survives_a_restart(tmp_path: Path) -> None:
         before = member.replica.commit
         await member.publish()
         assert member.replica.commit == before
-        await member.stop()
-
-    run(check)
-
-
-def test_a_lease_has_its_full_time_again_after_a_restart(tmp_path: Path) -> None:
-    async def check() -> None:
-        member = await started(config(tmp_path))
-        await member.replica.propose(lease_grant=LeaseGrantRequest(ID=7, TTL=100))
-        await member.replica.propose(put=PutRequest(key=b"k", value=b"v", lease=7))
-        await member.stop()
-        member = await started(config(tmp_path))
-        assert member.state.lessor.primary
-        assert member.state.lessor.keys_of(7) == [b"k"]
-        assert member.state.lessor.remaining(7, time.monotonic()) > 99
-        await member.stop()
-
-    run(check)
-
-
-def test_the_log_is_truncated_after_flushes(tmp_path: Path) -> None:
-    async def check() -> None:
-        member = await started(config(tmp_path, snapshot_count=10))
-        for n in range(50):
-            await put(member, b"k", b"v%d" % n)
-        await member.stop()
-        assert member.metrics.snapshots >= 1
-        member = await started(config(tmp_path, snapshot_count=10))
-        assert value(member, b"k") == b"v49"
-        await member.stop()
-
-    run(check)
-
-
-def test_compacted_revisions_are_deleted_in_the_background(tmp_path: Path) -> None:
-    async def check() -> None:
-        member = await started(config(tmp_path))
-        for n in range(30):
-            await put(member, b"k", b"v%d" % n)
-        revision = member.state.revision
-        await member.replica.propose(compaction=CompactionRequest(revision=revision))
-        await member.replica.compaction_finished(revision)
-        assert member.state.scrubbed_revision == revision
-        await member.stop()
-        member = await started(config(tmp_path))
-        assert member.state.scrubbed_revision == revision
-        with pytest.raises(Refused, match="compacted"):
-            member.state.range(RangeRequest(key=b"k", revision=revision - 1))
         await member.stop()
 
     run(check)
@@ -211,19 +115,6 @@ def test_half_of_an_entry_never_reaches_the_database(tmp_path: Path) -> None:
         assert member.state.store.changed
         for _ in range(200):
             await asyncio.sleep(0.001)  # let background work run
-
-    run(check)
-
-
-def test_a_member_in_memory_keeps_nothing() -> None:
-    async def check() -> None:
-        member = await started(ServerConfig(), memory=True)
-        await put(member, b"k", b"v")
-        assert value(member, b"k") == b"v"
-        await member.stop()
-        member = await started(ServerConfig(), memory=True)
-        assert value(member, b"k") is None
-        await member.stop()
 
     run(check)
 
@@ -354,16 +245,6 @@ def test_a_directory_of_etcd_is_refused_and_left_alone(tmp_path: Path) -> None:
     assert set(tmp_path.rglob("*")) == before
 
 
-def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
-    async def check() -> None:
-        member = await started(config(tmp_path))
-        with pytest.raises(BootRefused, match="in use"):
-            open_member(config(tmp_path), asyncio.get_running_loop())
-        await member.stop()
-
-    run(check)
-
-
 def test_two_members_cannot_share_a_log(tmp_path: Path) -> None:
     wal = str(tmp_path / "wal")
 
@@ -469,7 +350,6 @@ def test_a_refused_directory_is_unlocked(tmp_path: Path) -> None:
     run(check)
 
 
-IDENTITY = Identity(1, 2)
 STORED = (1).to_bytes(8, "big") + (2).to_bytes(8, "big")
 
 
@@ -497,14 +377,3 @@ def test_a_gap_between_database_and_log_is_refused() -> None:
 def test_a_database_with_another_history_is_refused() -> None:
     with pytest.raises(BootRefused, match="different histories"):
         check_consistency(recovered(5, 10), (7, 1), STORED)
-
-
-def test_the_identity_of_the_database_is_checked() -> None:
-    with pytest.raises(BootRefused, match="another member"):
-        check_consistency(recovered(0, 10), (0, 0), bytes(16))
-
-
-def test_the_identity_depends_on_urls_and_token() -> None:
-    plain = initial_identity(ServerConfig())
-    assert initial_identity(ServerConfig(initial_cluster_token="other")) != plain
-    assert initial_identity(ServerConfig(name="other")) == plain

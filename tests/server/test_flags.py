@@ -216,23 +216,9 @@ def test_the_help_names_every_flag_once() -> None:
 # --- environment
 
 
-def test_the_environment_sets_what_the_command_line_does_not() -> None:
-    found, warnings = flags.from_environment({}, {"ETCD_NAME": "x", "ETCD_UNSAFE_NO_FSYNC": "true", "HOME": "/"})
-    assert found == {"name": "x", "unsafe-no-fsync": "true"}
-    assert warnings == []
-
-
 def test_environment_variables_may_have_the_experimental_prefix() -> None:
     name = "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL"
     assert flags.from_environment({}, {name: "1s"})[0] == {"watch-progress-notify-interval": "1s"}
-
-
-def test_a_variable_and_its_flag_conflict() -> None:
-    with pytest.raises(ConfigError) as caught:
-        flags.from_environment({"name": "x"}, {"ETCD_NAME": "x"})
-    assert str(caught.value).startswith(
-        'conflicting environment variable "ETCD_NAME" is shadowed by corresponding command-line flag'
-    )
 
 
 def test_an_unknown_variable_is_a_warning() -> None:

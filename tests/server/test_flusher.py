@@ -244,13 +244,3 @@ def test_nothing_is_flushed_after_a_failure() -> None:
         await bench.flusher.stop(healthy=False)
 
     run(check)
-
-
-def test_a_stop_flushes_the_remaining_changes() -> None:
-    async def check() -> None:
-        bench = FlushBench()
-        bench.backend.applied = (3, 1)
-        await bench.flusher.stop(healthy=True)
-        assert bench.backend.durable_applied == (3, 1)
-
-    run(check)

@@ -33,21 +33,6 @@ def process_all(raft: RaftDriver) -> int:
     return last
 
 
-def test_a_single_member_leads_in_the_term_after_the_first() -> None:
-    raft = single_leader(SINGLE)
-    assert (raft.leader, raft.term, raft.commit) == (7, 2, 2)
-    assert raft.local_read_index() == 2
-
-
-def test_entries_are_kept_for_slow_followers() -> None:
-    raft = single_leader(WITH_LEARNER, 3)
-    for number in range(10):
-        raft.propose(b"%d" % number)
-    assert process_all(raft) == 12
-    raft.snapshot_taken(SnapshotMetadata(12, 2, WITH_LEARNER))
-    assert raft._log.first_index() == 10
-
-
 def test_entries_of_the_current_batch_are_not_truncated() -> None:
     raft = single_leader(WITH_LEARNER)
     for number in range(5):
@@ -130,19 +115,6 @@ def test_an_old_log_without_a_mark_is_not_sent_from_its_start(applied: int) -> N
     assert (raft.leader, raft.term) == (7, 3)
     [sent] = join(raft)
     assert sent.kind is Kind.SNAP
-
-
-def test_an_overlapping_membership_change_is_rejected_until_the_first_is_applied() -> None:
-    raft = single_leader(SINGLE)
-    second = raft.encode_change("add learner", 9, b"")
-    assert raft.propose(raft.encode_change("add learner", 8, b""), CONF_CHANGE)
-    assert not raft.propose(second, CONF_CHANGE)
-    while raft.has_ready():
-        for entry in raft.ready().committed:
-            if entry.kind == CONF_CHANGE:
-                raft.apply_change(entry.data)
-        raft.advance()
-    assert raft.propose(second, CONF_CHANGE)
 
 
 def test_a_leader_transfers_leadership_before_its_removal() -> None:

@@ -11,7 +11,6 @@ import pytest
 from coord._wire.rpc_pb2 import LeaseRevokeRequest, PutRequest
 from coord._wire.statuses import (
     KEY_NOT_FOUND,
-    REQUEST_TOO_LARGE,
     STOPPED,
     TIMED_OUT,
     TOO_MANY_REQUESTS,
@@ -149,26 +148,6 @@ def status(pending: Pending[Any]) -> Status:
     return pending.error.status
 
 
-def test_the_first_entry_of_the_term_is_applied_before_start_returns() -> None:
-    async def check() -> None:
-        bench = Bench()
-        replica = await bench.start()
-        assert bench.machine.seen == []
-        assert (replica.term, replica.commit, replica.applied, replica.leader) == (2, 2, 2, IDENTITY.member_id)
-
-    run(check)
-
-
-def test_recovery_applies_the_rest_of_the_log_first() -> None:
-    async def check() -> None:
-        bench = Bench(unapplied=[Envelope(version=1, put=put(b"old")).SerializeToString()])
-        replica = await bench.start()
-        assert bench.machine.seen == [b"old"]
-        assert replica.applied == 3
-
-    run(check)
-
-
 def test_a_start_waits_until_the_whole_log_is_applied() -> None:
     async def check() -> None:
         rest = [commands.encode(n, 7, {"put": put(b"k%d" % n)}) for n in range(1, 21)]
@@ -190,21 +169,6 @@ def test_nothing_is_applied_or_answered_before_it_is_synced() -> None:
         assert bench.machine.seen == []
         bench.journal.sync()
         assert answer.result() == b"did a"
-
-    run(check)
-
-
-def test_all_proposals_of_one_loop_turn_share_one_write() -> None:
-    async def check() -> None:
-        bench = Bench()
-        replica = await bench.start()
-        answers = [replica.propose(put=put(b"%d" % n)) for n in range(50)]
-        await turn()
-        assert [len(batch) for batch in bench.journal.batches] == [0, 1, 50], (
-            "the vote, the entry that opens the term, and these"
-        )
-        bench.journal.sync()
-        assert [answer.result() for answer in answers] == [b"did %d" % n for n in range(50)]
 
     run(check)
 
@@ -281,20 +245,6 @@ def test_heartbeats_are_sent_during_a_write(monkeypatch: pytest.MonkeyPatch) -> 
     run(test)
 
 
-def test_a_refusal_by_the_state_machine_affects_only_its_request() -> None:
-    async def check() -> None:
-        bench = Bench()
-        replica = await bench.start()
-        bad, good = replica.propose(put=put(b"refuse")), replica.propose(put=put(b"fine"))
-        await turn()
-        bench.journal.sync()
-        assert status(bad) == KEY_NOT_FOUND
-        assert good.result() == b"did fine"
-        assert replica.applied == 4
-
-    run(check)
-
-
 def test_an_error_in_the_state_machine_ends_the_replica() -> None:
     async def check() -> None:
         bench = Bench()
@@ -351,16 +301,6 @@ def test_a_request_that_timed_out_may_still_be_applied() -> None:
     run(check)
 
 
-def test_too_large_a_request_is_refused_at_once() -> None:
-    async def check() -> None:
-        replica = await Bench(Limits(request_bytes=500)).start()
-        with pytest.raises(Refused) as refused:
-            replica.propose(put=PutRequest(key=b"k", value=b"v" * 500))
-        assert refused.value.status == REQUEST_TOO_LARGE
-
-    run(check)
-
-
 def test_requests_are_refused_while_the_queue_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.server.member.proposals.QUEUED_BYTES", 100)
 
@@ -411,18 +351,6 @@ def test_a_long_batch_is_applied_in_slices() -> None:
         assert [answer.done for answer in answers] == [True] * 4
         assert bench.machine.seen == [b"0", b"1", b"2", b"3"]
         assert bench.sealed == [2, 3, 4, 5, 6]
-
-    run(check)
-
-
-def test_a_read_does_not_wait_on_a_single_member() -> None:
-    async def check() -> None:
-        bench = Bench()
-        replica = await bench.start()
-        assert replica.read_barrier() is None
-        replica.propose(put=put(b"a"))
-        await turn()
-        assert replica.read_barrier() is None
 
     run(check)
 

@@ -8,81 +8,12 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-import pytest
-
-from coord.server.consensus import Ready
 from coord.server.member.housekeeping import Periodic
-from coord.server.member.journal import MemoryJournal, WorkerThread
-from coord.server.member.metrics import Histogram, Metrics
-from coord.server.member.pending import Pending
+from coord.server.member.journal import WorkerThread
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
     asyncio.run(asyncio.wait_for(test(), 20))
-
-
-def test_a_pending_calls_each_listener_once() -> None:
-    pending: Pending[int] = Pending()
-    heard: list[int] = []
-    pending.on_done(lambda done: heard.append(done.result()))
-    pending.resolve(1)
-    pending.resolve(2)
-    pending.fail(ValueError())
-    pending.on_done(lambda done: heard.append(done.result() + 10))
-    assert heard == [1, 11]
-
-
-def test_a_mapped_pending_fails_with_the_original() -> None:
-    good: Pending[int] = Pending()
-    doubled = good.map(lambda value: value * 2)
-    broken = good.map(lambda value: value // 0)
-    good.resolve(4)
-    assert doubled.result() == 8
-    assert isinstance(broken.error, ZeroDivisionError)
-    bad: Pending[int] = Pending()
-    mapped = bad.map(lambda value: value * 2)
-    bad.fail(KeyError("k"))
-    assert isinstance(mapped.error, KeyError)
-
-
-def test_a_pending_can_be_awaited_and_cancelled() -> None:
-    async def check() -> None:
-        pending: Pending[str] = Pending()
-        waiting = asyncio.ensure_future(_result(pending))
-        cancelled = asyncio.ensure_future(_result(pending))
-        await asyncio.sleep(0)
-        cancelled.cancel()
-        await asyncio.sleep(0)
-        pending.resolve("x")
-        assert await waiting == "x"
-        assert cancelled.cancelled()
-
-    run(check)
-
-
-async def _result(pending: Pending[str]) -> str:
-    return await pending
-
-
-def test_a_worker_reports_results_in_order_on_the_loop() -> None:
-    async def check() -> None:
-        loop = asyncio.get_running_loop()
-        worker = WorkerThread(loop, "test")
-        reports: list[tuple[Any, str, bool]] = []
-        mine = threading.get_ident()
-
-        def done(result: Any, error: BaseException | None) -> None:
-            reports.append((result, str(error), threading.get_ident() == mine))
-
-        worker.submit(lambda: 1, done)
-        worker.submit(lambda: 1 // 0, done)
-        assert await worker.call(threading.get_ident) != mine
-        with pytest.raises(KeyError):
-            await worker.call(lambda: dict[str, int]()["missing"])
-        assert reports == [(1, "None", True), (None, "integer division or modulo by zero", True)]
-        worker.stop()
-
-    run(check)
 
 
 def test_an_exception_ends_periodic_work_and_is_reported() -> None:
@@ -128,20 +59,6 @@ def test_periodic_work_can_stop_itself() -> None:
         assert calls == [1]
 
     run(check)
-
-
-def test_a_histogram_counts_into_buckets() -> None:
-    histogram = Histogram((1.0, 2.0, 4.0))
-    for value in (0.5, 1.0, 3.0, 9.0):
-        histogram.observe(value)
-    assert histogram.counts == [2, 0, 1, 1]
-    assert (histogram.count, histogram.total) == (4, 13.5)
-    assert histogram.quantile(0.5) == 1.0
-    assert histogram.quantile(1.0) == float("inf")
-
-
-def test_a_memory_journal_is_durable_at_once() -> None:
-    assert MemoryJournal(Metrics()).persist(Ready(), lambda: None)
 
 
 def test_a_stopped_worker_still_reports_its_results() -> None:

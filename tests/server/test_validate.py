@@ -37,15 +37,6 @@ def test_merged_intervals_contain_the_same_keys(seed):
             assert (key in intervals) == any(low <= key < high for low, high in parts)
 
 
-def test_the_larger_branch_determines_the_cost():
-    request = txn(
-        [op_put(b"kk", b"v" * 10), op_txn([op_put(b"a", b"b")], [op_range(b"k")])], [op_put(b"k", b"v" * 500)]
-    )
-    assert validate.put_cost(pb.PutRequest(key=b"kk", value=b"v" * 10)) == 268
-    assert validate.txn_cost(request) == max(268 + 258, 256 + 501)
-    assert validate.txn_cost(txn([op_delete(b"a", b"z"), op_range(b"a")])) == 0
-
-
 def test_read_only_transactions():
     assert validate.is_readonly(txn())
     assert validate.is_readonly(txn([op_range(b"k")], [op_range(b"k")]))

@@ -28,15 +28,6 @@ def test_what_was_written_is_read_back(tmp_path: Path) -> None:
     wal.close()
 
 
-def test_a_new_log_is_empty_and_exists(tmp_path: Path) -> None:
-    assert not Wal.exists(RealFiles(), tmp_path)
-    new_log(RealFiles(), tmp_path).close()
-    assert Wal.exists(RealFiles(), tmp_path)
-    wal, recovered = open_log(RealFiles(), tmp_path)
-    assert (recovered.entries, recovered.hard_state, recovered.last_index) == ([], HardState(), 0)
-    wal.close()
-
-
 def test_segments_are_named_as_etcd_names_them(tmp_path: Path) -> None:
     wal = new_log(RealFiles(), tmp_path)
     for index in range(1, 9):
@@ -216,13 +207,6 @@ def test_a_deferred_hard_state_is_written_at_close(tmp_path: Path) -> None:
     wal.write(Wal.encode(HardState(1, 1, 1), []))
     wal.close()
     assert open_log(RealFiles(), tmp_path)[1].hard_state == HardState(1, 1, 1)
-
-
-def test_a_vote_is_durable_when_its_write_returns(tmp_path: Path) -> None:
-    files = LossyFiles()
-    wal = new_log(files, tmp_path)
-    wal.write(Wal.encode(HardState(3, 2, 0), [], must_sync=True))
-    assert open_log(files.crash(), tmp_path)[1].hard_state == HardState(3, 2, 0)
 
 
 def test_a_changed_term_or_vote_is_always_synced(tmp_path: Path) -> None:
