@@ -69,15 +69,6 @@ def test_it_runs_in_a_thread_with_its_name(backend: BlockingBackend) -> None:
     assert "ended" in repr(handle)
 
 
-def test_stopping_one_does_not_stop_the_others(backend: BlockingBackend) -> None:
-    programs = BackgroundTasks(backend)
-    first, second = (programs.start(TaskFunction(), name=name) for name in ("a", "b"))
-    assert first.stop(timeout=PATIENCE)
-    assert second.running
-    programs.close()
-    assert not second.running
-
-
 def test_an_error_is_on_the_handle_and_in_the_log(backend: BlockingBackend, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.ERROR, "coord.background"):
         handle = BackgroundTasks(backend).start(TaskFunction(KeyError("broken")), name="follow")

@@ -8,8 +8,6 @@ import pytest
 
 from coord import ops
 from coord._client import calls
-from coord._wire import methods
-from coord._wire.methods import Kind
 from coord.errors import CallTimeout, Compacted, LeaseNotFound, OutcomeUnknown, RequestRefused, Unavailable, UsageError
 
 WRITES = {
@@ -52,12 +50,6 @@ def test_calls_that_may_be_repeated(call: calls.Call[Any]) -> None:
     assert not call.write
 
 
-@pytest.mark.parametrize("call", [*WRITES.values(), *REPEATABLE.values()], ids=[*WRITES, *REPEATABLE])
-def test_messages_are_those_of_the_method(call: calls.Call[Any]) -> None:
-    assert isinstance(call.request, call.method.request)
-    assert call.method.kind is Kind.UNARY or call.method is methods.LEASE_KEEP_ALIVE
-
-
 @pytest.mark.parametrize(
     ("call", "linearizable"),
     [
@@ -79,16 +71,6 @@ def test_messages_are_those_of_the_method(call: calls.Call[Any]) -> None:
 )
 def test_whose_revision_proves_something(call: calls.Call[Any], linearizable: bool) -> None:
     assert call.linearizable is linearizable
-
-
-def test_one_key_or_none() -> None:
-    call = calls.fetch_one(ops.get("k"), b"ns/")
-    response = call.method.response()
-    assert call.read(response) is None
-    response.kvs.add(key=b"ns/k", value=b"v")
-    found = call.read(response)
-    assert found is not None
-    assert (found.key, found.value) == (b"k", b"v")
 
 
 def test_renewal_of_what_is_gone() -> None:

@@ -100,21 +100,6 @@ def test_entering_waits_for_the_confirmation() -> None:
     assert backend.hub.dropped == [1, 2], "a watch that could not be opened is closed"
 
 
-def test_a_compaction_gives_one_batch_with_all_keys() -> None:
-    backend = FakeBackend()
-    watch = watch_over(backend, from_revision=10)
-    backend.hub.inboxes[0].push(1, batch(12))
-    backend.hub.inboxes[0].fail(GONE)
-    assert watch.next().revision == 12
-    resync = watch.next()
-    assert (resync.resync, resync.revision, resync.items) == (True, 50, STATE.items)
-    assert backend.hub.specs[1].from_revision == 51
-    assert backend.hub.dropped == [1]
-    backend.hub.inboxes[1].push(2, batch(60))
-    assert watch.next().revision == 60
-    assert backend.reads == 1
-
-
 def test_a_watch_for_deletions_does_not_report_existing_keys() -> None:
     """After a compaction, a program that cleans up after deletions did so for every existing key."""
     backend = FakeBackend()

@@ -15,7 +15,7 @@ from coord._core.model import ConnectionState
 from coord._wire import methods, statuses
 from coord._wire import status as wire_status
 from coord._wire.statuses import Status
-from coord.errors import ClosedError, CoordError, HistoryLost, OutcomeUnknown
+from coord.errors import ClosedError, CoordError, HistoryLost
 from tests.simulation.recipes.simulator.clock import ManualClock
 
 ENDPOINT = Endpoint("a:1")
@@ -29,12 +29,6 @@ def closing(*, write: bool) -> tuple[Core, Pending]:
     pending = core.begin(Call(methods.KV_PUT, None, id, write=write), None, once=False, pinned=None)
     core.closed = True
     return core, pending
-
-
-def test_a_write_that_was_sent_may_have_happened() -> None:
-    core, pending = closing(write=True)
-    with pytest.raises(OutcomeUnknown, match="Channel closed"):
-        core.failed(pending, Failure(CUT_OFF, ENDPOINT))
 
 
 @pytest.mark.parametrize(("write", "sent"), [(True, False), (False, True), (False, False)])

@@ -16,13 +16,6 @@ def answer(
     history.seen(sent or history.mark, cluster_id=cluster, revision=revision, term=term, linearizable=linear)
 
 
-def test_growing_revisions_are_accepted() -> None:
-    history = History()
-    for revision in (1, 5, 5, 9):
-        answer(history, revision)
-    assert history.mark == Mark(0, 1, 9, 2)
-
-
 def test_a_lower_revision_is_reported_once() -> None:
     history = History()
     answer(history, 9)

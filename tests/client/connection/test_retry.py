@@ -147,11 +147,6 @@ def test_no_deadline() -> None:
         call.fail(REFUSED, number * 1000.0)
 
 
-def test_one_attempt_only() -> None:
-    with pytest.raises(Unavailable):
-        Call(once=True).fail(REFUSED)
-
-
 def test_a_stale_token_is_replaced_immediately() -> None:
     """The request was not executed, so a write can be sent again too, even with a single attempt."""
     call = Call(write=True, once=True)

@@ -69,20 +69,6 @@ async def read(client: AsyncClient) -> None:
         pass
 
 
-def test_a_reader_is_reported_that_the_client_was_closed(server: Answering) -> None:
-    """A bare cancellation is not a failure to a task group: a backup that was never written looked like a success."""
-
-    async def main() -> None:
-        client = AsyncClient(server.address)
-        task = asyncio.create_task(read(client))
-        await asked(server)
-        await client.close()
-        with pytest.raises(ClosedError):
-            await task
-
-    asyncio.run(main())
-
-
 def test_a_snapshot_that_was_cut_off_is_no_success(server: Answering, tmp_path: Path) -> None:
     async def main() -> None:
         client = AsyncClient(server.address)

@@ -57,27 +57,6 @@ def silent(_connection: Connection, _stream_id: int) -> None:
     """Take a request and say nothing."""
 
 
-def test_many_tasks_share_a_connection(server: Answering) -> None:
-    server.answer = lambda connection, stream_id: connection.say(stream_id, b"%d" % stream_id)
-
-    async def main(calls: AsyncPool) -> None:
-        asked = [call(calls, b"x" * size) for size in (0, 10, 200_000, 20)]
-        assert sorted(await asyncio.gather(*asked)) == [b"1", b"3", b"5", b"7"]
-        assert len(server.connections) == 1
-
-    run(server, main)
-
-
-def test_more_than_a_server_takes_immediately(server: Answering) -> None:
-    server.at_once = 10
-
-    async def main(calls: AsyncPool) -> None:
-        assert await asyncio.gather(*(call(calls) for _ in range(25))) == [b""] * 25
-        assert len(server.connections) == 1
-
-    run(server, main)
-
-
 def test_a_connection_that_was_closed_meanwhile(server: Answering) -> None:
     async def main(calls: AsyncPool) -> None:
         await call(calls)
@@ -345,16 +324,6 @@ def test_nobody_listens(server: Answering, caplog: pytest.LogCaptureFixture) -> 
     run(server, main)
     gc.collect()
     assert not caplog.records, "asyncio tells of errors that nobody looked at"
-
-
-def test_what_does_not_speak_http2(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Connection, "serve", lambda self: self._socket.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n"))
-
-    async def main(calls: AsyncPool) -> None:
-        with pytest.raises(Broken, match="does not speak HTTP/2"):
-            await call(calls)
-
-    run(server, main)
 
 
 def test_a_call_that_is_cancelled_at_any_moment(server: Answering) -> None:

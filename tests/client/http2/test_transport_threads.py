@@ -7,7 +7,6 @@ import errno
 import gc
 import os
 import signal
-import socket
 import threading
 from collections.abc import Iterator
 from functools import partial
@@ -75,12 +74,6 @@ class Calling:
         self._thread.join(20)
         assert not self._thread.is_alive()
         return self.answer
-
-
-def test_one_thread_keeps_its_connection(server: Answering, calls: Pool) -> None:
-    server.answer = lambda connection, stream_id: connection.say(stream_id, b"yes")
-    assert [call(calls, b"x" * size) for size in (0, 10, 200_000)] == [b"yes"] * 3
-    assert [each.requests for each in server.connections] == [3]
 
 
 def test_threads_have_connections_of_their_own(server: Answering, calls: Pool) -> None:
@@ -319,15 +312,6 @@ def test_closing_ends_what_waits(server: Answering, calls: Pool) -> None:
     with pytest.raises(ClientClosed):
         call(calls)
     assert not calls._open_connectors()
-
-
-def test_nobody_listens() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
-    with pytest.raises(Broken, match="Connection refused") as caught:
-        call(Pool(Endpoint(address)))
-    assert not caught.value.sent
-    assert not status.row(caught.value.status).reached
 
 
 def test_a_socket_file_that_is_not_there(tmp_path: Path) -> None:

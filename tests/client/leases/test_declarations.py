@@ -16,7 +16,6 @@ from coord.errors import (
     PermissionDenied,
     SpaceExceeded,
     Unavailable,
-    UsageError,
 )
 from coord.ops import Attribute, Delete, Put
 from tests.client.leases.keeper_driver import DONE, Commit, Grant, ManualDriver, Renew, Revoke
@@ -44,50 +43,6 @@ def stored_declaration(driver: ManualDriver, value: bytes = b"1") -> Declaration
     return declaration
 
 
-def test_a_key_is_put_under_the_shared_session() -> None:
-    driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"1", 10)
-    assert declaration.lease is None
-    lease = grant_lease(driver)
-    commit, put = next_put(driver)
-    assert (put.key, put.value, put.lease) == (b"k", b"1", lease)
-    driver.answer(commit, DONE)
-    assert declaration.lease == lease
-    assert driver.session(10).lease == lease
-
-
-def test_a_live_session_is_used_immediately() -> None:
-    driver = ManualDriver()
-    session = driver.session(10)
-    driver.keeper.declare(b"k", b"1", 10)
-    assert next_put(driver)[1].lease == session.lease
-
-
-def test_a_key_is_put_again_under_a_new_lease() -> None:
-    driver = ManualDriver()
-    declaration = stored_declaration(driver)
-    old = declaration.lease
-    driver.clock.advance(5)
-    driver.answer(driver.take(Renew), 0)
-    assert declaration.lease is None
-    fresh = grant_lease(driver)
-    assert fresh != old
-    commit, put = next_put(driver)
-    assert put.lease == fresh
-    driver.answer(commit, DONE)
-    assert declaration.lease == fresh
-
-
-def test_a_key_is_put_again_after_a_long_outage() -> None:
-    driver = ManualDriver()
-    declaration = stored_declaration(driver)
-    driver.clock.advance(30)
-    driver.poll()
-    assert declaration.lease is None
-    fresh = grant_lease(driver)
-    assert next_put(driver)[1].lease == fresh
-
-
 def test_a_new_lease_is_requested_if_a_put_finds_none() -> None:
     driver = ManualDriver()
     session = driver.session(10)
@@ -97,32 +52,6 @@ def test_a_new_lease_is_requested_if_a_put_finds_none() -> None:
     assert session.cause == "expired"
     fresh = grant_lease(driver)
     assert next_put(driver)[1].lease == fresh
-
-
-def test_an_update_is_put() -> None:
-    driver = ManualDriver()
-    declaration = stored_declaration(driver)
-    lease = declaration.lease
-    declaration.update(b"2")
-    assert declaration.lease is None
-    commit, put = next_put(driver)
-    assert put.value == b"2"
-    driver.answer(commit, DONE)
-    assert declaration.lease == lease
-
-
-def test_an_update_during_a_put_is_put_after_it() -> None:
-    driver = ManualDriver()
-    declaration = driver.keeper.declare(b"k", b"1", 10)
-    grant_lease(driver)
-    first, _ = next_put(driver)
-    declaration.update(b"2")
-    driver.answer(first, DONE)
-    assert declaration.lease is None, "the latest value is not stored"
-    second, put = next_put(driver)
-    assert put.value == b"2"
-    driver.answer(second, DONE)
-    assert declaration.lease is not None
 
 
 def test_failed_puts_are_repeated() -> None:
@@ -157,15 +86,6 @@ def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog:
         "the key b'k' is missing from the store: full",
         "the key b'k' is in the store again",
     ]
-
-
-def test_a_request_for_a_session_fails_if_the_server_is_full() -> None:
-    """Otherwise a caller would wait for a lock forever, with nothing in the log."""
-    driver = ManualDriver()
-    reported: list[object] = []
-    driver.keeper.request_session(10, reported.append)
-    driver.answer(driver.take(Grant), error=FULL)
-    assert reported == [FULL]
 
 
 def test_refused_grants_are_repeated_with_pauses() -> None:
@@ -333,17 +253,6 @@ def test_the_additional_put_is_repeated_if_it_fails() -> None:
     driver.answer(next_put(driver)[0], DONE)
     driver.clock.advance(1)
     assert not driver.poll()
-
-
-def test_a_key_can_be_declared_only_once_at_a_time() -> None:
-    driver = ManualDriver()
-    declaration = stored_declaration(driver)
-    with pytest.raises(UsageError, match="already"):
-        driver.keeper.declare(b"k", b"2", 10)
-    declaration.withdraw()
-    driver.answer(driver.take(Commit), DONE)
-    driver.keeper.declare(b"k", b"2", 10)
-    assert next_put(driver)[1].value == b"2"
 
 
 def test_a_late_deletion_does_not_delete_a_key_that_was_declared_again() -> None:

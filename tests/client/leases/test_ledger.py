@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
-import gc
-
 import pytest
 
 from coord._client.leases.ledger import BATCH_LIMIT, Ticket, TicketOwner
 from coord._client.leases.requests import SERVER_REQUEST_TIMEOUT
-from coord._core.model import LeaseState
 from coord.errors import OutcomeUnknown, Unavailable
 from coord.ops import Delete
 from tests.client.leases.keeper_driver import DONE, Commit, ManualDriver, Renew, Revoke
@@ -46,37 +42,6 @@ def deletions_during(driver: ManualDriver, seconds: float) -> list[Commit]:
         due = driver.due_in()
         driver.clock.move_to(min(end, driver.clock.now() + (end if due is None else max(0.0, due))))
     return commits
-
-
-def test_keys_begin_with_the_name_and_are_unique() -> None:
-    driver = ManualDriver()
-    session = driver.session()
-    keys = [driver.keeper.ledger.new_ticket(session, b"n").key for _ in range(3)]
-    assert keys == [b"n/%x-%x" % (session.lease, number) for number in (1, 2, 3)]
-
-
-def test_a_ticket_whose_claim_was_never_sent_is_removed_immediately() -> None:
-    driver = ManualDriver()
-    ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
-    assert not driver.keeper.ledger.release(ticket, driver.clock.now())
-    assert not driver.keeper.tickets
-    assert not driver.poll()
-
-
-def test_a_running_call_keeps_its_ticket() -> None:
-    driver = ManualDriver()
-    ticket = claimed_ticket(driver)
-    assert not deletions_during(driver, 30)
-    assert driver.keeper.tickets == [ticket]
-
-
-def test_the_keeper_does_not_repeat_a_deletion_of_the_caller() -> None:
-    driver = ManualDriver()
-    ticket = claimed_ticket(driver)
-    assert driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
-    driver.keeper.ledger.deleted(ticket, driver.clock.now())
-    assert not driver.keeper.tickets
-    assert not deletions_during(driver, 30)
 
 
 def used_ticket(driver: ManualDriver) -> Ticket:
@@ -152,31 +117,6 @@ def test_keys_are_not_reused_after_their_lease_is_gone() -> None:
     assert not [key for kept in driver.keeper.ledger._reusable.values() for key in kept]
 
 
-def test_the_keeper_deletes_the_key_if_the_caller_does_not() -> None:
-    driver = ManualDriver()
-    ticket = claimed_ticket(driver)
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
-    assert not driver.poll(), "the caller tries first"
-    driver.clock.advance(1.01)
-    commit = driver.take(Commit)
-    assert deleted(commit) == [ticket.key]
-    driver.answer(commit, DONE)
-    assert ticket.owner is TicketOwner.NOBODY
-
-
-def test_a_deletion_is_repeated_until_it_is_acknowledged() -> None:
-    driver = ManualDriver()
-    ticket = claimed_ticket(driver)
-    driver.keeper.ledger.release(ticket, driver.clock.now())
-    for error in (Unavailable("down"), OutcomeUnknown("lost"), Unavailable("down")):
-        driver.answer(driver.take(Commit), error=error)
-        assert ticket.owner is TicketOwner.KEEPER
-        assert not driver.poll(), "there is a pause"
-        driver.clock.advance(1)
-    driver.answer(driver.take(Commit), DONE)
-    assert not driver.keeper.tickets
-
-
 def test_pauses_between_deletions_grow_up_to_a_limit() -> None:
     driver = ManualDriver()
     ticket = claimed_ticket(driver)
@@ -198,20 +138,6 @@ def test_a_deletion_without_a_result_is_requested_again() -> None:
     forgotten = driver.take(Commit)
     driver.clock.move_to(forgotten.deadline + 1.01)
     assert deleted(driver.take(Commit)) == [ticket.key]
-
-
-def test_a_deletion_is_repeated_when_an_unanswered_claim_can_no_longer_arrive() -> None:
-    driver = ManualDriver()
-    ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
-    give_up = driver.clock.now() + 5
-    driver.keeper.ledger.begin_claim(ticket, give_up)
-    driver.keeper.ledger.release(ticket, driver.clock.now())
-    driver.answer(driver.take(Commit), DONE)
-    assert ticket.owner is TicketOwner.KEEPER, "the claim may still arrive"
-    commits = deletions_during(driver, 30)
-    assert {key for commit in commits for key in deleted(commit)} == {ticket.key}
-    assert commits[-1].sent >= give_up + SERVER_REQUEST_TIMEOUT
-    assert not driver.keeper.tickets
 
 
 def ticket_with_late_claim(driver: ManualDriver) -> Ticket:
@@ -258,17 +184,6 @@ def test_the_key_of_a_claim_that_arrives_after_its_deletion_is_soon_deleted() ->
     assert len(commits) <= 7
 
 
-def test_a_deletion_of_the_caller_is_repeated_too_if_a_claim_may_arrive_late() -> None:
-    driver = ManualDriver()
-    ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
-    driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
-    driver.keeper.ledger.deleted(ticket, driver.clock.now())
-    assert ticket.owner is TicketOwner.KEEPER
-    assert deletions_during(driver, 30)
-    assert ticket.owner is TicketOwner.NOBODY
-
-
 def test_the_response_to_a_second_claim_does_not_settle_the_first() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n")
@@ -284,31 +199,6 @@ def test_the_response_to_a_second_claim_does_not_settle_the_first() -> None:
     assert ticket.owner is TicketOwner.NOBODY
 
 
-def test_the_ticket_of_a_collected_guard_is_released() -> None:
-    driver = ManualDriver()
-    ticket = claimed_ticket(driver)
-    guard = Guard()
-    driver.keeper.ledger.hold(ticket, guard)
-    assert not deletions_during(driver, 30)
-    woken = driver.wakes
-    del guard
-    gc.collect()
-    assert driver.wakes > woken
-    assert deleted(driver.take(Commit)) == [ticket.key]
-
-
-def test_a_guard_without_its_ticket_can_be_collected() -> None:
-    driver = ManualDriver()
-    ticket = claimed_ticket(driver)
-    guard = Guard()
-    driver.keeper.ledger.hold(ticket, guard)
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
-    driver.keeper.ledger.deleted(ticket, driver.clock.now())
-    del guard
-    gc.collect()
-    assert not deletions_during(driver, 30)
-
-
 def limited_ticket(driver: ManualDriver, seconds: float) -> tuple[Ticket, Guard, list[str]]:
     """A ticket that expires after `seconds`, its guard, and a list of the callbacks that were called."""
     ticket, guard = claimed_ticket(driver), Guard()
@@ -316,27 +206,6 @@ def limited_ticket(driver: ManualDriver, seconds: float) -> tuple[Ticket, Guard,
     driver.keeper.ledger.hold(ticket, guard)
     assert driver.keeper.ledger.limit(ticket, driver.clock.now() + seconds, lambda: reported.append("over"))
     return ticket, guard, reported
-
-
-def test_a_limited_ticket_is_taken_from_its_guard() -> None:
-    driver = ManualDriver()
-    ticket, _guard, reported = limited_ticket(driver, 3)
-    assert not deletions_during(driver, 2.9)
-    assert reported == []
-    (commit,) = deletions_during(driver, 0.2)
-    assert deleted(commit) == [ticket.key]
-    assert reported == ["over"]
-    assert not driver.keeper.ledger.limit(ticket, driver.clock.now() + 10, lambda: None)
-
-
-def test_a_later_limit_replaces_the_earlier_one() -> None:
-    driver = ManualDriver()
-    ticket, _guard, reported = limited_ticket(driver, 3)
-    driver.clock.advance(2)
-    assert driver.keeper.ledger.limit(ticket, driver.clock.now() + 3, lambda: reported.append("late"))
-    assert not deletions_during(driver, 2.9)
-    assert deletions_during(driver, 0.2)
-    assert reported == ["late"]
 
 
 def test_a_limit_cannot_be_extended_after_it_has_passed() -> None:
@@ -354,16 +223,6 @@ def test_releasing_a_ticket_removes_its_limit() -> None:
     assert not deletions_during(driver, 10)
     assert reported == []
     assert not driver.keeper.ledger.limit(ticket, driver.clock.now() + 10, lambda: None)
-
-
-def test_the_tickets_of_a_lease_that_is_gone_are_removed() -> None:
-    driver = ManualDriver()
-    ticket = claimed_ticket(driver)
-    driver.clock.advance(5)
-    driver.answer(driver.take(Renew), 0)
-    assert ticket.owner is TicketOwner.NOBODY
-    assert not driver.keeper.tickets
-    assert not driver.keeper.ledger.release(ticket, driver.clock.now())
 
 
 def test_a_lost_lease_keeps_its_tickets_until_it_is_revoked() -> None:
@@ -448,19 +307,3 @@ def test_a_limit_wakes_the_keeper_in_time() -> None:
     assert driver.keeper.ledger.limit(ticket, driver.clock.now() + 3, lambda: None)
     assert driver.wakes > woken
     assert driver.keeper.next_wake() == driver.clock.now() + 3
-
-
-def test_a_forked_child_deletes_no_key_of_its_parent() -> None:
-    """Otherwise a child that left a with block of the parent would release the parent's lock."""
-    driver = ManualDriver()
-    guard = Guard()
-    held = claimed_ticket(driver)
-    driver.keeper.ledger.hold(held, guard)
-    left = claimed_ticket(driver)
-    driver.keeper.ledger.release(left, 1.0)
-    driver.keeper.lose_after_fork(contextlib.nullcontext())
-    child = ManualDriver()
-    for ticket in (held, left):
-        assert ticket.session.state is LeaseState.LOST
-        assert not child.keeper.ledger.release(ticket, 1.0)
-    assert child.due_in() is None

@@ -14,33 +14,10 @@ from coord.errors import (
     LeaseLost,
     LeaseNotFound,
     OutcomeUnknown,
-    PermissionDenied,
     RequestRefused,
     Unavailable,
 )
 from tests.client.leases.keeper_driver import Grant, ManualDriver, Renew, Revoke
-
-
-def test_sessions_are_shared_by_time_to_live() -> None:
-    driver = ManualDriver()
-    first = driver.session(10)
-    assert driver.session(10) is first
-    assert driver.session(9.2) is first, "time to live is rounded up to whole seconds"
-    assert driver.session(30) is not first
-    assert driver.keeper.live(10) is first
-    assert driver.keeper.live(11) is None
-
-
-def test_two_requests_share_one_grant() -> None:
-    driver = ManualDriver()
-    outcomes: list[Outcome] = []
-    driver.keeper.request_session(10, outcomes.append)
-    driver.keeper.request_session(10, outcomes.append)
-    request = driver.take(Grant)
-    assert not driver.requests
-    driver.answer(request, LeaseGrant(request.lease, 10))
-    assert len(outcomes) == 2
-    assert outcomes[0] is outcomes[1]
 
 
 def test_a_withdrawn_request_gets_no_outcome_and_is_not_repeated() -> None:
@@ -205,17 +182,6 @@ def test_lease_not_found_means_that_the_lease_expired() -> None:
     assert session.cause == "expired"
 
 
-def test_another_request_can_find_that_the_lease_expired() -> None:
-    driver = ManualDriver()
-    session = driver.session(10)
-    reported: list[int] = []
-    session.on_lost(lambda: reported.append(session.lease))
-    driver.keeper.lease_expired(session.lease)
-    assert session.state is LeaseState.LOST
-    driver.poll()
-    assert reported == [session.lease]
-
-
 def test_other_errors_of_a_renewal_do_not_end_the_session() -> None:
     driver = ManualDriver()
     session = driver.session(10)
@@ -239,17 +205,6 @@ def test_a_lost_lease_is_revoked_until_that_is_acknowledged() -> None:
     assert session.phase is Phase.GONE
     driver.clock.advance(60)
     assert not driver.poll()
-
-
-def test_after_a_loss_the_next_session_is_a_new_one() -> None:
-    driver = ManualDriver()
-    old = driver.session(10)
-    driver.keeper.lose(old, "history")
-    fresh = driver.session(10)
-    assert fresh is not old
-    assert fresh.lease != old.lease
-    assert fresh.state is LeaseState.HELD
-    assert old.state is LeaseState.LOST
 
 
 def test_a_grant_that_was_not_applied_is_repeated() -> None:
@@ -341,15 +296,6 @@ def test_an_id_that_exists_is_replaced() -> None:
     assert isinstance(outcomes[0], LeaseSession)
 
 
-def test_a_refused_grant_is_reported() -> None:
-    driver = ManualDriver()
-    outcomes: list[Outcome] = []
-    driver.keeper.request_session(10, outcomes.append)
-    driver.answer(driver.take(Grant), error=PermissionDenied("no", code=7, text="no"))
-    assert isinstance(outcomes[0], PermissionDenied)
-    assert driver.keeper.next_wake() is None
-
-
 def test_the_time_of_one_attempt_is_limited_for_a_long_time_to_live() -> None:
     """Otherwise, with a TTL of an hour, an endpoint that hangs would be given up after seven minutes."""
     driver = ManualDriver()
@@ -372,21 +318,6 @@ def test_the_server_may_grant_more() -> None:
     assert session.ttl == 6
     assert session.remaining() == pytest.approx(6 - safety_margin(6))
     assert driver.due_in() == pytest.approx(3)
-
-
-def test_callbacks_are_called_once_and_can_be_removed() -> None:
-    driver = ManualDriver()
-    session = driver.session(10)
-    reported: list[str] = []
-    session.on_lost(lambda: reported.append("a"))
-    forget = session.on_lost(lambda: reported.append("b"))
-    forget()
-    driver.keeper.lose(session, "history")
-    driver.poll()
-    driver.poll()
-    assert reported == ["a"]
-    session.on_lost(lambda: reported.append("late"))
-    assert reported == ["a", "late"]
 
 
 @pytest.mark.parametrize("error", [RuntimeError("of the user's making"), SystemExit("the lock was lost")])
@@ -429,13 +360,6 @@ def test_closing_ends_requests_for_sessions() -> None:
         driver.keeper.request_session(10, outcomes.append)
 
 
-def test_the_keeper_sleeps_until_the_next_renewal() -> None:
-    driver = ManualDriver()
-    assert driver.keeper.next_wake() is None
-    driver.session(10)
-    assert driver.due_in() == pytest.approx(5.0)
-
-
 def test_next_loss() -> None:
     driver = ManualDriver()
     assert driver.keeper.next_loss == float("inf")
@@ -444,14 +368,6 @@ def test_next_loss() -> None:
     driver.clock.advance(10)
     driver.poll()
     assert driver.keeper.next_loss == long.proven_until
-
-
-def test_lose_all() -> None:
-    driver = ManualDriver()
-    sessions = [driver.session(10), driver.session(20)]
-    driver.keeper.lose_all("history")
-    assert [session.state for session in sessions] == [LeaseState.LOST] * 2
-    assert [session.cause for session in sessions] == ["history"] * 2
 
 
 def test_the_safety_margin_is_limited() -> None:

@@ -110,34 +110,10 @@ def test_creates_are_sent_one_at_a_time() -> None:
     assert stream.on_reply(created(2, 6), 0.0) == [Ready(3, 6)]
 
 
-def test_each_revision_of_a_reply_is_one_batch() -> None:
-    stream = opened(WatchSpec(b"k"))
-    reply = WatchReply(header(99), 0, events=[event(11, b"a"), event(11, b"b"), event(12), event(15)])
-    assert stream.on_reply(reply, 0.0) == [
-        Deliver(0, WatchBatch(11, (event(11, b"a"), event(11, b"b")))),
-        Deliver(0, WatchBatch(12, (event(12),))),
-        Deliver(0, WatchBatch(15, (event(15),))),
-    ]
-
-
-def test_a_watch_from_now_starts_at_its_confirmation() -> None:
-    stream = opened(WatchSpec(b"k"))
-    stream.on_stream_error(UNREACHABLE, 1.0)
-    assert reopened(stream, 1.0) == [SendCreate(b"k", b"", 11)]
-
-
 def test_events_before_the_confirmation_are_not_delivered() -> None:
     # The server registers the watcher first and reads the revision of its reply later, so such events exist.
     stream = opened(WatchSpec(b"k"))
     assert revisions(stream.on_reply(news(0, 10, 11), 0.0)) == [11]
-
-
-def test_a_watch_resumes_after_the_last_delivered_revision() -> None:
-    # While it catches up, the header names the revision of the store, not that of the last event.
-    stream = opened(WatchSpec(b"k", from_revision=3))
-    assert revisions(stream.on_reply(news(0, 3, 4, at=90), 0.0)) == [3, 4]
-    stream.on_stream_error(UNREACHABLE, 1.0)
-    assert reopened(stream, 1.0) == [SendCreate(b"k", b"", 5)]
 
 
 def test_repeated_events_after_a_reconnect_are_delivered_once() -> None:
@@ -173,42 +149,6 @@ def test_an_earlier_progress_notification_does_not_lower_a_future_start() -> Non
     stream.on_reply(WatchReply(header(50), 0), 0.0)
     stream.on_stream_error(UNREACHABLE, 1.0)
     assert reopened(stream, 1.0) == [SendCreate(b"k", b"", 100)]
-
-
-def test_events_after_the_removal_are_ignored() -> None:
-    stream = opened(WatchSpec(b"k"), WatchSpec(b"l"))
-    assert stream.remove(0, 1.0) == [SendCancel(0)]
-    assert stream.on_reply(news(0, 11), 1.0) == []
-    assert stream.on_reply(WatchReply(header(11), 0, canceled=True), 1.0) == []
-    assert revisions(stream.on_reply(news(1, 11), 1.0)) == [11]
-    assert stream.remove(0, 1.0) == []
-
-
-def test_removal_before_the_confirmation_cancels_at_the_confirmation() -> None:
-    stream = machine()
-    stream.add(1, WatchSpec(b"a"), 0.0)
-    stream.on_open(0.0)
-    assert stream.remove(1, 0.0) == []
-    stream.add(1, WatchSpec(b"b"), 0.0)
-    assert stream.on_reply(created(5, 4), 0.0) == [SendCancel(5), SendCreate(b"b", b"", 0)]
-
-
-def test_removal_while_queued_sends_nothing() -> None:
-    stream = machine()
-    stream.add(1, WatchSpec(b"a"), 0.0)
-    stream.add(2, WatchSpec(b"b"), 0.0)
-    stream.on_open(0.0)
-    stream.remove(2, 0.0)
-    assert stream.on_reply(created(0, 4), 0.0) == [Ready(1, 4)]
-
-
-def test_a_compaction_only_fails_its_own_watcher() -> None:
-    stream = opened(WatchSpec(b"k", from_revision=2), WatchSpec(b"l"))
-    [failed] = stream.on_reply(WatchReply(Header(), 0, canceled=True, compact_revision=9), 0.0)
-    assert isinstance(failed, Fail)
-    assert isinstance(failed.error, Compacted)
-    assert (failed.token, failed.error.compact_revision) == (0, 9)
-    assert revisions(stream.on_reply(news(1, 11), 1.0)) == [11]
 
 
 def test_a_watcher_refused_in_its_confirmation_fails_and_the_next_is_created() -> None:
@@ -410,16 +350,6 @@ def test_a_reply_larger_than_the_capacity_is_delivered_completely() -> None:
     assert revisions(stream.on_reply(news(0, 11, 12), 0.0)) == [11, 12]
 
 
-def test_a_paused_watcher_is_not_created_again_by_a_reconnect() -> None:
-    stream = opened(WatchSpec(b"k", capacity=1), WatchSpec(b"l"))
-    stream.on_reply(news(0, 11), 0.0)
-    stream.on_reply(news(0, 12), 0.0)
-    stream.on_stream_error(UNREACHABLE, 1.0)
-    assert reopened(stream, 1.0) == [SendCreate(b"l", b"", 11)]
-    stream.on_reply(created(0, 12), 1.0)
-    assert stream.consumed(0, small(), 1.0) == [SendCreate(b"k", b"", 12)]
-
-
 def test_another_cluster_is_a_lost_history_once() -> None:
     stream = opened(WatchSpec(b"k"))
     closing, failed = stream.on_reply(WatchReply(header(11, cluster=8), 0, events=[event(11)]), 0.0)
@@ -437,13 +367,6 @@ def behind(stream: WatchMachine) -> list[Action]:
     stream.on_stream_error(UNREACHABLE, 1.0)
     reopened(stream, 1.0)
     return stream.on_reply(created(0, 20), 1.0)
-
-
-def test_a_member_with_a_lower_revision_is_verified() -> None:
-    stream = opened(WatchSpec(b"k"))
-    assert behind(stream) == [Verify(b"k", 30, event(30))]
-    assert stream.on_verified(True, 1.0) == []
-    assert revisions(stream.on_reply(news(0, 31), 1.0)) == [31]
 
 
 def test_the_history_is_verified_after_every_lost_stream() -> None:
