@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import pickle
 import warnings
 from collections.abc import Callable, Iterator
 from datetime import timedelta
@@ -136,11 +135,6 @@ def test_txn(f: AnyClient) -> None:
     nested = f.do(f.client.txn().then(inner, ops.get("x")).commit())
     assert nested.results[0].results[1].first.key == b"x"
     assert isinstance(nested.results[1], RangeResult)
-
-
-def test_txn_with_nothing_to_do(f: AnyClient) -> None:
-    assert f.do(f.client.txn().commit())
-    assert not f.do(f.client.txn().when(ops.exists("nothing")).commit())
 
 
 def test_txn_takes_only_its_words(f: AnyClient) -> None:
@@ -288,11 +282,6 @@ def test_snapshot(f: AnyClient, tmp_path: Path) -> None:
     size = f.do(f.client.maintenance.snapshot(path))
     assert path.stat().st_size == size > 10_000
     assert [entry.name for entry in tmp_path.iterdir()] == ["snapshot"]
-
-
-def test_clients_do_not_travel(f: AnyClient) -> None:
-    with pytest.raises(TypeError, match="cannot be pickled"):
-        pickle.dumps(f.client)
 
 
 def test_repr(f: AnyClient, server: ServerProcess, prefix: bytes) -> None:

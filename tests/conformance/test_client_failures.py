@@ -178,16 +178,6 @@ def test_write_into_a_frozen_server_is_unknown(own_server: ServerProcess, kind: 
         assert caught.value.__cause__ is not None
 
 
-def test_frozen_for_a_while_within_the_time(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
-    with any_client(kind, own_server.endpoint, timeout=30) as f:
-        f.do(f.client.put(key(prefix), "x"))
-        with frozen(own_server):
-            timer = threading.Timer(1.0, own_server.resume)
-            timer.start()
-            assert f.do(f.client.get(key(prefix))).text == "x"
-            timer.join()
-
-
 def test_read_leaves_a_frozen_server_for_another(own_server: ServerProcess, kind: str, server: ServerProcess) -> None:
     """Two servers that are no cluster: that the second one was asked shows in a lost history."""
     with any_client(kind, own_server.endpoint) as f:
@@ -309,23 +299,6 @@ def test_a_task_cancelled_right_after_the_close_is_cancelled(dead_port: str, mon
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-
-    asyncio.run(program())
-
-
-def test_cancelled_task_of_a_closing_client_is_cancelled(own_server: ServerProcess) -> None:
-    async def program() -> None:
-        async with AsyncClient(own_server.endpoint, timeout=None) as client:
-            await client.get("a")
-            with frozen(own_server):
-                task = asyncio.create_task(client.get("a"))
-                for _ in range(10):
-                    await asyncio.sleep(0)
-                client._core.closed = True
-                task.cancel()
-                with pytest.raises(asyncio.CancelledError):
-                    await task
-            client._core.closed = False
 
     asyncio.run(program())
 

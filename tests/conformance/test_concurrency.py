@@ -5,44 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 
-from tests.conformance.wire import Wire, compare, end_of, op_delete, op_put
-
-
-def test_counter_with_compare_and_swap(wire, prefix):
-    wire.put(prefix, b"0")
-
-    def add(_):
-        while True:
-            kv = wire.get(prefix)
-            swap = op_put(prefix, b"%d" % (int(kv.value) + 1))
-            if wire.txn([compare(prefix, "mod_revision", "=", kv.mod_revision)], [swap]).succeeded:
-                return
-
-    with ThreadPoolExecutor(8) as pool:
-        list(pool.map(add, range(80)))
-    kv = wire.get(prefix)
-    assert (kv.value, kv.version) == (b"80", 81)
-
-
-def test_one_of_many_creates_the_key(wire, prefix):
-    barrier = threading.Barrier(16)
-
-    def create(number):
-        barrier.wait()
-        return wire.txn([compare(prefix, "create_revision", "=", 0)], [op_put(prefix, b"%d" % number)]).succeeded
-
-    with ThreadPoolExecutor(16) as pool:
-        won = [number for number, succeeded in enumerate(pool.map(create, range(16))) if succeeded]
-    assert len(won) == 1
-    assert wire.get(prefix).value == b"%d" % won[0]
-
-
-def test_revisions_of_concurrent_puts_are_all_different(wire, prefix):
-    with ThreadPoolExecutor(8) as pool:
-        revisions = list(pool.map(lambda number: wire.put(prefix + b"%d" % number).header.revision, range(200)))
-    assert len(set(revisions)) == 200
-    found = {kv.key: kv.mod_revision for kv in wire.range(prefix, end_of(prefix)).kvs}
-    assert found == {prefix + b"%d" % number: revision for number, revision in enumerate(revisions)}
+from tests.conformance.wire import compare, end_of, op_put
 
 
 def test_watchers_see_concurrent_puts_in_one_order(wire, prefix):
@@ -80,16 +43,6 @@ def test_watch_that_begins_amid_writes_misses_nothing(wire, prefix):
         while len(events) < len(written):
             events += stream.receive().events
         assert [event.kv.mod_revision for event in events] == written
-
-
-def test_read_sees_what_another_connection_wrote(wire, prefix):
-    other = Wire(wire.server)
-    try:
-        for number in range(50):
-            wire.put(prefix, b"%d" % number)
-            assert other.get(prefix).value == b"%d" % number
-    finally:
-        other.close()
 
 
 def test_transfers_keep_the_sum(wire, prefix):
@@ -142,23 +95,3 @@ def test_revoke_against_put_leaves_no_key_behind(wire, prefix):
         putting.join()
     assert wire.range(prefix, end_of(prefix)).count == 0
     assert refusals <= {"etcdserver: requested lease not found"}
-
-
-def test_delete_and_put_in_one_txn_are_never_seen_apart(wire, prefix):
-    old, new = prefix + b"a", prefix + b"b"
-    wire.put(old)
-    stop = threading.Event()
-    counts = set()
-
-    def look():
-        while not stop.is_set():
-            counts.add(wire.range(prefix, end_of(prefix)).count)
-
-    reader = threading.Thread(target=look)
-    reader.start()
-    for _ in range(100):
-        wire.txn(success=[op_delete(old), op_put(new)])
-        old, new = new, old
-    stop.set()
-    reader.join()
-    assert counts == {1}

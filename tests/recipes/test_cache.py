@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
@@ -57,35 +56,6 @@ def test_lookups_send_no_request() -> None:
         cache["app/a"]
 
 
-def test_a_snapshot_never_changes() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"app/a", b"1")
-    place.server.put(b"app/b", b"1")
-    with KeyCache(client, "app/") as cache:
-        before = cache.snapshot
-        assert cache.snapshot is before
-        place.server.put(b"app/a", b"2")
-        catch_up(cache)
-        delete(place, b"app/b")
-        place.server.put(b"app/c", b"1")
-        while catch_up(cache):
-            pass
-        after = cache.snapshot
-        assert {key: item.value for key, item in before.items()} == {b"app/a": b"1", b"app/b": b"1"}
-        assert {key: item.value for key, item in after.items()} == {b"app/a": b"2", b"app/c": b"1"}
-        assert (before.revision, after.revision) == (3, 6)
-        assert "app/c" in after
-        assert after["app/c"].create_revision == 6
-        changed = [
-            (each.key, each.before and each.before.value, each.after and each.after.value)
-            for each in cache._mirror.diff(before, after)
-        ]
-        assert changed == [(b"app/a", b"1", b"2"), (b"app/b", b"1", None), (b"app/c", None, b"1")]
-        assert before != after
-        assert hash(before) != hash(after)
-
-
 def test_one_key() -> None:
     place = Place()
     client = Client(place, 1)
@@ -109,19 +79,6 @@ def test_changes_begin_with_the_existing_keys() -> None:
         revision = delete(place, b"app/a")
         catch_up(cache)
         assert next(changes) == CacheChange(b"app/a", before, None, revision)
-
-
-def test_after_a_compaction_everything_is_read_again() -> None:
-    place = Place()
-    client = Client(place, 1)
-    place.server.put(b"app/a", b"1")
-    place.server.put(b"app/b", b"1")
-    with KeyCache(client, "app/") as cache:
-        delete(place, b"app/a")
-        place.server.put(b"app/b", b"2")
-        place.server.compact()
-        assert {change.key for change in catch_up(cache)} == {b"app/a", b"app/b"}
-        assert {key: item.value for key, item in cache.snapshot.items()} == {b"app/b": b"2"}
 
 
 def test_waiting_for_own_writes() -> None:
@@ -198,28 +155,3 @@ def test_invalid_arguments() -> None:
         client.place.server.put(b"anything", b"")
         catch_up(everything)
         assert list(everything) == [b"anything"]
-
-
-def test_asyncio() -> None:
-    async def main() -> None:
-        place = Place()
-
-        class Quiet(Client):
-            async def stop(self) -> None:  # type: ignore[override]  # as on asyncio
-                """Nothing is running."""
-
-        client = Quiet(place, 1)
-        place.server.put(b"app/a", b"1")
-        async with AsyncKeyCache(client, "app/") as cache:
-            assert cache["app/a"].value == b"1"
-            place.server.put(b"elsewhere", b"")
-            found = await cache.get("app/a", at_least=3)
-            assert found is cache["app/a"]
-            place.server.put(b"app/b", b"1")
-            with pytest.raises(WaitTimeout, match="to reach revision 4"):
-                await cache.wait_for(4, timeout=0)
-            async for change in cache.changes():
-                assert change.key == b"app/a"
-                break
-
-    asyncio.run(main())

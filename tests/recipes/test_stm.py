@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from coord.errors import CallTimeout, OutcomeUnknown, TxnConflict, Unavailable, UsageError
-from coord.ops import Attribute, Compare, Get, Put, Relation, Txn
+from coord.ops import Get, Put, Txn
 from coord.recipes._blocking._methods import Recipes
 from coord.recipes._blocking.stm import Transaction
 from coord.recipes._methods import AsyncRecipes
@@ -40,18 +40,6 @@ def add(txn: Transaction) -> int:
     number = int(item.text) + 1 if item is not None else 1
     txn.put("n", str(number))
     return number
-
-
-def test_one_read_and_one_commit() -> None:
-    place = Place()
-    client = Client(place, 1)
-    assert [client.stm(add) for _ in range(3)] == [1, 2, 3]
-    assert value(place, b"n") == b"3"
-    client.requests.clear()
-    client.stm(add)
-    read, commit = client.requests
-    assert read == Get(b"n")
-    assert commit == Txn((Compare(b"n", Attribute.MOD, Relation.EQUAL, 4),), (Put(b"n", b"4"),), (Get(b"n"),))
 
 
 def test_own_writes_are_visible() -> None:

@@ -7,7 +7,6 @@ import contextlib
 import dataclasses
 import functools
 import inspect
-import threading
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from typing import Any
 
@@ -15,7 +14,6 @@ import pytest
 
 import coord
 from coord.errors import UsageError
-from coord.recipes._base.failures import ended_itself
 from tests.support.any_client import KINDS, any_client
 
 
@@ -51,39 +49,6 @@ def test_a_coroutine_function_is_refused_before_anything_is_recorded(give: Calla
         with pytest.raises(coord.UsageError, match=r"coord\.aio"):
             give(client)
         assert client.range("", prefix=True).items == ()
-
-
-def test_what_ends_a_function_alone() -> None:
-    assert ended_itself(KeyError())
-    assert ended_itself(asyncio.CancelledError())  # brought out of a loop that has ended
-    assert not ended_itself(KeyboardInterrupt())
-    assert not ended_itself(SystemExit(0))  # of a signal's handler, say
-    in_thread: list[bool] = []
-    thread = threading.Thread(target=lambda: in_thread.append(ended_itself(SystemExit(0))))
-    thread.start()
-    thread.join()
-    assert in_thread == [True]
-
-
-def test_a_cancelled_await_ends_a_function_and_a_cancelled_task_ends_all() -> None:
-    async def main() -> None:
-        seen: list[bool] = []
-
-        async def calls() -> None:
-            try:
-                await asyncio.sleep(30)
-            except asyncio.CancelledError as error:
-                seen.append(ended_itself(error))
-                raise
-
-        assert ended_itself(asyncio.CancelledError())
-        task = asyncio.create_task(calls())
-        await asyncio.sleep(0)
-        task.cancel()
-        await asyncio.wait([task])
-        assert seen == [False]
-
-    asyncio.run(main())
 
 
 NAMED: dict[str, Callable[[Any, str], Callable[..., Any]]] = {

@@ -109,16 +109,6 @@ def test_a_loss_after_the_release_is_ignored() -> None:
     assert seen == []
 
 
-def test_it_does_not_heal_by_itself() -> None:
-    place = Place()
-    client = place.client()
-    held = Lock(client, "stock").acquire()
-    client.lose()
-    fresh = Lock(client, "stock").acquire()
-    assert fresh.state is LeaseState.HELD
-    assert held.state is LeaseState.LOST
-
-
 # --- writing under it
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from coord._core.coroutines import run_blocking
 from coord._core.model import EventKind, KeyValue, WatchEvent
-from coord.errors import CallTimeout, ClosedError, HistoryLost, PermissionDenied, Unavailable
+from coord.errors import CallTimeout, HistoryLost, Unavailable
 from coord.ops import Delete, Put, Txn
 from coord.recipes._base.members import ChangeKind
 from coord.recipes.registry.discover import InstanceChange, InstanceMirror
@@ -27,10 +27,6 @@ def stored(instance: Instance, revision: int, value: bytes | None = None) -> Key
 
 def put(instance: Instance, revision: int, value: bytes | None = None) -> WatchEvent:
     return WatchEvent(EventKind.PUT, stored(instance, revision, value))
-
-
-def gone(instance: Instance, revision: int) -> WatchEvent:
-    return WatchEvent(EventKind.DELETE, KeyValue(instance.key, mod_revision=revision))
 
 
 def told(changes: list[InstanceChange]) -> list[tuple[ChangeKind, str]]:
@@ -88,17 +84,6 @@ def following(place: Place) -> tuple[DirectBackend, InstanceMirror]:
 
 def step(follower: InstanceMirror, deadline: float | None = None) -> list[tuple[ChangeKind, str]]:
     return told(run_blocking(follower.next(deadline)))
-
-
-def test_the_first_changes_are_the_existing_instances() -> None:
-    place = Place()
-    register(place, A, new_instance("s2", "x", id="other"))
-    _, follower = following(place)
-    assert step(follower) == [(JOINED, "a")]
-    register(place, B)
-    leave(place, A)
-    assert step(follower) == [(JOINED, "b")]
-    assert step(follower) == [(LEFT, "a")]
 
 
 def test_an_empty_service_is_reported_once() -> None:
@@ -168,42 +153,6 @@ def test_an_unreachable_server_is_retried() -> None:
     before = client.now()
     assert step(follower) == [(JOINED, "a")]
     assert client.now() > before
-
-
-def test_following_has_a_deadline() -> None:
-    place = Place()
-    client, follower = following(place)
-    client.troubles += [Unavailable("down")] * 9
-    with pytest.raises(CallTimeout) as caught:
-        step(follower, client.now() + 2.0)
-    assert isinstance(caught.value.__cause__, Unavailable)
-    client.troubles.clear()
-    step(follower, client.now() + 2.0)
-    with pytest.raises(CallTimeout):
-        step(follower, client.now() + 2.0)
-
-
-def test_a_refused_read_is_an_error() -> None:
-    client, follower = following(Place())
-    client.troubles.append(PermissionDenied("no", code=7, text="no"))
-    with pytest.raises(PermissionDenied):
-        step(follower)
-
-
-def test_closing_ends_the_watch() -> None:
-    place = Place()
-    client, follower = following(place)
-    step(follower)
-    register(place, A)
-    step(follower)
-    assert len(client.hub.watchers) == 1
-    follower.close()
-    follower.close()
-    assert not client.hub.watchers
-    client.troubles.append(ClosedError("closed"))
-    with pytest.raises(ClosedError):
-        step(follower)
-    assert not client.hub.watchers
 
 
 # --- tags

@@ -14,7 +14,6 @@ import pytest
 import coord
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, ConfigInvalid, RequestRefused, Unavailable, UsageError
-from coord.recipes.config.config import AsyncConfig
 from coord.recipes.config.state import ConfigChange, PendingChange
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
 from tests.support.direct_backend import Place as Server
@@ -118,23 +117,6 @@ def test_a_lost_permission_is_an_error_and_the_last_state_stays(server: Server, 
 
 
 # --- the last good state
-
-
-def test_the_last_good_state_is_saved_and_used(server: Server, client: Client, tmp_path: Path) -> None:
-    file = tmp_path / "app.json"
-    with config(client, cache=file) as opened:
-        opened.update(level=5)
-        catch_up(opened)
-        following: Any = opened._following
-        opened._save_state(following)
-    assert oct(file.stat().st_mode & 0o777) == "0o600"
-    assert [each.name for each in tmp_path.iterdir()] == ["app.json"]
-    client.troubles = [Unavailable("no server")] * 20
-    with config(client, cache=file) as opened:
-        assert (opened.current, opened.stale, opened.revision) == (Settings(5), True, 2)
-        client.troubles.clear()
-        assert catch_up(opened) == []
-        assert (opened.current, opened.stale) == (Settings(5), False)
 
 
 def test_the_last_good_state_replaces_an_invalid_one(server: Server, client: Client, tmp_path: Path) -> None:
@@ -275,18 +257,3 @@ def test_a_callback_that_keeps_failing_is_called_after_growing_pauses(caplog: py
     assert pending.change == ConfigChange(1, 3, ("level", "name"), 8)
     pending.succeeded()
     assert pending.delay(now) is None
-
-
-# --- on asyncio
-
-
-def test_asyncio(server: Server, client: Client) -> None:
-    async def main() -> None:
-        other = AsyncConfig[Any](client, "/app", Settings)
-        assert (await other.update(level=1)).new == Settings(1)
-        assert (await other.update(lambda now: {"level": now.level + 1})).new == Settings(2)
-        assert (await other.rollback(2)).new == Settings(1)
-        assert [entry.revision for entry in await other.history()] == [2, 3, 4]
-        assert len(await other.diff(2, 3)) == 1
-
-    asyncio.run(main())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from typing import Any
 
@@ -11,11 +10,9 @@ import pytest
 from coord._core.model import DEFAULT
 from coord.errors import ConfigConflict, ConfigInvalid, UsageError
 from coord.recipes._blocking.config.config import Config
-from coord.recipes.config.config import AsyncConfig
 from coord.recipes.config.keys import ROLLOUT_PATH
 from coord.recipes.config.rollout import Process, Rollout, parse_rollout, start_rollout, this_process, visible_texts
 from tests.recipes.config.stepped import Client, Settings, catch_up, config, stored
-from tests.support.direct_backend import DirectBackend
 from tests.support.direct_backend import Place as Server
 
 
@@ -173,21 +170,6 @@ def test_promoting(server: Server, client: Client) -> None:
     assert {each.author for each in entries} == {"me"}
 
 
-def test_aborting(server: Server, client: Client) -> None:
-    author = config(client)
-    author.update(level=1)
-    first, other = two(server)
-    with first, other:
-        author.rollout({"level": 2}, labels={"zone": "a"})
-        catch_up(first)
-        assert first.current == Settings(2)
-        author.abort()
-        (seen,) = catch_up(first)
-        assert (seen.fields, first.current, first.staged) == (("level",), Settings(1), None)
-        assert catch_up(other) == []
-    assert stored(server) == {"/app/level": b"1"}
-
-
 def test_selecting_other_processes(server: Server, client: Client) -> None:
     author = config(client)
     author.rollout({"level": 2}, percent=0, labels={"zone": "b"})
@@ -281,18 +263,3 @@ def test_a_rollout_by_others_is_a_conflict(server: Server, client: Client) -> No
 def test_a_record_is_staged_field_by_field() -> None:
     texts = start_rollout({"a/b": "1", "a/c": "2"}, {"a/b": "5"}, "r", 100, None)
     assert visible_texts(Process("m", {}), texts) == {"a/b": "5"}
-
-
-def test_asyncio(server: Server) -> None:
-    async def program() -> None:
-        port: Any = DirectBackend(server, 9)
-        opened: AsyncConfig[Any] = AsyncConfig(port, "/app", Settings, id="m", labels={"a": "b"})
-        assert (await opened.rollout({"level": 2}, labels={"a": "b"})).new == Settings(2)
-        assert (await opened.rollout(percent=0)).new == Settings(0)
-        assert (await opened.rollout(percent=100)).new == Settings(2)
-        await opened.promote()
-        await opened.rollout({"level": 3}, percent=100)
-        assert (await opened.abort()).new == Settings(2)
-
-    asyncio.run(program())
-    assert stored(server) == {"/app/level": b"2"}

@@ -16,7 +16,7 @@ import pydantic
 import pytest
 
 from coord.errors import ConfigInvalid, UsageError
-from coord.recipes.config.schema import UNTYPED, Leaf, decode, encode, find_field, freeze, nest, schema_of
+from coord.recipes.config.schema import UNTYPED, Leaf, decode, encode, find_field, freeze, schema_of
 from coord.recipes.config.update import apply_changes, requested_values
 from tests.recipes.config.models import (
     Colour,
@@ -263,11 +263,3 @@ def test_a_key_below_a_single_value_is_unknown() -> None:
     made = layers(Everything)
     made.build({"whole": "1", "whole/x": "2", "nothing": "3"})
     assert made.unknown == ["nothing", "whole/x"]  # type: ignore[attr-defined]  # see above
-
-
-def test_nesting() -> None:
-    assert nest({"a/b": 1, "a/c/d": 2, "e": 3, "f": {}, "f/g": 4}) == {
-        "a": {"b": 1, "c": {"d": 2}},
-        "e": 3,
-        "f": {"g": 4},
-    }

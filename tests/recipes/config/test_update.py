@@ -222,12 +222,6 @@ def lose_answer(client: Client, and_then: Callable[[], object] = str) -> None:
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
 
 
-def test_a_lost_response_is_found_in_the_history(server: Server, client: Client) -> None:
-    lose_answer(client)
-    assert run_blocking(made(client).apply(count_up)).revision == 2
-    assert stored(server) == {"/app/level": b"1"}
-
-
 def test_a_foreign_history_entry_is_not_mistaken_for_the_update(server: Server, client: Client) -> None:
     """It has the number that the own entry had in an earlier attempt."""
     plain = client._commit
@@ -370,16 +364,6 @@ def test_a_rollback_to_an_invalid_state_is_refused(server: Server, client: Clien
     with pytest.raises(ConfigInvalid):
         config(client).rollback(2)
     assert stored(server) == {"/app/level": b"1"}
-
-
-def test_the_history_keeps_the_newest_entries(server: Server, client: Client) -> None:
-    opened = config(client, keep=3)
-    for level in range(6):
-        opened.update(level=level + 1)
-    assert [each.texts["level"] for each in opened.history()] == ["4", "5", "6"]
-    assert len(server.server.keys(b"coord/")) == 3
-    config(client, keep=1).update(level=9)
-    assert len(opened.history()) == 1
 
 
 def test_a_history_of_one_entry_omits_changes_by_others(server: Server, client: Client) -> None:

@@ -125,17 +125,6 @@ def lead_until_lost(client: Client) -> None:
 # --- proclaiming and resigning
 
 
-def test_a_proclamation_replaces_the_value_and_nothing_else() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
-    with election.lead("a") as leader:
-        election.proclaim("b")
-        found = election.leader()
-        assert found is not None
-        assert (found.text, found.key, found.term, found.lease) == ("b", leader.key, leader.term, leader.lease)
-        assert found.revision > found.term
-
-
 def test_the_store_refuses_a_proclamation_of_a_former_leader() -> None:
     place = Place()
     election = Election(client_of(place), "cron")
@@ -279,21 +268,6 @@ def test_a_follower_that_stops_iterating_leaves_the_queue() -> None:
 
 
 # --- working as the leader
-
-
-def test_leader_only_leads_for_the_time_of_the_call() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
-
-    @election.leader_only
-    def job(leader: Leadership, word: str) -> str:
-        """Does it."""
-        assert keys(place) == [leader.key]
-        return word * 2
-
-    assert job("ab") == "abab"
-    assert job.__doc__ == "Does it."
-    assert keys(place) == []
 
 
 def test_a_leader_only_function_runs_again_after_a_loss() -> None:

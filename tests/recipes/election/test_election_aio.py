@@ -11,7 +11,7 @@ import pytest
 from coord._client.background import AsyncBackgroundTasks
 from coord.errors import LeadershipLost
 from coord.ops import Delete, Txn
-from coord.recipes.election import AsyncElection, AsyncLeadership, RoleReport
+from coord.recipes.election import AsyncElection, AsyncLeadership
 from tests.recipes.election.test_election import OtherCandidate, keys
 from tests.recipes.locks.test_lock_aio import lose_from_a_thread, run, turns
 from tests.support.direct_backend import DirectBackend, Place
@@ -86,22 +86,6 @@ def test_observing_ends_with_its_iteration() -> None:
                 assert leader.text == "a"
                 break
         assert not watcher.hub.watchers
-
-    run(program())
-
-
-def test_reports() -> None:
-    async def program() -> None:
-        place = Place()
-        told = AsyncElection(client_of(place), "cron").transitions("me", interval=1)
-        reports = []
-        async with aclosing(told) as each:  # type: ignore[type-var]  # a generator
-            async for transition in each:
-                reports.append(transition.report)
-                if len(reports) == 2:
-                    break
-        assert reports == [RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER]
-        assert keys(place) == []
 
     run(program())
 

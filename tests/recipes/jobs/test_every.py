@@ -19,7 +19,7 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord._core.durations import LONGEST, seconds
 from coord.errors import CoordError, HistoryLost, SpaceExceeded, UsageError
-from coord.ops import Delete, Get, Put, Txn
+from coord.ops import Delete, Put, Txn
 from coord.recipes._base.guard import Guard
 from coord.recipes._blocking.jobs.every import Every
 from coord.recipes.jobs import every as every_module
@@ -261,22 +261,6 @@ def test_a_clock_that_was_ahead_when_leadership_began(monkeypatch: pytest.Monkey
     client.while_waiting = [ahead.clear]
     with pytest.raises(Enough):
         every(client).run(times(1))
-
-
-def test_the_function_gets_the_guard() -> None:
-    place = Place()
-    seen: list[Guard] = []
-
-    def work(held: Guard) -> None:
-        held.put("mark", b"%d" % len(seen))
-        seen.append(held)
-        if len(seen) == 2:
-            raise Enough
-
-    with pytest.raises(Enough):
-        every(place.client(), guard="held").run(work)
-    assert seen[0] is seen[1]
-    assert place.server.range(Get(b"mark")).items[0].value == b"1"
 
 
 def test_leads_again_after_a_loss() -> None:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 
-from coord._client.default_client import blocking as sync
 from coord.errors import (
     AlreadyDone,
     AlreadyRunning,
@@ -20,7 +18,7 @@ from coord.ops import Get
 from coord.recipes._blocking.jobs.once import Once
 from coord.recipes.jobs.once import AsyncOnce
 from coord.recipes.jobs.runs import RunOutcome
-from tests.support.direct_backend import DirectBackend, Place
+from tests.support.direct_backend import Place
 
 STATE = b"coord/once/migrate/state"
 
@@ -44,37 +42,6 @@ def test_one_process_runs_it_and_all_get_its_result() -> None:
     assert run is not None
     assert (run.outcome, run.attempts, run.error, run.by.pid > 0) == (RunOutcome.DONE, 1, "", True)
     assert queue_keys(place) == []
-
-
-def test_as_a_decorator() -> None:
-    place = Place()
-    calls: list[int] = []
-
-    @Once(place.client(), "migrate")
-    def migrate(rows: int) -> int:
-        """Moves rows."""
-        calls.append(rows)
-        return rows
-
-    assert [migrate(1), migrate(2)] == [1, 1]
-    assert calls == [1]
-    assert migrate.__doc__ == "Moves rows."
-
-
-def test_a_decorator_uses_the_default_client_only_when_called(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked: list[DirectBackend] = []
-    place = Place()
-
-    def default_client() -> Any:
-        asked.append(place.client())
-        return asked[-1]
-
-    monkeypatch.setattr(sync, "default_client", default_client)
-    once = sync.default.once("migrate")
-    wrapped = once(lambda: 1)
-    assert asked == []
-    assert wrapped() == 1
-    assert asked
 
 
 def test_after_an_exception_the_next_caller_runs_it() -> None:

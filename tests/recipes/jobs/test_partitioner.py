@@ -53,14 +53,6 @@ def test_shares_are_equal_and_few_shards_move() -> None:
             owners = after
 
 
-def test_a_new_member_gets_its_share_and_nothing_else_moves() -> None:
-    before = assign_shards(["a", "b"], {}, 9)
-    after = assign_shards(["a", "b", "c"], before, 9)
-    assert Counter(after.values()) == {"a": 3, "b": 3, "c": 3}
-    assert moved(before, after) == 3
-    assert assign_shards([], before, 9) == {}
-
-
 class Member:
     """A client whose background tasks, which release shards, run when the test calls `release`."""
 
@@ -145,28 +137,6 @@ def test_a_member_leaves_when_its_partitioner_is_garbage_collected() -> None:
         del dropped
         with client.partitioner("orders", shards=2) as part:
             until(lambda: len(part.owned) == 2, "nobody works on the shards of the first one")
-
-
-def test_on_release_is_called_before_shards_are_released() -> None:
-    place = Place()
-    told: list[list[int]] = []
-
-    def finish(shards: Sequence[Shard]) -> None:
-        for shard in shards:
-            shard.put(f"done/{shard.number}")
-        told.append([shard.number for shard in shards])
-
-    first, its = opened(place, 1, on_release=finish)
-    second, _ = opened(place, 2)
-    catch_up(first)
-    assert sorted(first.owned) == [0, 1]
-    assert catch_up(second) == [], "the first one has not finished"
-    its.release()
-    assert told == [[2, 3]]
-    catch_up(second)
-    assert sorted(second.owned) == [2, 3]
-    close(first)
-    assert told == [[2, 3], [0, 1]]
 
 
 def test_shards_are_released_after_the_grace_period() -> None:

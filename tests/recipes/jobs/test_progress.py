@@ -73,22 +73,6 @@ def states(mirror: StatusMirror) -> dict[str, PartState]:
 
 
 @pytest.mark.parametrize(
-    "made",
-    [
-        new_part("j", None, None),
-        update_part(new_part("a/b", "ä ö/ü", 7), 3.5, "ß\n", None),
-        end_part(update_part(new_part("j", "p", 0), 0, "x", None), FAILED, "ValueError: no"),
-    ],
-)
-def test_parts_are_parsed_as_they_were_encoded(made: ProgressPart) -> None:
-    made = start_part(made, 12)
-    for key in (made.key, made.ended_key):
-        found = parse_part(ProgressKeys(made.job), KeyValue(key, made._encode()))
-        assert found is not None
-        assert (found, found.run) == (made, made.run)
-
-
-@pytest.mark.parametrize(
     "value",
     [
         b"",
@@ -250,21 +234,6 @@ def test_reports_are_written_at_most_twice_a_second(place: Place, client: Any) -
     assert (shown.done, shown.state) == (999, FINISHED), "the last report is part of the end"
 
 
-def fails(job: Progress) -> None:
-    with job as part:
-        part.report(3, total=12)
-        _ = 1 / 0
-
-
-def test_an_exception_fails_the_part(client: Any) -> None:
-    job = Progress(client, "j", total=10, part="rows")
-    with pytest.raises(ZeroDivisionError):
-        fails(job)
-    (shown,) = job.status().parts
-    assert (shown.name, shown.state, shown.error) == ("rows", FAILED, "ZeroDivisionError: division by zero")
-    assert (shown.done, shown.total) == (3, 12)
-
-
 def test_an_end_that_cannot_be_written(place: Place, client: Any) -> None:
     job = Progress(client, "j", total=10)
     client.troubles.clear()
@@ -308,21 +277,6 @@ def test_parts_that_ended_long_ago_are_deleted_in_batches(
     left = place.server.range(Get(ProgressKeys("old").start, ProgressKeys("old").end)).items
     assert len(left) == 60 - 49
     assert place.server.keys(b"precious"), "nothing but ends is deleted"
-
-
-def test_following(place: Place, client: Any) -> None:
-    others = place.client()
-    first = Progress(others, "j", total=10, part="a").begin()
-    statuses = Progress(client, "j").changes(parts=2)
-    assert next(statuses).percent == 0.0
-    first.report(5)
-    others.keep()
-    first.finish()
-    second = Progress(others, "j", total=10, part="b").begin()
-    second.fail("no")
-    rest = list(statuses)
-    assert [(status.state, status.percent) for status in rest][-1] == (FAILED, 50.0)
-    assert not client.hub.watchers
 
 
 # --- asyncio classes

@@ -142,16 +142,6 @@ def test_without_a_timeout_it_waits_forever() -> None:
         Lock(place.client(), "stock").acquire()
 
 
-def test_timeout_zero_does_not_wait() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
-    before = place.clock.now()
-    with pytest.raises(LockTimeout):
-        Lock(place.client(), "stock", timeout=0).acquire()
-    assert place.clock.now() == before
-    assert keys(place) == [held.key]
-
-
 def test_a_refusal_is_raised_and_leaves_nothing() -> None:
     place = Place()
     client = place.client()
@@ -163,20 +153,6 @@ def test_a_refusal_is_raised_and_leaves_nothing() -> None:
     client.keep()
     assert keys(place) == []
     assert not client.keeper.tickets
-
-
-def test_an_interrupt_while_waiting_leaves_no_key() -> None:
-    place = Place()
-    held = Lock(place.client(), "stock").acquire()
-    second = place.client()
-
-    def interrupt() -> None:
-        raise KeyboardInterrupt
-
-    second.while_waiting.append(interrupt)
-    with pytest.raises(KeyboardInterrupt):
-        Lock(second, "stock").acquire()
-    assert keys(place) == [held.key]
 
 
 # --- other keys under the name

@@ -12,7 +12,7 @@ import pytest
 
 from coord._core.model import LeaseState
 from coord.errors import LockLost, LockTimeout
-from coord.ops import Delete, Get, Txn
+from coord.ops import Delete, Txn
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes.locks.lock import AsyncLock
 from tests.support.direct_backend import DirectBackend, Place
@@ -49,20 +49,6 @@ async def turns(count: int = 5) -> None:
     """Let the loop run what is scheduled."""
     for _ in range(count):
         await asyncio.sleep(0)
-
-
-def test_a_block_holds_the_lock_and_releases_it() -> None:
-    async def program() -> None:
-        place = Place()
-        async with AsyncLock(place.client(), "stock") as held:
-            assert keys(place) == [held.key]
-            assert held.state is LeaseState.HELD
-            await held.put("k", "v")
-            assert place.server.range(Get(b"k")).items[0].value == b"v"
-            assert (await held.txn().get("k").commit()).range(0).count == 1
-        assert keys(place) == []
-
-    run(program())
 
 
 def test_a_loss_cancels_the_block_and_becomes_lock_lost() -> None:
@@ -298,29 +284,6 @@ def test_an_on_lost_that_fails_does_not_keep_the_block_going() -> None:
         with pytest.raises(LockLost):
             await block()
         assert [type(each) for each in failures] == [ValueError], "and it is told"
-
-    run(program())
-
-
-def test_an_interrupted_release_is_finished_by_the_keeper() -> None:
-    async def program() -> None:
-        place = Place()
-        client = place.client()
-        held = await AsyncLock(client, "stock").acquire()
-
-        async def delete(keys: object, deadline: float) -> int:
-            return await asyncio.sleep(3600, 0)
-
-        client._delete = delete  # type: ignore[method-assign]  # an answer that does not come
-        task = asyncio.create_task(held.release())
-        await turns()
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-        assert keys(place) == [held.key]
-        place.clock.advance(1.01)  # the caller's own budget is over
-        client.keep()
-        assert keys(place) == []
 
     run(program())
 

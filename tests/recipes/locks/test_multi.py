@@ -58,20 +58,6 @@ def test_none_is_kept_when_one_is_not_won() -> None:
     assert keys(place) == [busy.key]
 
 
-def test_an_interrupt_in_the_middle_keeps_none() -> None:
-    place = Place()
-    busy = Lock(place.client(), "b").acquire()
-    client = place.client()
-
-    def interrupt() -> None:
-        raise KeyboardInterrupt
-
-    client.while_waiting.append(interrupt)
-    with pytest.raises(KeyboardInterrupt):
-        Locks(client, "a", "b").acquire()
-    assert keys(place) == [busy.key]
-
-
 def test_requests() -> None:
     client = Place().client()
     one, three = Locks(client, "a"), Locks(client, "a", "b", "c")

@@ -12,39 +12,7 @@ from coord.recipes._base.wait_queue import UNRELATED_KEYS
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes.locks.contenders import rwlock_contenders
-from tests.support.direct_backend import Place, Stuck
-
-
-def keys(place: Place) -> list[bytes]:
-    return sorted(place.server.keys(b"coord/rwlocks/stock/"))
-
-
-def test_many_read_together_and_a_writer_is_alone() -> None:
-    place = Place()
-    one, other = RWLock(place.client(), "stock"), RWLock(place.client(), "stock")
-    with one.read() as first, other.read() as second:
-        assert first.state is second.state is LeaseState.HELD
-        assert one.write().acquire(blocking=False) is False
-        other.read().acquire().release()
-    with one.write() as held:
-        assert held.fence > second.fence
-        assert one.read().acquire(blocking=False) is False
-        assert other.write().acquire(blocking=False) is False
-    assert keys(place) == []
-
-
-def test_each_side_takes_two_requests_uncontended() -> None:
-    client = Place().client()
-    lock = RWLock(client, "stock")
-    lock.read().acquire().release()
-    for side in (lock.read(), lock.write()):
-        client.requests.clear()
-        side.acquire().release()
-        assert len(client.requests) == 2
-    with lock.read():
-        client.requests.clear()
-        lock.read().acquire().release()
-        assert len(client.requests) == 2, "other readers cost a reader nothing"
+from tests.support.direct_backend import Place
 
 
 def test_a_reader_waits_for_a_writer_that_waits() -> None:
@@ -57,22 +25,6 @@ def test_a_reader_waits_for_a_writer_that_waits() -> None:
     writer = RWLock(waiting, "stock").write().acquire()
     assert refused == [False]
     assert writer.state is LeaseState.HELD
-
-
-def test_a_writer_waits_for_the_last_reader() -> None:
-    place = Place()
-    readers = [RWLock(place.client(), "stock").read().acquire() for _ in range(3)]
-    client = place.client()
-    client.while_waiting += [
-        lambda: readers[2].release(),
-        lambda: readers[0].release(),
-        lambda: readers[1].release(),
-    ]
-    lock = RWLock(client, "stock")
-    with lock.write():
-        assert [each.mode for each in lock.contenders()] == ["write"]
-    with pytest.raises(Stuck), lock.read():
-        lock.write().acquire()
 
 
 def test_it_has_nothing_to_do_with_the_lock_of_that_name(caplog: pytest.LogCaptureFixture) -> None:

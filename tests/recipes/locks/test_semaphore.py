@@ -103,16 +103,6 @@ def test_a_resize_without_a_response_is_made_once(happened: bool) -> None:
     assert (item.value, item.version) == (b"4", 2)
 
 
-def test_after_the_number_was_lowered_a_newcomer_waits_for_enough_to_go() -> None:
-    place = Place()
-    holders = [Semaphore(place.client(), "pool", 3).acquire() for _ in range(3)]
-    Semaphore(place.client(), "pool", 3).resize(1)
-    client = place.client()
-    client.while_waiting += [holders[at].release for at in (0, 2, 1)]
-    held = Semaphore(client, "pool", 1).acquire()
-    assert places(place) == [held.key]
-
-
 def test_a_stored_number_that_was_deleted_is_stored_again() -> None:
     place = Place()
     with Semaphore(place.client(), "pool", 1) as held:

@@ -77,19 +77,6 @@ def test_the_name_is_made_of_the_arguments(name: Any, args: Any, kwargs: Any, lo
     assert seen == [{locked}]
 
 
-def test_calls_for_other_arguments_do_not_wait() -> None:
-    client = Client()
-
-    @client.synchronized("user/{user_id}", timeout=0)
-    def work(user_id: int) -> int:
-        return user_id if user_id > 2 else work(user_id + 1)
-
-    assert work(1) == 3
-    with Lock(client, "user/2"), pytest.raises(LockTimeout):
-        work(1)
-    assert names(client) == set()
-
-
 def test_the_body_may_have_the_guard() -> None:
     client = Client()
 

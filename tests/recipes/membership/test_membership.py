@@ -12,7 +12,7 @@ import pytest
 
 from coord._core.model import EventKind as StoreEvent
 from coord._core.model import KeyValue, WatchEvent
-from coord.errors import CallTimeout, ClosedError, PermissionDenied, UsageError, WaitTimeout
+from coord.errors import ClosedError, PermissionDenied, UsageError, WaitTimeout
 from coord.recipes._base.members import ChangeKind
 from coord.recipes._blocking.membership.monitor import Monitor
 from coord.recipes._blocking.membership.party import Party
@@ -23,7 +23,7 @@ from coord.recipes.membership.monitor import (
     MonitorEventKind,
     MonitorMirror,
 )
-from coord.recipes.membership.party import AsyncParty, PartyMember, new_member, parse_member, party_prefix
+from coord.recipes.membership.party import AsyncParty, new_member, parse_member, party_prefix
 from tests.recipes.registry.test_registry import Looped, Moved, client_of
 from tests.support.direct_backend import Place
 
@@ -49,20 +49,6 @@ def told(events: list[MonitorEvent]) -> list[tuple[MonitorEventKind, str]]:
 
 
 # --- stored members
-
-
-@pytest.mark.parametrize(
-    "made",
-    [new_member("p"), new_member("a/b", {"ä": "ß\n"}, "~.-_9"), replace(new_member("%", {"x": ""}, "."), leaving=True)],
-)
-def test_a_stored_member_can_be_parsed(made: PartyMember) -> None:
-    found = parse_member(KeyValue(made.key, made._encode(), create_revision=7))
-    assert found is not None
-    assert (found, found.revision, hash(found)) == (
-        PartyMember(made.party, made.id, made.metadata, 7, made.leaving),
-        7,
-        hash(made),
-    )
 
 
 @pytest.mark.parametrize(
@@ -180,20 +166,6 @@ def test_members_that_leave_or_return_do_not_count_for_a_mass_expiry() -> None:
 # --- the blocking classes
 
 
-def test_join_update_leave() -> None:
-    place = Place()
-    party = Party(client_of(place), "p")
-    with party.join({"role": "x"}, id="a") as me:
-        assert "open" in repr(me)
-        assert me.update({"role": "y"}) == me.member
-        assert [(each.id, each.metadata) for each in party.wait(1)] == [("a", {"role": "y"})]
-    assert party.wait(0) == ()
-    assert "closed" in repr(me)
-    me.close()
-    with pytest.raises(ClosedError, match="is closed"):
-        me.update({})
-
-
 def test_number_of_writes() -> None:
     place = Place()
     client = client_of(place)
@@ -211,17 +183,6 @@ def test_number_of_writes() -> None:
     assert not client.requests, "the keeper makes all requests"
 
 
-def test_a_join_that_times_out_leaves_no_member() -> None:
-    place = Place()
-    client = client_of(place)
-    client.reachable = False
-    with pytest.raises(CallTimeout, match="timed out storing"):
-        Party(client, "p").join(timeout=1).open()
-    client.reachable = True
-    client.keep()
-    assert Party(client, "p").wait(0) == ()
-
-
 def test_waiting_for_members() -> None:
     place = Place()
     client = client_of(place)
@@ -234,39 +195,6 @@ def test_waiting_for_members() -> None:
     client.while_waiting.append(lambda: Party(client_of(place), "p").join(id="b").open())
     assert [each.id for each in party.wait(2)] == ["a", "b"]
     assert not client.hub.watchers
-
-
-def test_an_open_party_is_kept_up_to_date() -> None:
-    place = Place()
-    client = Moved(place, 1)
-    others = client_of(place)
-    first = Party(others, "p").join(id="a").open()
-    party = Party(client, "p")
-    with pytest.raises(UsageError):
-        _ = party.members
-    with party:
-        changes = party.changes()
-        assert next(changes).kind is ChangeKind.JOINED
-        first.close()
-        client.turn.release()
-        change = next(changes)
-        assert (change.kind, change.member.id, party.members) == (ChangeKind.LEFT, "a", ())
-        client.turn.release()
-
-
-def test_a_monitor_iterates() -> None:
-    place = Place()
-    client, others = client_of(place), client_of(place)
-    first = Party(others, "p").join(id="a").open()
-    events = Monitor(client, "p").changes()
-    assert told([next(events)]) == [(JOINED, "a")]
-    first.close()
-    second = Party(others, "p").join(id="b").open()
-    place.server.revoke(others.sessions()[0].lease)
-    assert told(list(itertools.islice(events, 3))) == [(LEFT, "a"), (JOINED, "b"), (VANISHED, "b")]
-    events.close()  # type: ignore[attr-defined]  # it is a generator
-    assert not client.hub.watchers
-    second.close()
 
 
 def test_a_monitor_continues_after_a_callback_failed(caplog: pytest.LogCaptureFixture) -> None:

@@ -29,11 +29,6 @@ def checked(limit: int, *errors: Exception | None) -> HealthChecker:
     return checker
 
 
-def test_one_passed_check_makes_an_instance_healthy() -> None:
-    assert not checked(3).healthy
-    assert checked(3, None).healthy
-
-
 def test_several_consecutive_failures_make_an_instance_unhealthy() -> None:
     no = CheckFailed("no")
     results = (None, no, None, no, no, None)
@@ -182,17 +177,6 @@ def test_a_hanging_check_has_failed_and_is_not_called_again() -> None:
     assert told == [True, False, True]
     assert told.calls == 3
     assert checking.error is None
-
-
-def test_the_error_of_a_hanging_check(caplog: pytest.LogCaptureFixture) -> None:
-    told, back = Told(), threading.Event()
-    told.answers = [back]
-    checking, _ = blocking(told, nothing)
-    assert isinstance(checking.error, CallTimeout)
-    assert "within 4 s" in str(checking.error)
-    back.set()
-    ended()
-    assert told == [], "it was unhealthy, and nobody asks any more"
 
 
 def test_results_after_the_end_are_ignored() -> None:

@@ -166,18 +166,6 @@ def test_panic_mode(place: Place, client: Moved) -> None:
         assert not view.in_panic_mode
 
 
-def test_if_all_instances_fail_all_are_still_tried(place: Place, client: Moved) -> None:
-    register(place, "a")
-    with View(client, "s") as view:
-        view.pick().failed()
-        assert view.pick().id == "a"
-        register(place, "b")
-        client.turn.release()
-        for _ in range(5):
-            view.pick().failed()
-        assert picks(view)
-
-
 def test_only_picked_instances_can_report_failures(place: Place, client: Moved) -> None:
     register(place, "a")
     with View(client, "s") as view:

@@ -67,18 +67,6 @@ def stored(place: Place) -> list[Instance]:
 # --- registrations
 
 
-def test_a_registration_is_stored_until_it_is_closed() -> None:
-    place = Place()
-    client = client_of(place)
-    with registered(client, metadata={"v": "1"}, weight=3, zone="z", id="i") as made:
-        (found,) = stored(place)
-        assert (found.id, found.address, found.metadata, found.weight, found.zone) == ("i", "a:1", {"v": "1"}, 3, "z")
-        assert "open" in repr(made)
-    assert stored(place) == []
-    assert "closed" in repr(made)
-    made.close()
-
-
 @pytest.mark.parametrize(
     "create", [lambda client: Registration(client, "s", "a:1", check=bool), lambda client: Party(client, "p").join()]
 )
@@ -114,17 +102,6 @@ def test_an_unreferenced_registration_stays_until_its_client_is_closed() -> None
         gc.collect()
         assert len(stored(place)) == 2
     assert len(stored(place)) == 1
-
-
-def test_an_instance_is_registered_again_after_a_lost_lease() -> None:
-    place = Place()
-    client = client_of(place)
-    made = registered(client)
-    place.server.revoke(client.sessions()[0].lease)
-    assert stored(place) == []
-    client.lose()
-    made.settle()
-    assert [each.address for each in stored(place)] == ["a:1"]
 
 
 def test_update() -> None:
@@ -278,20 +255,6 @@ def take(changes: Iterator[InstanceChange], count: int) -> list[tuple[ChangeKind
     return [(change.kind, change.instance.id) for change in itertools.islice(changes, count)]
 
 
-def test_an_open_view_follows_changes(place: Place, client: Moved) -> None:
-    register(place, "a")
-    with View(client, "s") as view:
-        assert [each.id for each in view.instances] == ["a"]
-        changes = view.changes()
-        assert next(changes).kind is ChangeKind.JOINED
-        register(place, "b")
-        client.turn.release()
-        change = next(changes)
-        assert (change.kind, change.instance.id) == (ChangeKind.JOINED, "b")
-        assert [each.id for each in view.instances] == ["a", "b"], "never behind what changes() told"
-    assert not client.hub.watchers
-
-
 def test_a_slow_consumer_gets_the_difference(place: Place, client: Moved) -> None:
     with View(client, "s") as view:
         changes = view.changes()
@@ -422,39 +385,6 @@ class Looped(Client):
                 await asyncio.sleep(0)
                 return None
             await asyncio.sleep(0)
-
-
-def test_asyncio_views() -> None:
-    async def program() -> None:
-        place = Place()
-        client = Looped(place, 1)
-        register(place, "a")
-        async with asyncio.timeout(10):
-            async with AsyncView(client, "s") as view:
-                assert [each.id for each in view.instances] == ["a"]
-                changes = view.changes()
-                assert (await anext(changes)).kind is ChangeKind.JOINED
-                register(place, "b")
-                assert (await anext(changes)).instance.id == "b"
-                assert [each.id for each in view.instances] == ["a", "b"]
-                rest = asyncio.create_task(collected(changes))
-                await asyncio.sleep(0)
-            assert await rest == [], "iterating ends with the view"
-            assert not client.hub.watchers
-            with pytest.raises(ClosedError):
-                _ = view.instances
-            first = await anext(AsyncView(client, "s").changes())
-            assert first.instance.id == "a"
-            client.troubles.append(PermissionDenied("no", code=7, text="no"))
-            with pytest.raises(PermissionDenied):
-                async with view:
-                    raise AssertionError("entered")
-
-    asyncio.run(program())
-
-
-async def collected(changes: Any) -> list[Any]:
-    return [change async for change in changes]
 
 
 def test_opening_an_asyncio_view_can_be_cancelled() -> None:

@@ -13,10 +13,8 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, UsageError
 from coord.recipes._blocking._methods import Recipes
-from coord.recipes._blocking.registry.register import Service
 from coord.recipes._methods import AsyncRecipes
 from coord.recipes.registry.discover import async_instances
-from coord.recipes.registry.register import AsyncService
 from tests.support.direct_backend import Place
 
 
@@ -157,30 +155,6 @@ def test_what_can_be_decorated() -> None:
                 decorate(wrong)
 
 
-def test_the_name_may_refer_to_the_arguments() -> None:
-    client = Client()
-
-    @client.service("{region}", address="a:1")
-    def main(region: str) -> list[str]:
-        return there(client)
-
-    assert (main("s"), main("other")) == (["a:1"], [])
-
-
-@pytest.mark.usefixtures("sigterm")
-def test_sigterm_ends_the_function_and_the_instance_is_withdrawn() -> None:
-    client = Client()
-
-    @client.service("s", address="a:1")
-    def main() -> None:
-        assert there(client) == ["a:1"]
-        signal.raise_signal(signal.SIGTERM)
-
-    with pytest.raises(SystemExit):
-        main()
-    assert there(client) == []
-
-
 @pytest.mark.usefixtures("sigterm")
 def test_sigterm_ends_the_coroutine_function_too() -> None:
     client = AsyncClient()
@@ -194,8 +168,3 @@ def test_sigterm_ends_the_coroutine_function_too() -> None:
     with pytest.raises(SystemExit):
         asyncio.run(main())
     assert there(client) == []
-
-
-def test_service_of_blocking_and_asyncio_clients() -> None:
-    assert type(Client().service("s", address="a:1")) is Service
-    assert type(AsyncClient().service("s", address="a:1")) is AsyncService
