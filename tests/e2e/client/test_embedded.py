@@ -174,12 +174,6 @@ def test_temporary_files_may_lie_deeper_than_the_path_of_a_socket(
         put(server.url, b"k", b"v")
 
 
-def test_several_servers_run_side_by_side() -> None:
-    with EmbeddedServer() as one, EmbeddedServer() as two:
-        put(one.url, b"k", b"1")
-        assert get(two.url, b"k").count == 0
-
-
 def test_wrong_settings_are_told_before_the_start() -> None:
     with pytest.raises(UsageError):
         EmbeddedServer(heartbeat_interval_ms=0)

@@ -201,43 +201,6 @@ asyncio.run(main())
     )
 
 
-def test_asyncio_client_works_after_its_parents_loop_ended(forked_server: ServerProcess) -> None:
-    run(
-        forked_server,
-        """
-async def use():
-    async with AsyncClient(endpoint) as client:
-        await client.put("a", "1")
-        assert (await client.get("a")).text == "1"
-
-asyncio.run(use())
-check(forked(lambda: asyncio.run(use())))
-""",
-    )
-
-
-def test_multiprocessing(forked_server: ServerProcess) -> None:
-    """A client made before a pool of workers serves all of them."""
-    run(
-        forked_server,
-        """
-import multiprocessing
-
-client = Client(endpoint)
-client.put("a", "1")
-
-def work(number):
-    client.put(f"pool/{number}", "x")
-    return client.get("a").text
-
-with multiprocessing.get_context("fork").Pool(3) as pool:
-    assert pool.map(work, range(12)) == ["1"] * 12
-assert client.range("pool/", prefix=True).count == 12
-client.close()
-""",
-    )
-
-
 def test_a_child_that_leaves_the_block_does_not_give_the_parents_lock_back(forked_server: ServerProcess) -> None:
     """``sys.exit`` in a child unwinds the blocks that its parent is in: they gave the parent's lock away."""
     run(

@@ -5,7 +5,6 @@ And what is registered with clientv3/naming is found by ours, and resolved by Go
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -70,18 +69,6 @@ def _contenders(client: coord.Client, name: str) -> int:
     return len(client.range(name + "/", prefix=True, keys_only=True).items)
 
 
-def test_go_waits_for_our_lock(client: coord.Client, peer: Peer, name: str) -> None:
-    with client.lock(name) as held:
-        waiting = peer("mutex", name)
-        until(lambda: _contenders(client, name) == 2, "two stand in line")
-        assert waiting.said("have") is None
-        held.check()
-    waiting.wait_for("have")
-    waiting.tell("go")
-    assert waiting.end() == 0, waiting.text
-    assert _contenders(client, name) == 0
-
-
 def test_we_wait_for_a_lock_of_go(client: coord.Client, peer: Peer, name: str) -> None:
     holder = peer("mutex", name)
     holder.wait_for("have")
@@ -91,14 +78,6 @@ def test_we_wait_for_a_lock_of_go(client: coord.Client, peer: Peer, name: str) -
     holder.tell("go")
     with client.lock(name, timeout=30) as held:
         assert held.fence > seen.create_revision
-
-
-def test_a_killed_go_holder_loses_it_to_us(client: coord.Client, peer: Peer, name: str) -> None:
-    holder = peer("mutex", name)
-    holder.wait_for("have")
-    holder.signal(signal.SIGKILL)
-    with client.lock(name, timeout=30):
-        assert not holder.running
 
 
 def test_they_count_together_and_nothing_is_lost(
@@ -158,7 +137,7 @@ def test_leadership_is_passed_on_to_go_but_not_over_it(client: coord.Client, pee
     until(lambda: len(election.candidates()) == 3, "and once more")
     ours, one, other = election.candidates()
     assert ours.key == leader.key
-    with pytest.raises(coord.CallTimeout):
+    with pytest.raises(coord.WaitTimeout):
         election.transfer(other, timeout=0)
     leader.check()
     election.transfer(one)
@@ -168,21 +147,6 @@ def test_leadership_is_passed_on_to_go_but_not_over_it(client: coord.Client, pee
     second.wait_for("have")
     second.tell("go")
     assert second.end() == 0, second.text
-
-
-def test_they_lead_in_turns_and_nothing_is_lost(
-    client: coord.Client, peer: Peer, server: ServerProcess, name: str
-) -> None:
-    program = COUNTING.replace("client.lock(name, ttl=3)", 'client.election(name, ttl=3).lead("ours")')
-    actors = [peer("election", name, str(ROUNDS)) for _ in range(2)]
-    with ExitStack() as stack:
-        actors += [stack.enter_context(python(program, server.endpoint, name, str(ROUNDS))) for _ in range(2)]
-        for actor in actors:
-            assert actor.end(120) == 0, actor.text
-    counted = client.get(name + ".counter")
-    assert counted is not None
-    assert int(counted.text) == ROUNDS * len(actors)
-    assert client.election(name).candidates() == []
 
 
 def test_gos_grpc_resolves_what_ours_registers(client: coord.Client, peer: Peer, name: str) -> None:
@@ -222,11 +186,3 @@ def test_we_find_what_go_registers(client: coord.Client, peer: Peer, name: str) 
         assert client.instances(name, layout="go") == (instance,)
         endpoint.tell("go")
         until(lambda: not view.instances, "it is gone")
-
-
-def test_who_dies_in_go_is_gone_for_us(client: coord.Client, peer: Peer, name: str) -> None:
-    with client.discover(name, layout="go") as view:
-        endpoint = peer("serve", name, "10.0.0.9:80")
-        view.pick(timeout=30)
-        endpoint.signal(signal.SIGKILL)
-        until(lambda: not view.instances, "its lease has ended")

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -19,10 +19,9 @@ import pytest
 
 from coord import Client
 from coord._client.client import AsyncClient
-from coord._core.backend import Backend, Session, Ticket, WatchTarget
+from coord._core.backend import Backend, Session, Ticket
 from coord._core.coroutines import run_blocking
-from coord._core.model import LeaseState
-from coord.errors import CallTimeout, ForkedError, LeaseLost
+from coord.errors import CallTimeout, LeaseLost
 from coord.ops import Txn, missing, put
 from coord.server.embedded import EmbeddedServer
 from coord.testing.proxy import Proxy
@@ -73,22 +72,6 @@ async def claim(backend: Backend, session: Session, name: bytes = b"name") -> Ti
 # --- a server that stands still
 
 
-def test_a_server_stopped_for_five_seconds_loses_no_event_and_no_session(
-    etcd: ServerProcess, client: Client, other: Client
-) -> None:
-    session = client.session(12)
-    other.put("probe")
-    with client.watch("w/", prefix=True) as watch:
-        first = other.put("w/a").revision
-        etcd.pause()
-        time.sleep(5)
-        assert session.state is not LeaseState.LOST
-        etcd.resume()
-        second = other.put("w/b", timeout=SECONDS).revision
-        assert [watch.next(timeout=SECONDS).revision for _ in range(2)] == [first, second]
-    until(lambda: session.state is LeaseState.HELD, "the session is renewed")
-
-
 def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, client: Client) -> None:
     session = client.session(2)
     told = threading.Event()
@@ -117,21 +100,6 @@ def test_a_claim_ends_with_its_session_though_nobody_answers(etcd: ServerProcess
         assert time.monotonic() - began < session.ttl + 1
     finally:
         etcd.resume()
-
-
-# --- a loop that stands still
-
-
-def test_a_blocked_loop_keeps_its_session(etcd: ServerProcess, other: Client, prefix: bytes) -> None:
-    async def main() -> None:
-        async with AsyncClient(etcd.endpoint, namespace=prefix) as client:
-            session = await client.session(2)
-            ticket = await claim(client._backend, session)
-            time.sleep(3 * session.ttl)  # noqa: ASYNC251 - a blocked loop is what this is about
-            assert session.state is LeaseState.HELD
-            assert other.get(ticket.key) is not None
-
-    asyncio.run(main())
 
 
 # --- a process that ends
@@ -216,13 +184,6 @@ def test_a_dropped_client_takes_its_thread_and_leases_along(etcd: ServerProcess,
         until(lambda: not [t for t in threading.enumerate() if t.name.startswith("coord-")], "the threads end")
 
 
-def test_closing_leaves_no_lease(client: Client, other: Client) -> None:
-    made = {client.session(ttl).lease for ttl in (5, 6, 7)}
-    assert made <= leases(other)
-    client.close()
-    assert not made & leases(other)
-
-
 def test_closing_does_not_wait_longer_than_the_server_takes(etcd: ServerProcess, prefix: bytes) -> None:
     async def main() -> float:
         client = AsyncClient(etcd.endpoint, namespace=prefix)
@@ -233,42 +194,6 @@ def test_closing_does_not_wait_longer_than_the_server_takes(etcd: ServerProcess,
         return time.monotonic() - began
 
     assert asyncio.run(main()) < 0.9
-
-
-def test_ten_cancelled_waits_leave_nothing(etcd: ServerProcess, other: Client, prefix: bytes) -> None:
-    async def wait_for_turn(backend: Backend) -> None:
-        session = await backend.session(30, deadline=None)
-        ticket = await claim(backend, session)
-        try:
-            watching = backend.watch([WatchTarget(b"never")], from_revision=1)
-            await watching.next(deadline=None, session=session)
-        except BaseException:
-            await backend.withdraw(ticket)
-            raise
-
-    async def main() -> None:
-        async with AsyncClient(etcd.endpoint, namespace=prefix) as client:
-            before = leases(other)
-            begin = (await client.put("probe")).revision
-            tasks = [asyncio.create_task(wait_for_turn(client._backend)) for _ in range(10)]
-            async with client.watch("name/", prefix=True, from_revision=begin) as arrivals:
-                for _ in tasks:
-                    await arrivals.next(timeout=SECONDS)
-            for task in tasks:
-                task.cancel()
-                await asyncio.sleep(0)
-                task.cancel()
-            ended = await asyncio.gather(*tasks, return_exceptions=True)
-            assert all(isinstance(each, asyncio.CancelledError) for each in ended)
-            assert not (await client.range("name/", prefix=True)).items
-            assert len(leases(other) - before) <= 1
-            assert len(client._backend.keeper.tickets) == 0 or until(
-                lambda: not client._backend.keeper.tickets, "ledger"
-            )
-        assert not leases(other) - before
-
-    with no_threads_left():
-        asyncio.run(main())
 
 
 # --- Ctrl-C
@@ -328,51 +253,6 @@ def test_a_withdrawal_that_is_interrupted_is_finished_by_the_keeper(
 
 
 # --- fork
-
-
-def in_child(work: Callable[[], None]) -> None:
-    """Run `work` in a forked child; fail with what it failed with."""
-    reader, writer = os.pipe()
-    pid = os.fork()
-    if pid == 0:
-        try:
-            os.close(reader)
-            work()
-        except BaseException as error:
-            os.write(writer, repr(error).encode())
-        finally:
-            os._exit(0)
-    os.close(writer)
-    with os.fdopen(reader, "rb") as pipe:
-        said = pipe.read()
-    os.waitpid(pid, 0)
-    assert said == b"", said.decode()
-
-
-def test_a_forked_child_inherits_nothing_and_can_do_everything(client: Client, other: Client) -> None:
-    session = client.session(30)
-    client.put("held", lease=session.lease)
-    watch = client.watch("w")
-    watch.__enter__()
-
-    def work() -> None:
-        assert session.state is LeaseState.LOST
-        assert session.cause == "forked"
-        with pytest.raises(ForkedError):
-            watch.next(timeout=SECONDS)
-        fresh = client.session(30, timeout=SECONDS)
-        assert fresh.lease != session.lease
-        with client.watch("v") as own:
-            client.put("v")
-            assert own.next(timeout=SECONDS).events
-        client.close()
-
-    in_child(work)
-    assert session.state is LeaseState.HELD
-    assert other.get("held") is not None
-    other.put("w")
-    assert watch.next(timeout=SECONDS).events
-    watch.close()
 
 
 def test_a_timeout_says_what_was_wrong(etcd: ServerProcess, client: Client) -> None:

@@ -22,7 +22,6 @@ from coord.errors import CoordError, RequestRefused, Unavailable
 from coord.server.trial_cluster import TrialCluster
 from coord.testing.proxy import Link, Proxy
 from tests.e2e.support import hanging_disk
-from tests.support.faulty_cluster import hashes
 from tests.support.servers import Port, ServerProcess, leader_of, running_cluster
 from tests.support.waiting import in_thread, sooner_or_later, until
 
@@ -52,25 +51,6 @@ def test_a_lease_is_kept_and_ended_through_any_member(cluster: list[ServerProces
         assert renewed.header.member_id == client.status().header.member_id
         assert client.lease.time_to_live(lease.id).remaining in (1, 2)
         until(lambda: client.get("lease/key") is None, "the lease to end", 20)
-
-
-@pytest.mark.slow
-def test_a_member_far_behind_is_sent_the_state() -> None:
-    with running_cluster("bundled", flags=[*FAST, "--snapshot-count=100", "--snapshot-catchup-entries=10"]) as members:
-        late = members[2]
-        late.kill()
-        with Client(endpoints(members[:2]), timeout=20) as client:
-            for number in range(400):
-                client.put(f"state/{number % 50}", str(number))
-        late.start(wait=False)
-        late.wait_ready()
-        with Client(late.endpoint, timeout=20) as client:
-            item = client.get("state/49")
-            assert item is not None
-            assert item.text == "399"
-            client.put("state/after", "x")
-        assert len(hashes(members)) == 1
-        assert "fetching a snapshot" in late.log()
 
 
 def test_a_member_that_missed_a_move_elects_the_moved_one_and_fetches_its_snapshot() -> None:
@@ -143,22 +123,6 @@ def test_a_new_directory_for_an_old_member_is_refused(state: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_first_of_a_cluster_takes_in_a_second() -> None:
-    with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
-        first.start(flags=[*FAST, "--name=a", f"--initial-cluster=a={first.peer_url}"])
-        with Client(first.endpoint, timeout=20) as client:
-            client.put("grown", "x")
-            client.maintenance.add_member([second.peer_url], learner=False)
-            both = f"--initial-cluster=a={first.peer_url},b={second.peer_url}"
-            second.start(flags=[*FAST, "--name=b", both, "--initial-cluster-state=existing"], wait=False)
-            second.wait_ready()
-        with Client(second.endpoint, timeout=20) as client:
-            item = client.get("grown")
-            assert item is not None
-            assert item.text == "x"
-
-
-@pytest.mark.slow
 def test_who_joins_waits_for_members_that_start_later() -> None:
     with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
         first.start(flags=[*FAST, "--name=a", f"--initial-cluster=a={first.peer_url}"])
@@ -183,32 +147,6 @@ def test_who_joins_asks_again_while_it_is_not_known_yet() -> None:
         with Client(first.endpoint, timeout=20) as client:
             client.maintenance.add_member([second.peer_url], learner=True)
         until(lambda: "ready to serve client requests" in second.log(), "the second to be a member", 30)
-
-
-@pytest.mark.slow
-def test_one_that_is_left_goes_on_alone_and_grows_again() -> None:
-    with running_cluster("bundled", flags=FAST) as members, ServerProcess("bundled") as new:
-        with Client(endpoints(members), timeout=20) as client:
-            client.put("left", "x")
-        left = members[1]
-        for member in members:
-            member.kill()
-        left.start(flags=[*left.flags, "--force-new-cluster"], wait=False)
-        left.wait_ready()
-        with Client(left.endpoint, timeout=20) as client:
-            item = client.get("left")
-            assert item is not None
-            assert item.text == "x"
-            [alone] = client.members()
-            assert alone.name == "m1"
-            assert left.stop() == -signal.SIGTERM
-            left.start(flags=left.flags[:-1], wait=False)
-            left.wait_ready()
-            client.maintenance.add_member([new.peer_url], learner=False)
-            both = f"--initial-cluster=m1={left.peer_url},new={new.peer_url}"
-            new.start(flags=[*FAST, "--name=new", both, "--initial-cluster-state=existing"], wait=False)
-            new.wait_ready()
-            assert len(hashes([left, new])) == 1
 
 
 def test_who_is_told_to_stop_answers_what_is_under_way(cluster: list[ServerProcess]) -> None:

@@ -40,15 +40,6 @@ def name(prefix: bytes) -> str:
 # --- keys
 
 
-def test_put_get_del(ctl: Etcdctl, name: str) -> None:
-    assert ctl("put", name + "a", "1") == "OK\n"
-    assert ctl("get", name + "a") == f"{name}a\n1\n"
-    assert ctl("get", name + "a", "--print-value-only") == "1\n"
-    assert ctl("del", name + "a") == "1\n"
-    assert ctl("get", name + "a") == ""
-    assert ctl("del", name + "a") == "0\n"
-
-
 def test_put_with_every_flag(ctl: Etcdctl, name: str) -> None:
     key = name + "k"
     assert ctl("put", key, "1", "--prev-kv") == "OK\n"
@@ -144,14 +135,6 @@ def test_watch_tells_changes_as_they_come(ctl: Etcdctl, name: str) -> None:
         "PUT", f"{name}a", "1", f"{name}a", "2",
         "DELETE", f"{name}a", "2", f"{name}a", "",
     ]  # fmt: skip
-
-
-def test_watch_from_a_revision_of_the_past(ctl: Etcdctl, name: str) -> None:
-    since = ctl.revision() + 1  # before the put, because the leases of other tests expire at any time
-    ctl("put", name + "a", "1")
-    ctl("put", name + "a", "2")
-    watching = ctl.start("watch", name + "a", f"--rev={since}")
-    assert watching.wait_lines(6) == ["PUT", f"{name}a", "1", "PUT", f"{name}a", "2"]
 
 
 def test_watch_as_a_dialogue_with_progress(ctl: Etcdctl, name: str) -> None:

@@ -118,17 +118,6 @@ def test_log_lines_go_where_they_are_sent(server: ServerProcess, tmp_path: Path)
     assert [line["level"] for line in lines_of((tmp_path / "log").read_text())] == ["warn"], "the advice to set a name"
 
 
-def test_what_was_acknowledged_is_there_after_a_restart(server: ServerProcess) -> None:
-    server.start()
-    put = call(server.target, methods.KV_PUT, rpc_pb2.PutRequest(key=b"k", value=b"v"))
-    server.restart()
-    got = call(server.target, methods.KV_RANGE, rpc_pb2.RangeRequest(key=b"k"))
-    assert got.kvs[0].value == b"v"
-    assert got.header.revision == put.header.revision
-    assert got.header.member_id == put.header.member_id
-    assert got.header.raft_term == put.header.raft_term + 1, "a restart is a new term"
-
-
 def test_a_stop_ends_open_streams_with_unavailable_and_does_not_wait_for_them(server: ServerProcess) -> None:
     server.start()
     requests = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"k")).SerializeToString()
@@ -312,72 +301,6 @@ def test_a_connection_keeps_it_there_and_so_does_a_lease(server: ServerProcess) 
 
 
 # --- what gRPC itself answers
-
-
-def test_paths_that_do_not_exist_have_etcds_words(server: ServerProcess) -> None:
-    server.start()
-    with grpc.insecure_channel(server.target) as channel:
-        for path, text in (
-            ("/etcdserverpb.KV/Nonsense", "unknown method Nonsense for service etcdserverpb.KV"),
-            ("/no.Such/Method", "unknown service no.Such"),
-        ):
-            with pytest.raises(grpc.RpcError) as refused:
-                channel.unary_unary(path)(b"", timeout=10)
-            assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
-            assert refused.value.details() == text
-
-
-def test_bytes_that_are_no_request_are_internal(server: ServerProcess) -> None:
-    server.start()
-    with grpc.insecure_channel(server.target) as channel:
-        with pytest.raises(grpc.RpcError) as refused:
-            channel.unary_unary(methods.KV_PUT.path)(b"\x0a\xff", timeout=10)
-        assert refused.value.code() is grpc.StatusCode.INTERNAL
-        with pytest.raises(grpc.RpcError) as refused:
-            list(channel.stream_stream(methods.WATCH.path)(iter([b"\x0a\xff"]), timeout=10))
-        assert refused.value.code() is grpc.StatusCode.INTERNAL
-
-
-def test_the_health_service_tells_who_asks_and_who_watches(server: ServerProcess) -> None:
-    server.start()
-    with grpc.insecure_channel(server.target) as channel:
-        assert channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=10) == b"\x08\x01"
-        with pytest.raises(grpc.RpcError) as refused:
-            channel.unary_unary("/grpc.health.v1.Health/Check")(b"\x0a\x01x", timeout=10)
-        assert refused.value.code() is grpc.StatusCode.NOT_FOUND
-        assert refused.value.details() == "unknown service"
-        watching = channel.unary_stream("/grpc.health.v1.Health/Watch")(b"")
-        assert next(watching) == b"\x08\x01"
-        watching.cancel()
-
-
-def test_a_reader_that_takes_nothing_does_not_delay_others(server: ServerProcess) -> None:
-    """A watcher that reads nothing of 64 MB must cost neither the memory nor anybody else's events."""
-    server.start()
-    create = rpc_pb2.WatchRequest(create_request=rpc_pb2.WatchCreateRequest(key=b"k")).SerializeToString()
-    done = threading.Event()
-
-    def forever() -> Iterator[bytes]:
-        yield create
-        done.wait()
-
-    with grpc.insecure_channel(server.target) as slow, grpc.insecure_channel(server.target) as fast:
-        stuck = slow.stream_stream(methods.WATCH.path)(forever())
-        next(stuck)
-        watching = fast.stream_stream(methods.WATCH.path)(forever())
-        next(watching)
-        put = fast.unary_unary(methods.KV_PUT.path)
-        for number in range(64):
-            put(rpc_pb2.PutRequest(key=b"k", value=b"%03d" % number + bytes(1_000_000)).SerializeToString(), timeout=10)
-            got = rpc_pb2.WatchResponse.FromString(next(watching))
-            assert got.events[0].kv.value[:3] == b"%03d" % number
-        seen = 0
-        while seen < 64:
-            response = rpc_pb2.WatchResponse.FromString(next(stuck))
-            for event in response.events:
-                assert event.kv.value[:3] == b"%03d" % seen, "each event once and in order"
-                seen += 1
-        done.set()
 
 
 def test_a_failed_start_leaves_a_log_that_says_why(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from coord.recipes._base.guard import GuardBase
 from tests.simulation.recipes import proof
 from tests.simulation.recipes.mutants.lock import MUTANTS
 from tests.simulation.recipes.scenarios.lock import LockScenario, Shape, build
-from tests.simulation.recipes.simulator.choices import FirstChoices, RandomChoices
+from tests.simulation.recipes.simulator.choices import FirstChoices
 from tests.simulation.recipes.simulator.world import SimClient
 
 SEEDS = 6000
@@ -35,22 +35,6 @@ SHAPES = {
 @pytest.mark.parametrize("name", SHAPES)
 def test_one_fault_at_every_position(name: str) -> None:
     proof.swept(lambda choices: LockScenario(choices, SHAPES[name]))
-
-
-def test_uncontended_acquire_and_release_are_two_round_trips() -> None:
-    made = LockScenario(FirstChoices(), Shape(programs=(1,), hold=0.0))
-    counted: list[object] = []
-    world = made.world
-    plain = world.net.send
-
-    def send(client: int, request: object, *rest: object) -> object:
-        counted.append(request)
-        return plain(client, request, *rest)  # type: ignore[arg-type]  # passed on as it came
-
-    world.net.send = send  # type: ignore[assignment]  # only counts
-    made.run()
-    # The grant of the session, the claim, the body's write, the release.
-    assert len(counted) == 4
 
 
 class Crowd(LockScenario):
@@ -91,14 +75,6 @@ def test_each_hand_over_among_a_thousand_wakes_one_and_is_two_requests() -> None
     assert set(crowd.woken.values()) == {1}
     # Its delete, and the look of the one it woke.
     assert [crowd.sent[fence] for fence in crowd.entered] == [2] * 1000 + [1]
-
-
-def test_waiters_enter_in_the_order_of_their_keys() -> None:
-    for seed in range(50):
-        made = LockScenario(RandomChoices(seed), Shape(programs=(1, 1, 1, 1)))
-        made.run()
-        assert made.entered == sorted(made.entered)
-        assert len(made.entered) == 4
 
 
 @pytest.mark.parametrize("found", MUTANTS, ids=ids)

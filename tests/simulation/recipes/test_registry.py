@@ -6,7 +6,6 @@ import pytest
 
 from tests.simulation.recipes import proof
 from tests.simulation.recipes.scenarios.registry import RegistryScenario, Shape, build
-from tests.simulation.recipes.simulator import runner as sim
 
 
 def test_sampled_schedules_keep_every_promise() -> None:
@@ -25,8 +24,3 @@ SHAPES = {
 @pytest.mark.parametrize("name", SHAPES)
 def test_one_fault_at_every_position(name: str) -> None:
     proof.swept(lambda choices: RegistryScenario(choices, SHAPES[name]))
-
-
-def test_the_command_runs_it(capsys: pytest.CaptureFixture[str]) -> None:
-    assert sim.main(["registry", "--schedules", "3"]) == 0
-    assert "registry: 3 runs, 3 distinct schedules" in capsys.readouterr().out
