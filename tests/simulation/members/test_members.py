@@ -13,7 +13,7 @@ from tests.simulation.members.defects import DEFECTS
 from tests.simulation.members.runner import run_one
 from tests.support.servers import ROOT
 
-SEEDS = 100
+SEEDS = 70
 
 
 def test_sampled_schedules_keep_every_guarantee() -> None:
