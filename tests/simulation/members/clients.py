@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Final
 
 from coord._wire import methods, statuses
@@ -155,7 +155,7 @@ class Clients:
             await self.call(methods.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease_id))
 
     @contextlib.asynccontextmanager
-    async def _renewing(self, lease_id: int, interval: float, times: int = 100) -> Any:
+    async def _renewing(self, lease_id: int, interval: float, times: int = 100) -> AsyncIterator[None]:
         async def renew() -> None:
             lease = self._history.leases[lease_id]
             for _ in range(times):
