@@ -145,7 +145,7 @@ def test_a_leader_ignores_proposals_of_another_term() -> None:
     assert log.accepted == []
 
 
-def test_a_leader_accepts_a_resent_proposal_that_it_rejected_before() -> None:
+def test_a_leader_keeps_a_forwarded_proposal_until_raft_accepts_it() -> None:
     proposals, _, sent = make(OTHER)
     proposals.submit([(1, NORMAL, b"x")], {1}, 0.0)
     forwarded, log = make_leader()
@@ -153,7 +153,6 @@ def test_a_leader_accepts_a_resent_proposal_that_it_rejected_before() -> None:
     forwarded.take(sent[0])
     forwarded.submit()
     log.accepts = True
-    forwarded.take(sent[0])
     forwarded.submit()
     assert log.accepted == [b"x"]
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Container, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Any, Final, TypeAlias
 
@@ -257,7 +257,7 @@ class ForwardedProposals:
             self.size += sum([len(entry.data) for entry in message.entries]) or 1
 
     def submit(self) -> None:
-        """Propose what is queued."""
+        """Propose what is queued. What Raft does not accept yet stays queued; its sender would repeat it much later."""
         waiting, self._waiting, self.size = self._waiting, [], 0
         for message in waiting:
             self._propose(message)
@@ -273,8 +273,12 @@ class ForwardedProposals:
         received = self._received.setdefault((message.sender, message.hint), _ReceivedNumbers())
         received.discard_below(message.index)
         for entry in message.entries:
-            if received.is_new(entry.index) and consensus.propose(entry.data, entry.kind):
+            if not received.is_new(entry.index):
+                continue
+            if consensus.propose(entry.data, entry.kind):
                 received.add(entry.index)
+            else:
+                self.take(replace(message, entries=[entry]))
 
 
 _MIN_PRUNE: Final = 1000
