@@ -17,7 +17,7 @@ def is_public(name: str) -> bool:
     return not name.startswith("_") or (name.endswith("__") and name != "__init__")
 
 
-def annotations(node: ast.stmt) -> Iterator[ast.expr]:
+def visible_types(node: ast.stmt) -> Iterator[ast.expr]:
     """Yield the types that users see of a function, of the members of a class, or of a type alias."""
     if isinstance(node, Function):
         parameters = (each for each in ast.walk(node.args) if isinstance(each, ast.arg) and each.arg != "self")
@@ -26,7 +26,7 @@ def annotations(node: ast.stmt) -> Iterator[ast.expr]:
     elif isinstance(node, ast.ClassDef):
         for member in node.body:
             if isinstance(member, Function) and is_public(member.name):
-                yield from annotations(member)
+                yield from visible_types(member)
             elif isinstance(member, ast.AnnAssign) and is_public(ast.unparse(member.target)):
                 yield member.annotation
     elif isinstance(node, ast.Assign):
@@ -56,7 +56,7 @@ def mentioned(found: Source, name: str) -> Iterator[Origin]:
 
     node = found.defined.get(name)
     if node is not None:
-        yield from resolve(annotations(node))
+        yield from resolve(visible_types(node))
     for base in node.bases if isinstance(node, ast.ClassDef) else ():
         arguments = type_arguments(found, base) if isinstance(base, ast.Subscript) else {}
         for inherited in mentioned(*origin(found, names_in([base])[0])):
