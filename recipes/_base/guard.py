@@ -93,6 +93,11 @@ class GuardBase:
         return (owns(self.key, self.fence),)
 
     @property
+    def loss_type(self) -> type[LeaseLost]:
+        """The exception that reports the loss of this guard, for code that fences writes to another system."""
+        return self._loss_type
+
+    @property
     def lease(self) -> int:
         """The ID of the lease that the key is attached to."""
         return self._session.lease

@@ -49,7 +49,7 @@ logger = logging.getLogger("coord.partitions")
 MAX_SHARDS: Final = 100_000
 RETRY_SECONDS: Final = 0.5  # after a claim that was not answered
 CLAIM_SECONDS: Final = 1.0  # for claims in a row, before looking for members that joined in the meantime
-COLLECT_SECONDS: Final = 0.002  # forevery hundred shards, to collect events. Rebalancing takes a quarter of that.
+COLLECT_SECONDS: Final = 0.002  # for every hundred shards, to collect events. Rebalancing takes a quarter of that.
 _CLOSE_SECONDS: Final = 5.0  # beyond the grace period
 _MAX_DELETIONS: Final = 100  # in one transaction; etcd refuses more than 128 operations
 

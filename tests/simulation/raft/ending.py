@@ -50,7 +50,7 @@ class Ending:
     def _check(self, _: object) -> None:
         simulation = self._simulation
         self._retire()
-        if self._wait_stored():
+        if self._settled():
             self._check_stability()
             return
         if simulation.events.now > self._began + 2 * LATEST + RECOVERY_TIMEOUTS * self._timeout:
