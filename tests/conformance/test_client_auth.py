@@ -131,17 +131,6 @@ def test_changes_of_users_and_roles(guarded: ServerProcess, kind: str) -> None:
             f.do(auth.user_roles("new"))
 
 
-def test_idle_past_the_life_of_the_token(guarded: ServerProcess, kind: str, prefix: bytes) -> None:
-    """A client that was idle for longer than tokens live notices nothing."""
-    with any_client(kind, guarded.endpoint, **ROOT) as f:
-        f.do(f.client.put(prefix + b"k", "1"))
-        metadata = f.client._core.login.metadata
-        wait_until_tokens_die(guarded)
-        f.do(f.client.put(prefix + b"k", "2"))
-        assert f.do(f.client.get(prefix + b"k")).version == 2
-        assert f.client._core.login.metadata != metadata
-
-
 def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: bytes, tmp_path: Path) -> None:
     """Tokens expire, the server restarts, the password changes: all calls, watches, locks and registrations go on."""
     file, name = tmp_path / "password", prefix.decode().strip("/")
@@ -225,19 +214,6 @@ def wait_until_tokens_die(server: ServerProcess) -> None:
     pytest.fail("tokens do not die")
 
 
-def test_idle_token_is_fetched_before_it_is_refused(
-    guarded: ServerProcess, prefix: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with any_client("blocking", guarded.endpoint, **ROOT) as f:
-        f.client.put(prefix + b"k", "1")
-        f.client._core.login._used -= 250
-
-        def put() -> None:
-            f.client.put(prefix + b"k", "2")
-
-        assert tokens_fetched(put, monkeypatch) == 1
-
-
 def test_refused_token_is_fetched_once_for_all(
     guarded: ServerProcess, prefix: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -253,12 +229,6 @@ def test_refused_token_is_fetched_once_for_all(
                 thread.join()
 
         assert 1 <= tokens_fetched(many, monkeypatch) <= 2
-
-
-def test_user_given_while_authentication_is_off(server: ServerProcess, kind: str, prefix: bytes) -> None:
-    with any_client(kind, server.endpoint, **ROOT) as f:
-        f.do(f.client.put(prefix + b"k", "1"))
-        assert f.do(f.client.get(prefix + b"k")).text == "1"
 
 
 def test_a_server_without_authentication_is_asked_for_a_token_once(

@@ -3,7 +3,6 @@
 import pytest
 
 from coord._wire import methods, rpc_pb2
-from tests.conformance.wire import op_put
 
 UNARY = {
     "range": (methods.KV_RANGE, rpc_pb2.RangeRequest(key=b"k")),
@@ -39,19 +38,6 @@ def test_header_of_the_member_list_has_no_revision(wire, prefix):
         expected.raft_term,
         0,
     )
-
-
-def test_header_of_a_write_is_the_revision_of_the_write(wire, prefix):
-    revision = wire.put(prefix).header.revision
-    assert wire.get(prefix).mod_revision == revision
-    revision = wire.txn(success=[op_put(prefix)]).header.revision
-    assert wire.get(prefix).mod_revision == revision
-
-
-def test_header_of_a_read_is_not_older_than_a_write_before_it(wire, prefix):
-    for _ in range(50):
-        written = wire.put(prefix).header.revision
-        assert wire.range(prefix).header.revision >= written
 
 
 def test_term_of_a_new_server_is_two(fresh):

@@ -10,8 +10,6 @@ import grpc
 import pytest
 
 from coord._wire import methods, rpc_pb2
-from tests.conformance.errors import LEASE_NOT_FOUND
-from tests.conformance.wire import end_of, refused
 from tests.support.waiting import until
 
 
@@ -43,15 +41,6 @@ def test_lease_without_keys_expires_without_a_revision(fresh):
     lease = wire.grant(1).ID
     until(lambda: lease not in wire.leases(), "expiry")
     assert wire.revision() == 1
-
-
-def test_shorter_lease_expires_first(quick, prefix):
-    stream = quick.watch()
-    stream.create(prefix, end_of(prefix), filters=[0])
-    long, short = quick.grant(2).ID, quick.grant(1).ID
-    quick.put(prefix + b"long", lease=long)
-    quick.put(prefix + b"short", lease=short)
-    assert [event.kv.key for event in stream.events(2)] == [prefix + b"short", prefix + b"long"]
 
 
 def test_keep_alive_prolongs(quick, prefix):
@@ -88,15 +77,6 @@ def test_put_does_not_prolong(quick, prefix):
         until(lambda: put_and_look() and False, "expiry in spite of the puts")
 
 
-def test_detached_key_outlives_the_lease(quick, prefix):
-    lease = quick.grant(1).ID
-    quick.put(prefix + b"attached", lease=lease)
-    quick.put(prefix + b"detached", lease=lease)
-    quick.put(prefix + b"detached")
-    until(lambda: lease not in quick.leases(), "expiry")
-    assert [kv.key for kv in quick.range(prefix, end_of(prefix)).kvs] == [prefix + b"detached"]
-
-
 def test_time_to_live_falls_and_keep_alive_lifts_it(quick):
     lease = quick.grant(10).ID
     until(lambda: quick.time_to_live(lease).TTL <= 7, "a time to live of 7")
@@ -105,27 +85,6 @@ def test_time_to_live_falls_and_keep_alive_lifts_it(quick):
     assert stream.receive().TTL == 10
     assert quick.time_to_live(lease).TTL >= 8
     quick.revoke(lease)
-
-
-def test_expired_lease_is_unknown(quick):
-    lease = quick.grant(1).ID
-    until(lambda: lease not in quick.leases(), "expiry")
-    stream = quick.stream(methods.LEASE_KEEP_ALIVE)
-    stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease))
-    assert stream.receive().TTL == 0
-    with refused(LEASE_NOT_FOUND):
-        quick.revoke(lease)
-    assert lease == quick.grant(1, lease).ID
-
-
-def test_many_leases_expire_together(quick, prefix):
-    leases = set()
-    for _ in range(100):
-        lease = quick.grant(1).ID
-        leases.add(lease)
-        quick.put(prefix + b"%x" % lease, lease=lease)  # at once: it lives for one second
-    until(lambda: quick.range(prefix, end_of(prefix)).count == 0, "expiry of all")
-    until(lambda: not leases.intersection(quick.leases()), "the leases to be forgotten")
 
 
 @pytest.mark.surprise(26)

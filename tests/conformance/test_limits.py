@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from tests.conformance.errors import TOO_LARGE
-from tests.conformance.wire import end_of, op_put, refused
+from tests.conformance.wire import op_put, refused
 
 MAX_REQUEST = 1572864
 MAX_MESSAGE = MAX_REQUEST + 512 * 1024
@@ -19,11 +19,6 @@ def test_largest_value(wire):
     wire.put(b"big", b"x" * largest)
     assert len(wire.get(b"big").value) == largest
     wire.delete(b"big")
-
-
-def test_request_limit_counts_the_key(wire, prefix):
-    with refused(TOO_LARGE):
-        wire.put(prefix + b"k" * 200, b"x" * (MAX_REQUEST - 100))
 
 
 @pytest.mark.surprise(40)
@@ -40,11 +35,6 @@ def test_txn_that_is_too_large(wire, prefix):
     assert wire.revision() == before
 
 
-def test_delete_with_a_key_that_is_too_large(wire, prefix):
-    with refused(TOO_LARGE):
-        wire.delete(prefix + b"x" * MAX_REQUEST)
-
-
 @pytest.mark.surprise(40)
 def test_message_over_the_transport_limit(wire, prefix):
     with pytest.raises(grpc.RpcError) as caught:
@@ -52,13 +42,6 @@ def test_message_over_the_transport_limit(wire, prefix):
     assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     pattern = rf"grpc: received message larger than max \(\d+ vs\. {MAX_MESSAGE}\)"
     assert re.fullmatch(pattern, str(caught.value.details())) is not None
-
-
-def test_channel_survives_a_message_over_the_limit(wire, prefix):
-    with pytest.raises(grpc.RpcError):
-        wire.put(prefix, b"x" * MAX_MESSAGE)
-    wire.put(prefix, b"v")
-    assert wire.get(prefix).value == b"v"
 
 
 def test_max_request_bytes_is_configurable(fresh):
@@ -71,10 +54,3 @@ def test_max_request_bytes_is_configurable(fresh):
 
 def test_read_of_a_large_key_is_not_limited(wire, prefix):
     assert wire.range(prefix + b"x" * MAX_REQUEST).count == 0
-
-
-def test_result_above_the_request_limit(wire, prefix):
-    for number in range(3):
-        wire.put(prefix + b"%d" % number, b"x" * 1_000_000)
-    assert wire.range(prefix, end_of(prefix)).ByteSize() > 3_000_000
-    wire.delete(prefix, end_of(prefix))

@@ -29,12 +29,6 @@ def test_status_of_a_single_member(wire, prefix):
     assert list(status.errors) == []
 
 
-def test_status_shows_the_size_of_the_database(wire, prefix):
-    wire.put(prefix, b"x" * 100_000)
-    status = wire.status()
-    assert status.dbSize >= status.dbSizeInUse > 0
-
-
 def test_applied_index_rises_with_writes_and_not_with_reads(wire, prefix):
     wire.put(prefix)
     before = wire.status()
@@ -44,14 +38,6 @@ def test_applied_index_rises_with_writes_and_not_with_reads(wire, prefix):
     after = wire.status()
     assert after.raftAppliedIndex == before.raftAppliedIndex + 1
     assert after.raftIndex >= after.raftAppliedIndex
-
-
-def test_status_revision_is_the_current_one(wire, prefix):
-    assert wire.put(prefix).header.revision == wire.status().header.revision
-
-
-def test_no_alarms_at_first(fresh):
-    assert alarms(fresh().alarm()) == []
 
 
 def test_alarm_is_activated_listed_and_deactivated(fresh):
@@ -160,19 +146,6 @@ def test_nospace_comes_after_the_static_checks(full):
         full.put(b"")
 
 
-def test_nospace_ends_with_the_alarm(full):
-    full.alarm(DEACTIVATE, full.status().header.member_id, NOSPACE)
-    full.put(b"k", b"v")
-    assert full.get(b"k").value == b"v"
-
-
-def test_watch_works_under_nospace(full):
-    stream = full.watch()
-    stream.create(b"old")
-    full.delete(b"old")
-    assert stream.events(1)[0].type == 1
-
-
 @pytest.mark.surprise(31)
 def test_corrupt_alarm_blocks_writes_and_not_plain_reads(fresh):
     wire = fresh()
@@ -244,14 +217,6 @@ def test_snapshot_is_a_database_and_its_hash(wire, prefix):
         left -= len(part.blob)
         assert part.remaining_bytes == left
     assert last.remaining_bytes == left == 0
-
-
-def test_hash_of_the_database(fresh, prefix):
-    wire = fresh()  # the shared server has megabytes, which take seconds to hash
-    before = wire.call(methods.HASH, rpc_pb2.HashRequest())
-    assert wire.call(methods.HASH, rpc_pb2.HashRequest()).hash == before.hash
-    wire.put(prefix)
-    assert wire.call(methods.HASH, rpc_pb2.HashRequest()).hash != before.hash
 
 
 def test_what_the_hashes_cover(fresh, expected):

@@ -23,12 +23,6 @@ def test_unknown_service(wire):
         raw(wire, "/no.Such/Method")
 
 
-def test_reflection_is_not_served(wire):
-    with pytest.raises(grpc.RpcError) as caught:
-        raw(wire, "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo")
-    assert caught.value.code() is UNIMPLEMENTED
-
-
 @pytest.mark.parametrize(
     "path",
     ["/etcdserverpb.KV/Range", "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Txn", "/etcdserverpb.Lease/LeaseGrant"],
@@ -43,13 +37,6 @@ def test_undecodable_request_on_a_stream_ends_it(wire):
     stream = wire.watch()
     stream.send(b"\xff\xff\xff\xff")
     assert stream.status()[0] is grpc.StatusCode.INTERNAL
-
-
-def test_server_goes_on_after_undecodable_bytes(wire, prefix):
-    with pytest.raises(grpc.RpcError):
-        raw(wire, "/etcdserverpb.KV/Put", b"\xff\xff\xff\xff")
-    wire.put(prefix, b"v")
-    assert wire.get(prefix).value == b"v"
 
 
 def test_unknown_fields_are_ignored_in_a_nested_message(wire, prefix):

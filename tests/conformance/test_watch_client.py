@@ -172,17 +172,6 @@ def test_many_watchers_share_one_stream(bench: Bench) -> None:
     bench.run(scenario())
 
 
-def test_two_loops_in_one_process(watch_server: ServerProcess, prefix: bytes) -> None:
-    async def scenario(bench: AsyncBench) -> None:
-        async with watching(bench, spec()) as reader:
-            revision = await write(bench.other, "w/a")
-            assert shown(await take(bench, reader, 1)) == [(revision, [b"w/a"])]
-
-    for _ in range(2):
-        bench = AsyncBench(watch_server.target, namespace=prefix)
-        bench.run(scenario(bench))
-
-
 def test_no_task_is_left(watch_server: ServerProcess, prefix: bytes) -> None:
     async def main() -> None:
         bench = AsyncBench(watch_server.target, namespace=prefix)

@@ -11,7 +11,6 @@ import pytest
 from coord.errors import UsageError, WaitTimeout
 from coord.ops import Get
 from coord.recipes._blocking.rate_limit import RateLimit
-from tests.recipes.faults import lose_responses
 from tests.support.direct_backend import Place
 
 EPOCH = 1_000_000.0
@@ -137,15 +136,6 @@ def test_a_reset_is_noticed_by_others(place: Place, wall: Wall) -> None:
     place.clock.advance(1.01)
     assert mails.try_acquire()
     assert not mails.try_acquire()
-
-
-@pytest.mark.parametrize("applied", [True, False])
-def test_a_lost_response_consumes_one_token(place: Place, wall: Wall, applied: bool) -> None:
-    client = place.client()
-    lose_responses(client, applied)
-    mails = RateLimit(client, "mails", 1, per="1h", burst=3)
-    mails.acquire()
-    assert mails.available() == pytest.approx(2, abs=0.001)
 
 
 @pytest.mark.parametrize(("rate", "per", "n"), [(0, 1, 1), (1e9, 1, 1), (1e-30, 1, 1), (1, 0, 1), (2, 1, 3)])

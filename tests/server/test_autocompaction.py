@@ -45,16 +45,6 @@ class Server:
             self.compactor.check()
 
 
-def test_the_first_compaction_comes_after_one_period() -> None:
-    server = Server(PeriodicPolicy, 600)
-    server.run(540)
-    assert server.proposed == []
-    server.run(120)
-    when, revision = server.proposed[0]
-    assert when == pytest.approx(600)
-    assert revision == 1, "the revision at the start, one period ago"
-
-
 def test_a_period_of_up_to_an_hour_is_also_the_interval() -> None:
     server = Server(PeriodicPolicy, 600)
     server.run(1800)

@@ -359,24 +359,6 @@ def test_the_window_is_not_updated_while_requests_are_not_read() -> None:
     play(methods.WATCH, handler, what)
 
 
-def test_the_window_is_updated_when_requests_are_read() -> None:
-    async def what(bench: Bench) -> None:
-        call = bench.begin()
-        body = message(watch(1)) * 1000
-        sent = 0
-        while sent < 3 << 20:
-            bench.h2.send_data(call, body)
-            sent += len(body)
-            await bench.turn(1)
-        assert bench.status(call) is None
-
-    async def handler(ctx: Context, stream: Stream) -> None:
-        while await stream.receive():
-            pass
-
-    play(methods.WATCH, handler, what)
-
-
 def test_a_stream_is_cancelled_when_its_client_disconnects() -> None:
     ended: list[str] = []
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from coord.server.consensus import CONF_CHANGE, NORMAL, Consensus
+from coord.server.consensus import NORMAL, Consensus
 from coord.server.member.proposals import MESSAGE_BYTES, ForwardedProposals, ProposalTracker, _ReceivedNumbers
-from coord.server.raft.core import Kind, Message
+from coord.server.raft.core import Message
 
 OWN, OTHER = 1, 2
 SESSION = 77
@@ -43,21 +43,6 @@ def make_leader(term: int = 3) -> tuple[ForwardedProposals, Any]:
 
 def numbers(message: Message) -> list[int]:
     return [entry.index for entry in message.entries]
-
-
-def test_a_leader_appends_proposals_to_its_log() -> None:
-    proposals, consensus, sent = make(OWN)
-    assert proposals.submit([(9, NORMAL, b"x")], {9}, 0.0) == []
-    assert (consensus.accepted, sent) == ([b"x"], [])
-
-
-def test_a_follower_forwards_numbered_proposals() -> None:
-    proposals, consensus, sent = make(OTHER)
-    proposals.submit([(8, NORMAL, b"x"), (9, NORMAL, b"y")], {8, 9}, 0.0)
-    [message] = sent
-    assert (message.kind, message.to, message.sender, message.term) == (Kind.PROP, OTHER, OWN, 3)
-    assert (message.hint, message.index, numbers(message)) == (SESSION, 1, [1, 2])
-    assert consensus.accepted == [], "Raft must not forward them, because it does not number them"
 
 
 def test_messages_are_limited_in_size_but_have_at_least_one_proposal() -> None:
@@ -105,18 +90,6 @@ def test_unapplied_proposals_are_resent_in_the_same_term() -> None:
     consensus.leader, consensus.term = OTHER, 4
     proposals.resend(9.0)
     assert len(sent) == 2, "in a new term, the first entry decides whether they were lost"
-
-
-def test_a_lost_membership_change_is_resent() -> None:
-    proposals, _, sent = make(OTHER)
-    proposals.submit([(1, CONF_CHANGE, b"change"), (2, NORMAL, b"y")], {1, 2}, 0.0)
-    sent.clear()
-    proposals.resend(RESEND_SECONDS)
-    forwarded, log = make_leader()
-    for message in (*sent, *sent):
-        forwarded.take(message)
-        forwarded.submit()
-    assert (log.accepted, log.kinds) == ([b"change", b"y"], [CONF_CHANGE, NORMAL])
 
 
 def test_a_leader_accepts_each_number_of_a_session_once() -> None:

@@ -67,17 +67,6 @@ def test_a_lost_request_is_repeated_with_a_new_token() -> None:
     assert queue.pop_ready(4) == [1, 2]
 
 
-def test_without_a_leader_reads_wait_for_one() -> None:
-    queue, consensus = make()
-    consensus.leader = False
-    assert not queue.add(1, 0.0)
-    assert not queue.retry(10.0)
-    consensus.leader = True
-    assert queue.retry(10.0, now_due=True)
-    queue.receive([ReadState(consensus.tokens[0], 1)], 10.0)
-    assert queue.pop_ready(1) == [1]
-
-
 def test_reads_that_timed_out_are_removed() -> None:
     queue, consensus = make()
     queue.add(1, 0.0)

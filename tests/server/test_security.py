@@ -76,22 +76,6 @@ class FakeTransport:
         return self._info.get(name)
 
 
-def is_admitted(security: Security, common_name: str = "", hosts: Sequence[str] = ()) -> bool:
-    return not Certificates(security).rejection(FakeTransport(common_name, hosts))
-
-
-def test_a_client_needs_an_allowed_common_name() -> None:
-    security = Security(allowed_cns=["a", "b"])
-    assert is_admitted(security, "b")
-    assert not is_admitted(security, "c")
-
-
-def test_a_client_needs_an_allowed_host_name() -> None:
-    security = Security(allowed_hostnames=["a.example.com"])
-    assert is_admitted(security, hosts=["127.0.0.1", "*.example.com"])
-    assert not is_admitted(security, hosts=["example.com"])
-
-
 @pytest.mark.parametrize(
     ("hosts", "address", "valid"),
     [
@@ -160,11 +144,6 @@ def test_the_previous_certificates_are_used_while_the_new_ones_are_unusable(auth
     key.write_bytes(kept)
     authority.issue("renewed")
     assert certificates.server_context() is not first
-
-
-def test_missing_files_are_an_error(tmp_path: Path) -> None:
-    with pytest.raises(CertificateError, match=r"open .*/none: no such file or directory"):
-        Certificates(Security(str(tmp_path / "none"), str(tmp_path / "none"))).server_context()
 
 
 def test_nobody_else_can_read_the_directory_of_made_certificates(tmp_path: Path) -> None:

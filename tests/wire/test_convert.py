@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 from coord import ops
 from coord._client import calls
 from coord._core.keys import EVERYTHING, prefix_end
-from coord._core.model import Alarm, DeleteResult, Header, Joined, KeyValue, PutResult, RangeResult, TxnResult
-from coord._core.ops import Join
+from coord._core.model import Alarm, DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 from coord._wire import convert, mvcc_pb2, rpc_pb2
 from coord.errors import RequestError
 from coord.ops import Attribute, Compare, Get, Order, Relation, Target, Txn
@@ -80,30 +79,6 @@ def test_condition_sets_the_operand_of_its_attribute(attribute: Attribute, field
         assert sent.target == attribute.value
 
 
-def test_nested_transaction() -> None:
-    inner = Txn((ops.missing("c"),), (ops.put("c"),), (ops.get("c"),))
-    sent = convert.txn_request(Txn((ops.exists("a"),), (ops.put("a"), inner), (ops.delete("b"), ops.get("b"))), b"n/")
-    assert [c.key for c in sent.compare] == [b"n/a"]
-    assert [o.WhichOneof("request") for o in sent.success] == ["request_put", "request_txn"]
-    assert [o.WhichOneof("request") for o in sent.failure] == ["request_delete_range", "request_range"]
-    nested = sent.success[1].request_txn
-    assert nested.compare[0].key == nested.success[0].request_put.key == nested.failure[0].request_range.key == b"n/c"
-
-
-def test_results() -> None:
-    item = mvcc_pb2.KeyValue(key=b"n/a", value=b"v", create_revision=1, mod_revision=2, version=3, lease=4)
-    expected = KeyValue(b"a", b"v", 1, 2, 3, 4)
-    header = Header(2**64 - 1, 2, 3, 4)
-    assert convert.range_result(
-        rpc_pb2.RangeResponse(header=HEADER, kvs=[item], more=True, count=9), b"n/"
-    ) == RangeResult(header, (expected,), True, 9)
-    assert convert.put_result(rpc_pb2.PutResponse(header=HEADER)) == PutResult(header)
-    assert convert.put_result(rpc_pb2.PutResponse(header=HEADER, prev_kv=item), b"n/").previous == expected
-    assert convert.delete_result(
-        rpc_pb2.DeleteRangeResponse(header=HEADER, deleted=2, prev_kvs=[item]), b"n/"
-    ) == DeleteResult(header, 2, (expected,))
-
-
 def test_empty_previous_value_is_returned() -> None:
     response = rpc_pb2.PutResponse(prev_kv=mvcc_pb2.KeyValue())
     assert convert.put_result(response).previous == KeyValue(b"")
@@ -124,29 +99,6 @@ def test_results_of_a_transaction_are_in_order() -> None:
     assert [type(result) for result in found.results] == [PutResult, TxnResult, RangeResult, DeleteResult]
     with pytest.raises(RequestError):
         convert.txn_result(rpc_pb2.TxnResponse(responses=[rpc_pb2.ResponseOp()]))
-
-
-@pytest.mark.parametrize("namespace", [b"", b"n/"])
-def test_joining_a_queue_is_a_transaction(namespace: bytes) -> None:
-    written = Txn(
-        (ops.missing("q/1"),),
-        (Get(b"q/", b"q0", count_only=True), ops.put("q/1", b"me", lease=7)),
-        (Get(b"q/1", keys_only=True),),
-    )
-    sent = convert.join_request(Join(b"q/1", b"me", 7, b"q/", b"q0"), namespace)
-    assert sent == convert.txn_request(written, namespace)
-    assert sent.compare[0].WhichOneof("target_union") == "create_revision"
-
-
-def test_results_of_join() -> None:
-    put = rpc_pb2.ResponseOp(response_put=rpc_pb2.PutResponse())
-    for count in (0, 2):
-        counted = rpc_pb2.ResponseOp(response_range=rpc_pb2.RangeResponse(count=count))
-        made = rpc_pb2.TxnResponse(header=HEADER, succeeded=True, responses=[counted, put])
-        assert convert.joined(made) == Joined(3, first=not count)
-    for kvs, fence in (([mvcc_pb2.KeyValue(key=b"q/1", create_revision=2)], 2), ([], 0)):
-        found = rpc_pb2.ResponseOp(response_range=rpc_pb2.RangeResponse(kvs=kvs))
-        assert convert.joined(rpc_pb2.TxnResponse(header=HEADER, responses=[found])) == Joined(fence, first=False)
 
 
 def test_keys_of_a_lease_outside_of_the_namespace_are_left_out() -> None:

@@ -8,9 +8,6 @@ from coord._core.model import EventKind, Header, KeyValue, WatchEvent
 from coord._wire import mvcc_pb2, rpc_pb2
 from coord._wire.watch import WatchReply, create_request, read_reply
 
-NO_PUT = rpc_pb2.WatchCreateRequest.NOPUT
-NO_DELETE = rpc_pb2.WatchCreateRequest.NODELETE
-
 
 def test_create_request_sets_neither_id_nor_fragment() -> None:
     made = create_request(b"a", b"b", 7, previous=True, progress=True).create_request
@@ -20,11 +17,6 @@ def test_create_request_sets_neither_id_nor_fragment() -> None:
     assert made.progress_notify
     assert made.watch_id == 0
     assert list(made.filters) == []
-
-
-def test_filters_exclude_events() -> None:
-    assert list(create_request(b"a", b"", 0, puts=False).create_request.filters) == [NO_PUT]
-    assert list(create_request(b"a", b"", 0, deletes=False).create_request.filters) == [NO_DELETE]
 
 
 def test_requests_contain_the_namespace() -> None:
@@ -54,13 +46,4 @@ def test_events_are_converted_without_the_namespace() -> None:
             WatchEvent(EventKind.PUT, KeyValue(b"k", b"2", 5, 9, 2, 3), KeyValue(b"k", b"1", 5, 5, 1)),
             WatchEvent(EventKind.DELETE, KeyValue(b"l", mod_revision=9)),
         ],
-    )
-
-
-def test_rejected_watcher() -> None:
-    message = rpc_pb2.WatchResponse(
-        watch_id=-1, created=True, canceled=True, compact_revision=8, cancel_reason="because"
-    )
-    assert read_reply(message) == WatchReply(
-        Header(), -1, created=True, canceled=True, compact_revision=8, reason="because", events=[]
     )

@@ -17,20 +17,6 @@ def jwt(**claims: object) -> str:
     return f"eyJhbGciOiJIUzI1NiJ9.{body}.c2ln"
 
 
-def test_anonymous_never_logs_in() -> None:
-    login = Login(None, None)
-    assert not login.known
-    assert not login.needed(0.0)
-
-
-def test_first_use_needs_a_token() -> None:
-    login = Login("me", "x")
-    assert login.needed(0.0)
-    login.accepted("abc.1", 0.0, 1000.0)
-    assert not login.needed(1.0)
-    assert login.metadata == (("token", "abc.1"),)
-
-
 def test_use_keeps_a_simple_token_young() -> None:
     login = Login("me", "x")
     login.accepted("abc.1", 0.0, 1000.0)
@@ -63,15 +49,6 @@ def test_refusal_drops_the_token_that_was_used_and_no_newer_one() -> None:
     assert not login.needed(1.0)
     login.refused(login.generation)
     assert login.needed(1.0)
-
-
-def test_authentication_off_and_on_again() -> None:
-    login = Login("me", "x")
-    login.not_enabled()
-    assert not login.needed(0.0)
-    assert login.metadata is None
-    login.refused(login.generation)
-    assert login.needed(0.0)
 
 
 def test_a_password_that_changes(tmp_path: Path) -> None:

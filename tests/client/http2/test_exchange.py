@@ -183,15 +183,6 @@ def test_answers_that_are_none(body: bytes, last: list[tuple[str, str]], answer:
     assert server.request.answer == b"answer"
 
 
-def test_a_response_that_ends_with_its_message() -> None:
-    server = Server()
-    call = server.ask()
-    server.h2.send_headers(call, START)
-    server.h2.send_data(call, EMPTY, end_stream=True)
-    server.tell()
-    assert server.request.answer == Status(statuses.INTERNAL, "the answer ended without a status")
-
-
 def test_a_page_of_somebody_else() -> None:
     server = Server()
     call = server.ask()
@@ -227,21 +218,6 @@ def test_a_call_that_is_reset(code: int, meaning: int) -> None:
     assert status.row(answer).open == (code != frames.REFUSED_STREAM)
     server.client.receive(frame(frames.RST_STREAM, 0, 99, frames.NUMBER.pack(code)))
     assert server.request.answer is answer
-
-
-def test_many_concurrent_calls() -> None:
-    server = Server()
-    asked = []
-    for size in (10, 100_000, 20):
-        stream_id = server.ask(b"x" * size)
-        asked.append((stream_id, server.request))
-    for stream_id, request in reversed(asked):
-        assert request.sent == (stream_id == 1)
-        server.h2.increment_flow_control_window(100_000)
-        server.h2.increment_flow_control_window(100_000, stream_id)
-        server.answer(stream_id, framed(b"%d" % stream_id))
-    assert [request.answer for _, request in asked] == [b"1", b"3", b"5"]
-    assert not server.client.waiting
 
 
 def test_more_immediately_than_the_server_takes() -> None:

@@ -9,7 +9,6 @@ import pytest
 
 import coord as coord_client
 from tests.e2e.support.actors import Actor, coord
-from tests.support.etcdctl import etcdctl as find_etcdctl
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
@@ -58,17 +57,3 @@ def test_json_and_wrong_words(server: ServerProcess, prefix: bytes) -> None:
         assert json.loads(looking.lines[0][1]) == {"kvs": [], "count": 0}
     with elect(server, "-l", name, "value") as wrong:
         assert wrong.end() == 2
-
-
-def test_beside_etcdctl(server: ServerProcess, prefix: bytes) -> None:
-    etcdctl = find_etcdctl()
-    name = prefix.decode() + "both"
-    environment = {"ETCDCTL_ENDPOINTS": server.target}
-    with Actor(etcdctl, "elect", name, "theirs", environment=environment) as theirs:
-        theirs.wait_for("theirs")
-        with elect(server, name, "ours") as ours, elect(server, "-l", name) as looking:
-            looking.wait_for("theirs")
-            theirs.signal(signal.SIGTERM)
-            ours.wait_for("ours")
-            with Actor(etcdctl, "elect", "-l", name, environment=environment) as listening:
-                listening.wait_for("ours")

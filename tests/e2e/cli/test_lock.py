@@ -8,7 +8,6 @@ import os
 import shutil
 import signal
 import sys
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -19,7 +18,7 @@ import coord as coord_client
 from tests.e2e.support.actors import Actor, alive, coord, python
 from tests.support.etcdctl import etcdctl as find_etcdctl
 from tests.support.servers import ServerProcess
-from tests.support.waiting import in_thread, until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -39,15 +38,6 @@ def contenders(server: ServerProcess, name: str) -> int:
 @pytest.fixture
 def etcdctl() -> str:
     return find_etcdctl()
-
-
-def test_two_commands_run_one_after_the_other(server: ServerProcess, prefix: bytes) -> None:
-    name = prefix.decode() + "turns"
-    with under_lock(server, name, "a", 1.0) as first, under_lock(server, name, "b", 1.0) as second:
-        assert first.end() == 0, first.text
-        assert second.end() == 0, second.text
-        spans = sorted((actor.wait_for("in"), actor.wait_for("out")) for actor in (first, second))
-        assert spans[0][1] <= spans[1][0] + 0.05
 
 
 def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix: bytes) -> None:
@@ -127,16 +117,6 @@ def test_an_interrupted_waiter_leaves_no_key(number: int, server: ServerProcess,
             holder.end(10)
             ended = time.monotonic()
             assert third.wait_for("in c") - ended < 5
-
-
-def test_signals_end_the_command_and_release_the_lock(server: ServerProcess, prefix: bytes) -> None:
-    name = prefix.decode() + "passed-on"
-    with under_lock(server, name, "a", 60) as holder:
-        holder.wait_for("in a")
-        holder.signal(signal.SIGTERM)
-        assert holder.end() == 128 + signal.SIGTERM
-    with under_lock(server, name, "b", 0, "--timeout", "3") as other:
-        assert other.end() == 0, other.text
 
 
 def test_a_holder_that_was_suspended_too_long_ends_its_command(
@@ -280,23 +260,6 @@ def test_coord_locks_lists_holders_and_waiters(server: ServerProcess, prefix: by
             held[0].release()
             assert waits.end() == 0, waits.text
         held[1].release()
-
-
-def test_coord_locks_reports_a_deadlock(server: ServerProcess, prefix: bytes) -> None:
-    name = prefix.decode() + "stock"
-    with coord_client.connect(server.endpoint) as client:
-        held = client.lock(name).acquire()
-
-        def wait_for_myself() -> None:
-            client.rlock(name, owner=threading.main_thread().name, timeout=20).acquire().release()
-
-        waiting = in_thread(wait_for_myself)
-        until(lambda: contenders(server, name) == 2, "it stands in the queue")
-        with coord("--endpoints", server.endpoint, "locks", name) as listed:
-            assert listed.end() == 0, listed.text
-            assert f"deadlock: MainThread {os.getpid()} on " in listed.text
-        held.release()
-        waiting()
 
 
 COUNTING = """

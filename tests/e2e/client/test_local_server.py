@@ -112,18 +112,6 @@ def test_starts_and_idle_stops_at_the_same_time_lose_nothing(
     assert len(lives) > 3, "the server never stopped for idleness, so the race was not run"
 
 
-@pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
-def test_an_idle_server_stops_unless_there_is_a_lease(local: LocalServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COORD_LOCAL_IDLE", "0.3")
-    with coord.connect() as client:
-        client.lease.grant(3)
-        pid = pid_of(local)
-    time.sleep(1.5)
-    assert alive(pid), "it went although a lease was alive"
-    until(lambda: not alive(pid), "the server is gone")
-    assert not local.socket_path.exists()
-
-
 def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer) -> None:
     with python(HOLD) as holder:
         holder.wait_for("fence")

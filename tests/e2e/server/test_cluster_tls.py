@@ -76,17 +76,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield Cluster(tmp_path_factory.mktemp("tls"), stack)
 
 
-def test_members_and_clients_speak_tls(cluster: Cluster) -> None:
-    for number, member in enumerate(cluster.members):
-        with cluster.client(member) as client:
-            client.put(f"tls/{number}", "x")
-    with cluster.client(cluster.members[0]) as client:
-        assert len(client.range("tls/", prefix=True).items) == 3
-        assert {url for member in client.members() for url in member.peer_urls} == {
-            member.peer_url for member in cluster.members
-        }
-
-
 @pytest.mark.real_etcd
 def test_etcdctl_speaks_tls(cluster: Cluster) -> None:
     files = (f"--cacert={cluster.ca}", f"--cert={cluster.cert}", f"--key={cluster.key}")

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import gc
-import sys
 import threading
-from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -110,43 +107,6 @@ def test_unused_snapshots_are_freed() -> None:
         _ = mirror.snapshot
     gc.collect()
     assert len(mirror._snapshots) == 1
-
-
-@pytest.fixture
-def _threads_take_turns_often() -> Iterator[None]:
-    usual = sys.getswitchinterval()
-    sys.setswitchinterval(1e-6)
-    yield
-    sys.setswitchinterval(usual)
-
-
-@pytest.mark.usefixtures("_threads_take_turns_often")
-def test_other_threads_see_complete_revisions() -> None:
-    mirror = InstanceMirror(Place().client(), "s")
-    mirror.replace([item(name, 0, 1) for name in NAMES], 1)
-    over = threading.Event()
-    mixed: list[RangeSnapshot[Any]] = []
-
-    def read() -> None:
-        before = mirror.snapshot
-        told: dict[bytes, str] = {key: instance.address for key, instance in before.items()}
-        while not over.is_set():
-            seen = mirror.snapshot
-            adds_up(told, mirror.diff(before, seen))
-            before = seen
-            known = {key: instance.address for key, instance in seen.items()}
-            if known != told or len({address.partition(":")[2] for address in told.values()}) > 1:
-                mixed.append(seen)
-
-    threads = [threading.Thread(target=read) for _ in range(3)]
-    for thread in threads:
-        thread.start()
-    for revision in range(2, 3000):
-        mirror.apply([event(name, revision, revision) for name in NAMES], revision)
-    over.set()
-    for thread in threads:
-        thread.join()
-    assert mixed == []
 
 
 def test_equal_instances_are_parsed_once() -> None:

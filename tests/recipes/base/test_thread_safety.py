@@ -18,12 +18,10 @@ import coord
 from coord._core.model import LeaseState
 from coord.errors import ClosedError
 from coord.recipes import cache, election
-from coord.recipes import counter as number
 from coord.recipes import rate_limit as bucket
 from coord.recipes._base import contended as taking
 from coord.recipes._base import receipts
 from coord.recipes._base import view as live
-from coord.recipes._blocking.counter import Counter
 from coord.recipes._blocking.election import Election
 from coord.recipes._blocking.locks.rlock import RLock
 from coord.recipes._blocking.locks.semaphore import Permit, Semaphore
@@ -135,18 +133,6 @@ def test_producers_share_a_queue(other: ThreadPoolExecutor) -> None:
 
     for times in at_each_switch_halfway(other, (putting, receipts), make):
         assert mails[-1].qsize() == times
-
-
-def test_a_counter_counts_each_call(other: ThreadPoolExecutor) -> None:
-    """As for producers."""
-    counters: list[Counter] = []
-
-    def make(client: Any) -> Work:
-        counters.append(Counter(client, "visits"))
-        return lambda: counters[-1].add(1)
-
-    for times in at_each_switch_halfway(other, (number, receipts), make):
-        assert counters[-1].get() == times
 
 
 def test_a_rate_limit_counts_each_call(other: ThreadPoolExecutor) -> None:

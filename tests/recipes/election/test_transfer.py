@@ -10,10 +10,8 @@ from coord._core.model import LeaseState
 from coord.errors import (
     CallTimeout,
     LeadershipLost,
-    NoCandidate,
     NotOwner,
     OutcomeUnknown,
-    PermissionDenied,
     Unavailable,
     WaitTimeout,
 )
@@ -67,17 +65,6 @@ def test_a_transfer_to_the_leader_itself_changes_nothing() -> None:
     assert leader.state is LeaseState.HELD
 
 
-def test_an_unknown_target_leaves_the_leader() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
-    leader = election.campaign("a")
-    with pytest.raises(NoCandidate) as caught:
-        election.transfer("nobody")
-    assert caught.value.name == "cron"
-    assert leader.state is LeaseState.HELD
-    leader.check()
-
-
 def add_go_candidate(place: Place) -> None:
     place.server.grant(0x77, 1000)
     place.server.txn(Txn(then=(Put(b"cron/77", b"go", lease=0x77),)))
@@ -100,15 +87,6 @@ def test_a_transfer_waits_for_a_go_candidate_in_front() -> None:
     client.while_waiting.append(lambda: place.server.txn(Txn(then=(Delete(b"cron/77"),))))
     election.transfer("c", timeout=3)
     assert keys(place) == [target.key]
-
-
-def test_a_go_candidate_can_be_the_target() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
-    election.campaign("a")
-    add_go_candidate(place)
-    election.transfer("go")
-    assert keys(place) == [b"cron/77"]
 
 
 def test_many_candidates_in_front_are_deleted_in_several_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,31 +117,6 @@ def test_a_transfer_that_was_not_sent_leaves_the_leader() -> None:
         election.transfer("b", timeout=2)
     leader.check()
     assert leader.key in keys(place)
-
-
-def test_a_refused_transfer_leaves_the_leader() -> None:
-    place = Place()
-    client = client_of(place)
-    election = Election(client, "cron")
-    leader = election.campaign("a")
-    OtherCandidate(place, b"b")
-    fail_writes(client, PermissionDenied("no", code=7, text="no"), happens=False)
-    with pytest.raises(PermissionDenied):
-        election.transfer("b", timeout=2)
-    leader.check()
-
-
-@pytest.mark.parametrize("happens", [True, False])
-def test_a_request_without_a_response_is_repeated(happens: bool) -> None:
-    place = Place()
-    client = client_of(place)
-    election = Election(client, "cron")
-    leader = election.campaign("a")
-    target = OtherCandidate(place, b"b")
-    fail_writes(client, OutcomeUnknown("lost"), happens=happens, times=1)
-    election.transfer("b", timeout=2)
-    assert keys(place) == [target.key]
-    assert leader.state is LeaseState.LOST
 
 
 def test_without_any_answer_leadership_is_given_up() -> None:

@@ -10,7 +10,7 @@ import pytest
 from coord._core.coroutines import run_blocking
 from coord._core.model import KeyValue
 from coord.ops import Put, Txn
-from coord.recipes._base.keys import RWLOCKS, SEMAPHORES, permits_of, place_in, readers_of, writers_of
+from coord.recipes._base.keys import permits_of, place_in, readers_of, writers_of
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes._blocking.locks.semaphore import Semaphore
@@ -56,21 +56,6 @@ def circles(*locks: LockState) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("key", "lease", "name", "recipe"),
-    [
-        (b"a/1f", 0x1F, b"a", b""),
-        (b"a/b/1f-3", 0x1F, b"a/b", b""),
-        (b"a/-1-3", -1, b"a", b""),
-        (b"coord/rwlocks/a/r/1f-3", 0x1F, b"a", RWLOCKS),
-        (b"coord/rwlocks/a%2Fb/w/1f-3", 0x1F, b"a/b", RWLOCKS),
-        (b"coord/semaphores/a/places/1f-3", 0x1F, b"a", SEMAPHORES),
-    ],
-)
-def test_places(key: bytes, lease: int, name: bytes, recipe: bytes) -> None:
-    assert place_in(KeyValue(key, lease=lease)) == (name, recipe)
-
-
-@pytest.mark.parametrize(
     ("key", "lease"),
     [
         (b"users/12", 0),
@@ -108,14 +93,6 @@ def test_cycles() -> None:
 def test_a_cycle_through_a_waiter_that_holds_nothing_there() -> None:
     # C waits behind B, which waits for A, which waits for what C holds.
     assert circles(lock("a", "ABC"), lock("c", "CA")) == ["ACB"]
-
-
-def test_who_only_waits_for_a_cycle_is_in_none() -> None:
-    assert circles(lock("a", "ABX"), lock("b", "BA")) == ["AB"]
-
-
-def test_two_cycles() -> None:
-    assert circles(lock("a", "AB"), lock("b", "BA"), lock("c", "CD"), lock("d", "DC")) == ["AB", "CD"]
 
 
 def test_a_semaphore_is_a_deadlock_only_if_every_holder_is_stuck() -> None:

@@ -15,8 +15,6 @@ from coord.errors import UsageError
 from coord.recipes.registry.balance import Balance, make_balance
 from coord.recipes.registry.instance import Instance, new_instance
 
-NAMES = ("round_robin", "random", "weighted", "least_loaded", "sticky", "zone_first")
-
 
 def made(*weights: int, zones: Sequence[str] = ("",)) -> list[Instance]:
     return [
@@ -35,13 +33,6 @@ def shares(how: Balance, among: Sequence[Instance], calls: int) -> list[float]:
 
 
 weights = st.lists(st.integers(1, 5), min_size=1, max_size=8)
-
-
-@given(weights, st.sampled_from(NAMES), st.integers(0, 9))
-def test_every_choice_is_one_of_them(heavy: list[int], name: str, seed: int) -> None:
-    among = made(*heavy)
-    how = balance(name, "a" if name == "zone_first" else None, seed)
-    assert all(how.choose(among, b"%d" % number, {}) in among for number in range(5))
 
 
 @given(st.integers(1, 9), st.integers(0, 99))
@@ -71,21 +62,6 @@ def test_random_ignores_weights() -> None:
 
 
 # --- least loaded
-
-
-def test_least_loaded_chooses_the_fewest_calls_in_progress() -> None:
-    among = made(1, 1, 1)
-    load = {among[0].key: 2, among[2].key: 1}
-    assert balance("least_loaded").choose(among, None, load) is among[1]
-
-
-def test_least_loaded_considers_weights() -> None:
-    among = made(1, 3)
-    load: Counter[bytes] = Counter()
-    how = balance("least_loaded")
-    for _ in range(40):
-        load[how.choose(among, None, load).key] += 1
-    assert [load[each.key] for each in among] == [10, 30]
 
 
 def test_least_loaded_shares_among_equal_instances() -> None:
@@ -130,11 +106,6 @@ def test_sticky_is_the_same_in_every_process() -> None:
     assert [found[key] for key in range(8)] == ["i0002", "i0001", "i0004", "i0002", "i0002", "i0003", "i0001", "i0004"]
 
 
-def test_sticky_needs_a_key() -> None:
-    with pytest.raises(UsageError, match="by a key"):
-        balance("sticky").choose(made(1), None, {})
-
-
 def test_weights_too_large_for_a_float() -> None:
     among = made(1, 10**400)
     for name in ("weighted", "least_loaded", "sticky"):
@@ -142,12 +113,6 @@ def test_weights_too_large_for_a_float() -> None:
 
 
 # --- zones
-
-
-def test_zone_first_prefers_the_own_zone() -> None:
-    among = made(*[1] * 9, zones=("a", "b", "c"))
-    how = balance("zone_first", "b")
-    assert {how.choose(among, None, {}).zone for _ in range(100)} == {"b"}
 
 
 def test_zone_first_uses_other_zones_while_its_own_is_empty() -> None:

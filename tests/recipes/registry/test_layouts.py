@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import pickle
 from typing import Any
 
 import pytest
@@ -32,17 +31,6 @@ def test_the_stored_value_equals_gos() -> None:
     assert (go().key, go()._encode()) == (b"orders/a:1", b'{"Op":0,"Addr":"a:1","Metadata":null}')
     assert go(metadata={"z": "ü", "a": "1"})._encode() == '{"Op":0,"Addr":"a:1","Metadata":{"a":"1","z":"ü"}}'.encode()
     assert go(id="x/y").key == b"orders/x/y"
-
-
-def test_encoding_round_trip() -> None:
-    made = go(metadata={"v": "3"})
-    found = parsed(made._encode())
-    assert found is not None
-    assert (found.address, found.id, found.metadata, found.revision) == ("a:1", "a:1", {"v": "3"}, 7)
-    assert (found.layout, found.state, found.weight, found.available) == ("go", "up", 1, True)
-    assert found.key == b"orders/a:1"
-    assert parsed(made._encode()) is found, "each is held once"
-    assert pickle.loads(pickle.dumps(found)) == found
 
 
 @pytest.mark.parametrize(

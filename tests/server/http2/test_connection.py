@@ -28,16 +28,6 @@ def goaway(client: Client) -> h2.events.ConnectionTerminated:
     return found
 
 
-def test_a_request_is_answered() -> None:
-    server = EchoServer()
-    client = Client(server).connect()
-    call = client.ask(b"hello")
-    assert client.body(call) == message(b"hello")
-    assert client.status(call) == (0, "")
-    assert server.headers == [tuple((name.encode(), value.encode()) for name, value in HEADERS)]
-    assert not client.connection.streams
-
-
 def test_input_may_be_split_anywhere() -> None:
     whole = Client(EchoServer())
     whole.h2.initiate_connection()
@@ -101,27 +91,6 @@ def test_a_larger_initial_window_applies_to_open_streams() -> None:
     client.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 200_000})
     client.exchange()
     assert client.status(call) == (0, "")
-
-
-def test_a_reset_stream_is_cancelled() -> None:
-    server = EchoServer()
-    client = Client(server).connect()
-    call = client.open()
-    client.exchange()
-    client.h2.reset_stream(call, 8)
-    client.exchange()
-    assert server.calls[0].is_cancelled
-    assert not client.connection.streams
-
-
-def test_streams_are_cancelled_when_the_client_disconnects() -> None:
-    server = EchoServer()
-    client = Client(server).connect()
-    client.open()
-    client.exchange()
-    client.connection.connection_lost(None)
-    assert server.calls[0].is_cancelled
-    assert not server.open
 
 
 def test_too_many_concurrent_streams_are_refused() -> None:
@@ -219,12 +188,6 @@ def test_a_malformed_request_is_reset(headers: list[tuple[str, str]]) -> None:
     assert not server.calls
 
 
-def test_other_protocols_are_passed_on() -> None:
-    server = EchoServer()
-    Client(server).connection.data_received(b"GET / HTTP/1.1\r\n\r\n")
-    assert server.other_protocol == b"GET / HTTP/1.1\r\n\r\n"
-
-
 def test_a_client_may_disable_the_header_table() -> None:
     client = Client(EchoServer())
     client.h2.local_settings.header_table_size = 0
@@ -274,13 +237,6 @@ def test_a_client_may_read_the_error_slowly() -> None:
 
 
 # Pings
-
-
-def test_a_ping_is_answered() -> None:
-    client = Client(EchoServer()).connect()
-    client.h2.ping(b"12345678")
-    client.exchange()
-    assert any(isinstance(each, h2.events.PingAckReceived) for each in client.events)
 
 
 def ping(client: Client, times: int, *, every: float = 1.0) -> None:

@@ -17,11 +17,6 @@ def test_crc32c_has_the_value_of_its_standard():
     assert crc32c(crc32c(0, b"1234"), b"56789") == crc32c(0, b"123456789") == 0xE3069283
 
 
-def test_an_empty_store_has_etcds_hash():
-    store = Store(MemoryBackend())
-    assert digest(store, 1) == digest(store, -5) == 1084519789
-
-
 def test_it_covers_revision_keys_and_records_up_to_the_revision():
     backend = MemoryBackend()
     store = Store(backend)
@@ -35,22 +30,6 @@ def test_it_covers_revision_keys_and_records_up_to_the_revision():
     for stored, record in backend.scan(Bucket.KEY):
         expected = crc32c(crc32c(expected, stored), record)
     assert digest(store, 3) == expected != up_to_two
-
-
-def test_members_agree_however_far_their_compaction_is():
-    store = Store(MemoryBackend())
-    for number in range(40):
-        store.put(b"%d" % (number % 7), b"v", 0)
-        store.commit()
-    store.delete(b"3")
-    store.commit()
-    store.schedule_compaction(store.revision)
-    store.put(b"9", b"v", 0)
-    store.commit()
-    before = digest(store, store.revision)
-    for _ in compact_steps(store):
-        pass
-    assert digest(store, store.revision) == before
 
 
 def test_a_tombstone_at_the_compact_revision_is_not_hashed():

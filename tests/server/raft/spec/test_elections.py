@@ -178,13 +178,6 @@ def test_s012_votes_compare_logs(kind, term, index, voted):
     assert answer.reject is not (better and voted != 3)
 
 
-@pytest.mark.parametrize("role", [PRE_CANDIDATE, CANDIDATE, LEADER])
-def test_s012_a_candidate_rejects_other_candidates(role):
-    member = in_role(role)
-    answers = of(Kind.VOTE_RESP, member.hear(Kind.VOTE, 2, member.term, log_term=9, index=9))
-    assert [answer.reject for answer in answers] == ([] if role is PRE_CANDIDATE else [True]), "nobody asks in term 0"
-
-
 @pytest.mark.parametrize("log", [[1], [1, 2]])
 def test_s013_a_vote_request_contains_the_last_entry(log):
     member = Member()

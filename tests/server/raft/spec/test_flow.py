@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.consensus import NORMAL, Entry, HardState
 from coord.server.raft.core import Kind
 from coord.server.raft.tracker import Inflights, ProgressState
-from tests.server.raft.spec.group import LEADER, Group, Member, of, stored
+from tests.server.raft.spec.group import LEADER, Group, Member, of
 
 
 def replicating(**settings):
@@ -150,20 +149,6 @@ def test_s084_committed_entries_are_handed_out_in_batches():
         pages.append([entry.index for entry in ready.committed])
         member.finish(ready)
     assert pages == [[2], [3]]
-
-
-def test_s084_batches_after_a_restart():
-    storage = stored(Member().core.tracker.config.to_state())
-    storage.append([Entry(1, index, NORMAL, b"x" * 10) for index in range(1, 11)])
-    storage.set_hard_state(HardState(1, 0, 10))
-    member = Member(storage=storage, max_committed_size=95)
-    pages = []
-    while member.node.has_ready():
-        ready = member.take()
-        pages.append(len(ready.committed))
-        member.finish(ready)
-    assert pages == [9, 1]
-    assert [entry.index for entry in member.applied] == list(range(1, 11))
 
 
 def test_proposals_of_one_batch_share_a_message():

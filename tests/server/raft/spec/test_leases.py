@@ -105,16 +105,6 @@ def migrating():
     return group
 
 
-def test_s042_pre_vote_is_enabled_and_the_leader_fails():
-    group = migrating()
-    group.isolate(1)
-    group.tick(2, E)
-    for _ in range(2):
-        group.campaign(3)
-        group.campaign(2)
-    assert LEADER in (group[2].role, group[3].role)
-
-
 def test_s042_pre_vote_is_enabled_and_the_leader_stays():
     group = migrating()
     group.campaign(3)

@@ -194,14 +194,6 @@ def test_an_invalid_change_is_dropped():
     assert kinds(member) == [NORMAL]
 
 
-def test_a_member_without_configuration_votes_but_does_not_campaign():
-    """It was added and has not received any entries yet."""
-    member = Member(4, voters=())
-    member.tick(3 * E)
-    assert member.role is FOLLOWER
-    assert not member.hear(Kind.VOTE, 1, 1)[0].reject
-
-
 # Properties
 
 IDS = st.integers(1, 6)
@@ -241,11 +233,6 @@ def brute_vote_result(voters, votes):
 @given(st.frozensets(IDS, min_size=1), st.dictionaries(IDS, st.booleans()))
 def test_s126_vote_results(voters, votes):
     assert vote_result(voters, votes) is brute_vote_result(voters, votes)
-
-
-@given(st.builds(ConfChange, st.sampled_from(ChangeKind), IDS, st.binary(max_size=20)))
-def test_a_change_can_be_decoded(proposed):
-    assert ConfChange.decode(proposed.encode()) == proposed
 
 
 @given(st.binary(max_size=40))

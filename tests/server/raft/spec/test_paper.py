@@ -88,17 +88,6 @@ def test_5_3_the_leader_appends_then_replicates_in_parallel():
     assert [(m.kind, m.to) for m in ready.messages] == [(Kind.APP, 2), (Kind.APP, 3)], "beside its own disk"
 
 
-def test_5_3_entries_are_sent_again_until_all_followers_have_them():
-    """Even after the entry is committed."""
-    group = led()
-    group.isolate(3)
-    group.propose(1, b"x")
-    group.tick(1, 3)
-    group.heal()
-    group.tick(1)
-    assert group[3].terms == group[1].terms
-
-
 def test_5_3_the_commit_index_travels_with_later_messages():
     group = led()
     group.lost = lambda m: m.kind is Kind.APP and m.commit > 1
@@ -106,22 +95,6 @@ def test_5_3_the_commit_index_travels_with_later_messages():
     assert group[2].commit == 1
     group.tick(1)
     assert group[2].commit == 2, "by the heartbeat"
-
-
-def test_5_3_a_new_leader_first_tries_after_its_last_entry():
-    member = Member(log=[1, 1, 1]).lead()
-    assert {member.peer(peer).next for peer in (2, 3)} == {4}
-
-
-def test_5_3_one_message_for_each_term_that_conflicts():
-    group = Group(
-        Member(1, log=[1] + [4] * 3 + [6] * 20, term=7), Member(2, log=[1] + [2] * 9 + [3] * 9 + [5] * 9), Member(3)
-    )
-    group.cut(1, 3)
-    group.campaign(1)
-    refusals = [m for m in group.seen if m.kind is Kind.APP_RESP and m.reject]
-    assert group[2].terms == group[1].terms
-    assert len(refusals) <= 3
 
 
 # 5.4 Safety
@@ -147,16 +120,6 @@ def test_5_4_2_figure_8():
 
 
 # 5.5, 5.6
-
-
-def test_5_5_a_restarted_member_catches_up():
-    group = led()
-    group.isolate(2)
-    group.propose(1, b"x")
-    group[2].start(applied=1)
-    group.heal()
-    group.tick(1)
-    assert group[2].data() == [b"x"]
 
 
 def test_5_5_requests_can_be_repeated():

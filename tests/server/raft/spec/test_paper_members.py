@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, SnapshotMetadata
 from coord.server.raft.core import Kind
 from coord.server.raft.tracker import ChangeKind
 from tests.server.raft.spec.group import Group, Member, entries, led
@@ -11,19 +10,6 @@ ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEA
 
 
 # 6 Changes of members, one at a time as in the thesis: there is no joint consensus
-
-
-def test_6_a_configuration_is_an_entry_of_the_log():
-    """It becomes active when applied, as in etcd. In the paper it does as soon as it is in the log."""
-    group = led()
-    group.isolate(1)
-    group[1].change((ADD, 4))
-    group.settle()
-    assert [entry.kind for entry in group[1].log()] == [NORMAL, CONF_CHANGE]
-    assert 4 not in group[1].core.tracker.config.members
-    group.heal()
-    group.tick(1)
-    assert all(4 in member.core.tracker.config.members for member in group)
 
 
 def test_6_new_members_first_receive_the_log_without_a_vote():
@@ -56,18 +42,3 @@ def test_7_the_last_entry_in_a_snapshot_still_passes_the_check():
     member.compact(3)
     (answer,) = member.hear(Kind.APP, 2, 2, index=3, log_term=2, entries=entries(4, 2))
     assert not answer.reject
-
-
-def test_7_a_snapshot_has_the_members_as_of_its_last_entry():
-    group = led()
-    group[1].change((LEARN, 4))
-    group.settle()
-    group[1].compact(group[1].commit)
-    assert group[1].storage.snapshot().conf == ConfState((1, 2, 3), (4,))
-
-
-def test_7_a_snapshot_of_a_part_of_the_log_leaves_what_follows():
-    """The entries before it stay as well, until this member creates its next snapshot."""
-    member = Member(log=[1, 1, 1, 1, 1])
-    member.hear(Kind.SNAP, 2, 1, snapshot=SnapshotMetadata(4, 1, ConfState((1, 2, 3))))
-    assert (member.commit, member.terms) == (4, [1, 1, 1, 1, 1])

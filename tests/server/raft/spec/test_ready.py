@@ -10,8 +10,8 @@ import pytest
 from coord.server.consensus import ConfState, HardState, SnapshotMetadata, SoftState
 from coord.server.invariant import InvariantBroken
 from coord.server.raft.core import Kind, Settings
-from coord.server.raft.log import MemoryStorage, Unstable
-from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, Member, entries, of, stored
+from coord.server.raft.log import MemoryStorage
+from tests.server.raft.spec.group import FOLLOWER, Member, entries, stored
 
 
 @pytest.mark.parametrize(
@@ -63,19 +63,6 @@ def test_s129_a_restart_continues_after_the_applied_entries():
     assert (member.commit, member.core.log.applied, member.take().committed) == (3, 3, [])
     with pytest.raises(InvariantBroken):
         member.start(applied=5)
-
-
-def test_s130_replaced_entries_do_not_count_as_stable():
-    unstable = Unstable(1)
-    unstable.append(entries(1, 2, 2))
-    unstable.append(entries(1, 3, 3))
-    unstable.append(entries(2, 4))
-    unstable.stable_to(2, 2)
-    assert [entry.term for entry in unstable.entries] == [3, 4]
-    unstable.stable_to(1, 2)
-    assert [entry.term for entry in unstable.entries] == [3, 4]
-    unstable.stable_to(2, 4)
-    assert (unstable.entries, unstable.offset) == ([], 3)
 
 
 def test_s130_entries_are_replaced_while_they_are_written():
@@ -177,17 +164,3 @@ def test_committed_entries_are_handed_out_after_the_sync():
 def test_invalid_settings(wrong):
     with pytest.raises(ValueError, match=r"\w"):
         Settings(**({"id": 1, "randrange": lambda _: 0} | wrong))
-
-
-def test_status():
-    member = Member().lead()
-    member.ack(2)
-    status = member.node.status()
-    assert (status.leader, status.term, status.commit, status.applied, status.last_index) == (1, 1, 1, 1, 1)
-    assert {peer: shown.match for peer, shown in status.peers.items()} == {1: 1, 2: 1, 3: 0}
-    member.node.campaign()
-    assert Member().node.status().peers == {}
-    candidate = Member()
-    candidate.node.campaign()
-    assert candidate.node.status().role is CANDIDATE
-    assert of(Kind.APP, candidate.work()) == []

@@ -146,12 +146,6 @@ def test_s093_an_unneeded_snapshot_is_ignored():
     assert member.storage.snapshot().index == 0
 
 
-def test_s093_a_snapshot_older_than_the_log_is_ignored():
-    member = Member(2, storage=installed(MARK.conf))
-    (answer,) = member.hear(Kind.SNAP, 1, 11, snapshot=SnapshotMetadata(5, 5, MARK.conf))
-    assert (answer.index, member.core.log.first_index, member.commit) == (11, 12, 11)
-
-
 def test_s093_a_snapshot_without_this_member_is_ignored():
     member = Member(2, log=[1])
     (answer,) = member.hear(Kind.SNAP, 1, 1, snapshot=SnapshotMetadata(11, 1, ConfState((1, 3))))

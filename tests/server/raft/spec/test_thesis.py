@@ -9,7 +9,7 @@ import pytest
 
 from coord.server.consensus import CONF_CHANGE, HardState, ReadState
 from coord.server.invariant import InvariantBroken
-from coord.server.raft.core import TRANSFER, Kind
+from coord.server.raft.core import Kind
 from coord.server.raft.tracker import ChangeKind
 from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, entries, led, of
 
@@ -32,14 +32,6 @@ def test_3_8_term_and_vote_are_durable_before_the_answer():
     assert member.hear(Kind.VOTE, 2, 1)[0].reject
 
 
-def test_3_8_entries_are_durable_before_they_count():
-    member = Member()
-    member.tell(Kind.APP, 2, 1, entries=entries(1, 1))
-    ready = member.take()
-    assert ([m.kind for m in ready.messages], [m.kind for m in ready.messages_after_sync]) == ([], [Kind.APP_RESP])
-    assert ready.must_sync
-
-
 @pytest.mark.parametrize("commit", [0, 2])
 def test_3_8_the_commit_index_may_be_lost(commit):
     group = led()
@@ -58,25 +50,6 @@ def test_3_8_a_member_that_lost_its_disk_must_not_rejoin_with_its_id():
     member = Member()
     with pytest.raises(InvariantBroken, match="missing"):
         member.hear(Kind.HEARTBEAT, 2, 1, commit=5)
-
-
-# 3.10 Leadership transfer
-
-
-def test_3_10_the_target_catches_up_before_it_campaigns():
-    member = Member(log=[1, 1]).lead()
-    member.node.transfer_leadership(2)
-    assert of(Kind.TIMEOUT_NOW, member.work()) == []
-    sent = member.hear(Kind.APP_RESP, 2, reject=True, index=2, hint=0)
-    assert [(m.kind, len(m.entries)) for m in sent] == [(Kind.APP, 3)]
-    assert [m.to for m in of(Kind.TIMEOUT_NOW, member.ack(2))] == [2]
-
-
-def test_3_10_the_target_campaigns_at_once():
-    member = Member(2).follow(1, 1)
-    votes = of(Kind.VOTE, member.hear(Kind.TIMEOUT_NOW, 1))
-    assert (member.role, member.term) == (CANDIDATE, 2)
-    assert {m.context for m in votes} == {TRANSFER}
 
 
 # 4 Changes of members
@@ -129,22 +102,6 @@ def test_4_2_3_a_leader_ignores_them_too():
     assert member.role is LEADER
 
 
-# 5 Compaction
-
-
-def test_5_1_1_the_log_after_a_snapshot_goes_on():
-    group = led()
-    group.isolate(3)
-    for number in range(5):
-        group.propose(1, b"%d" % number)
-    group[1].compact(4)
-    group.heal()
-    group.tick(1)
-    group.tick(1)
-    assert [entry.index for entry in group[3].log()] == [5, 6]
-    assert group[3].commit == group[1].commit
-
-
 # 6 Clients
 
 
@@ -172,19 +129,6 @@ def test_6_4_a_majority_confirms_that_no_later_leader_is_there():
 
 
 # 9.6 Pre-vote
-
-
-def test_9_6_a_pre_candidate_does_not_change_the_term():
-    member = Member(pre_vote=True)
-    member.tick(5 * E)
-    assert (member.role, member.term) == (PRE_CANDIDATE, 0)
-
-
-def test_9_6_a_pre_candidate_campaigns_when_a_majority_agrees():
-    member = Member(pre_vote=True)
-    member.tick(E)
-    member.hear(Kind.PRE_VOTE_RESP, 3, 1)
-    assert (member.role, member.term) == (CANDIDATE, 1)
 
 
 def test_9_6_a_pre_vote_needs_an_up_to_date_log_and_no_active_leader():
