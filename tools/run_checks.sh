@@ -77,7 +77,7 @@ check_oldest() {
         "$bin/uv" venv --quiet --allow-existing --python "$bin/python" .venv-oldest &&
         "$bin/uv" pip install --quiet --python .venv-oldest --constraint "$logs/oldest.txt" --editable '.[test]' &&
         bin="$PWD/.venv-oldest/bin" pytest -n "$waiting" tests/integrations tests/e2e/integrations \
-            -m "not slow" -k "unit or test_works" -W ignore::DeprecationWarning
+            -m "not slow" -k "not e2e or test_works" -W ignore::DeprecationWarning
 }
 
 # Frameworks with coord's integrations, whose processes and server are killed.

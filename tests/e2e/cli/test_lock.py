@@ -22,7 +22,7 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
-SAY = str(Path(__file__).with_name("say.py"))
+SAY = str(Path(__file__).parents[1] / "support" / "say.py")
 
 
 def under_lock(server: ServerProcess, name: str, who: str, seconds: float, *options: str) -> Actor:

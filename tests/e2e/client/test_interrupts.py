@@ -24,7 +24,8 @@ from tests.support.servers import ETCD, ROOT
 pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
 
 STATEFUL = tuple(
-    str(ROOT / part) for part in ("coord/recipes", "recipes", "coord/_client/keepalive/keeper", "coord/_client/ports")
+    str(ROOT / part)
+    for part in ("coord/recipes", "recipes", "coord/_client/leases/keeper", "coord/_client/network_backend")
 )
 SECONDS = 15.0  # a claim that was cut off may arrive so much later
 

@@ -1,40 +1,13 @@
-"""The lock under every fault: sampled schedules (a hundred thousand with `make sim`), one fault at every position."""
+"""The cost of handing a lock over."""
 
 from __future__ import annotations
 
 from collections import Counter
 
-import pytest
-
 from coord.recipes._base.guard import GuardBase
-from tests.simulation.recipes import proof
-from tests.simulation.recipes.mutants.lock import MUTANTS
-from tests.simulation.recipes.scenarios.lock import LockScenario, Shape, build
+from tests.simulation.recipes.scenarios.lock import LockScenario, Shape
 from tests.simulation.recipes.simulator.choices import FirstChoices
 from tests.simulation.recipes.simulator.world import SimClient
-
-SEEDS = 6000
-ids = [found.name for found in MUTANTS]
-
-
-def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 500)
-    assert totals.entered > 850, "hardly anybody entered"
-    assert totals.timeouts > 25, "hardly anybody gave up"
-
-
-SHAPES = {
-    "two clients": Shape(programs=(1, 1)),
-    "two threads of one client": Shape(programs=(2,)),
-    "giving up in the queue": Shape(programs=(1, 1), limit=0.5, hold=2.0),
-    "not waiting": Shape(programs=(1, 1), limit=0, hold=2.0),
-    "again and again": Shape(programs=(1, 1), cycles=2, hold=0.0),
-}
-
-
-@pytest.mark.parametrize("name", SHAPES)
-def test_one_fault_at_every_position(name: str) -> None:
-    proof.swept(lambda choices: LockScenario(choices, SHAPES[name]))
 
 
 class Crowd(LockScenario):
@@ -75,13 +48,3 @@ def test_each_hand_over_among_a_thousand_wakes_one_and_is_two_requests() -> None
     assert set(crowd.woken.values()) == {1}
     # Its delete, and the look of the one it woke.
     assert [crowd.sent[fence] for fence in crowd.entered] == [2] * 1000 + [1]
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found)

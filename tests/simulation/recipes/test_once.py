@@ -1,25 +1,14 @@
-"""A job that is run once under every fault."""
+"""A job that runs once: a past bug, and the number of requests."""
 
 from __future__ import annotations
 
-from tests.simulation.recipes import proof
 from tests.simulation.recipes.scenarios.once import OnceScenario, Shape, build
 from tests.simulation.recipes.simulator.choices import FirstChoices
-
-
-def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 500)
-    assert totals.entered > 450, "hardly anybody ran it"
-    assert totals.timeouts > 50, "hardly anybody gave up"
 
 
 def test_a_lease_that_ends_while_the_beginning_is_recorded() -> None:
     # The answer came when the lease was over, and the body was entered all the same.
     build(320).run()
-
-
-def test_one_fault_at_every_position() -> None:
-    proof.swept(lambda choices: OnceScenario(choices, Shape(programs=(1, 1), hold=0.0)))
 
 
 def test_requests() -> None:

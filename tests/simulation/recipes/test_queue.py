@@ -1,4 +1,4 @@
-"""The queue under simulated faults, and the bugs that the simulator must find."""
+"""The number of requests for each delivery of a queue."""
 
 from __future__ import annotations
 
@@ -6,42 +6,8 @@ from typing import Any
 
 import pytest
 
-from coord.recipes.queue.gate import QueueGate
-from tests.simulation.recipes import proof
-from tests.simulation.recipes.mutants.queue import MUTANTS
-from tests.simulation.recipes.scenarios.queue import QueueScenario, Shape, build
+from tests.simulation.recipes.scenarios.queue import QueueScenario, Shape
 from tests.simulation.recipes.simulator.choices import FirstChoices
-
-SEEDS = 4000
-ids = [found.name for found in MUTANTS]
-
-
-def test_sampled_schedules_keep_the_invariants() -> None:
-    totals = proof.sampled(build, 300)
-    assert totals.entered > 750, "too little was taken"
-
-
-SHAPES = {
-    "a key, room for one, and a gate": Shape(
-        producers=(1,), consumers=(1,), keys=("a",), capacity=1, gate=QueueGate(count=1), work=0.0, retrier=1.0
-    ),
-    "two consumers": Shape(producers=(1,), consumers=(2,), work=0.0, retrier=1.0),
-}
-
-
-@pytest.mark.parametrize("name", SHAPES)
-def test_one_fault_at_every_position(name: str) -> None:
-    proof.swept(lambda choices: QueueScenario(choices, SHAPES[name]))
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_the_bug_is_found(found: proof.Mutant) -> None:
-    proof.is_found(found, SEEDS)
-
-
-@pytest.mark.parametrize("found", MUTANTS, ids=ids)
-def test_without_the_bug_the_same_runs_are_clean(found: proof.Mutant) -> None:
-    proof.is_clean(found, 30)
 
 
 def requests(consumers: int, *, pause: float, first: int, last: int) -> float:

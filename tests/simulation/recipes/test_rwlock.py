@@ -1,33 +1,12 @@
-"""The read/write lock under every fault."""
+"""The number of requests of the read/write lock."""
 
 from __future__ import annotations
 
-import pytest
-
-from tests.simulation.recipes import proof
-from tests.simulation.recipes.scenarios.rwlock import RWLockScenario, Shape, build
+from tests.simulation.recipes.scenarios.rwlock import RWLockScenario, Shape
 from tests.simulation.recipes.simulator.choices import FirstChoices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults
 
 NO_FAULTS = Faults(0, 0, 0, 0, 0, 0, 0, 0, 0)
-
-
-def test_sampled_schedules_keep_every_promise() -> None:
-    totals = proof.sampled(build, 500)
-    assert totals.entered > 1000, "hardly anybody entered"
-    assert totals.timeouts > 50, "hardly anybody gave up"
-
-
-SHAPES = {
-    "a reader and a writer": Shape(programs=("r", "w")),
-    "two readers behind a writer": Shape(programs=("w", "rr"), hold=0.0),
-    "giving up in the queue": Shape(programs=("w", "r"), limit=0.5, hold=2.0),
-}
-
-
-@pytest.mark.parametrize("name", SHAPES)
-def test_one_fault_at_every_position(name: str) -> None:
-    proof.swept(lambda choices: RWLockScenario(choices, SHAPES[name]))
 
 
 def requests_of(made: RWLockScenario) -> int:

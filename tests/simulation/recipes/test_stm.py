@@ -1,21 +1,10 @@
-"""Transactions under simulated faults, the bugs that the simulator must find, and what weaker levels let through."""
+"""The anomalies that weaker isolation allows."""
 
 from __future__ import annotations
 
-from tests.simulation.recipes import proof
-from tests.simulation.recipes.scenarios.stm import Shape, StmScenario, build
+from tests.simulation.recipes.scenarios.stm import Shape, StmScenario
 from tests.simulation.recipes.simulator.choices import RandomChoices
 from tests.simulation.recipes.simulator.world import Violation
-
-
-def test_sampled_schedules_keep_the_invariants() -> None:
-    totals = proof.sampled(build, 500)
-    assert totals.entered > 1500, "too little was done"
-    assert totals.timeouts > 25, "too little was not done"
-
-
-def test_one_fault_at_every_position() -> None:
-    proof.swept(lambda choices: StmScenario(choices, Shape(each=1)))
 
 
 def test_read_committed_lets_write_skew_and_lost_updates_through() -> None:

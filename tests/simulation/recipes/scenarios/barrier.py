@@ -16,7 +16,6 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from coord._client.leases.ledger import CONFIRM_FIRST
 from coord._core.backend import Ticket
@@ -200,7 +199,7 @@ class BarrierScenario(Scenario):
         return [item.key for item in self.world.server.range(EVERYTHING).items if item.key != PLACES + b"round"]
 
 
-def build(seed: int, **changes: Any) -> BarrierScenario:
+def build(seed: int) -> BarrierScenario:
     """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -211,4 +210,4 @@ def build(seed: int, **changes: Any) -> BarrierScenario:
         limit=chance.choice((3.0, 30.0, 30.0)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return BarrierScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return BarrierScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

@@ -11,7 +11,6 @@ from __future__ import annotations
 import random
 from bisect import bisect_right
 from dataclasses import dataclass
-from typing import Any
 
 from coord._core.model import EventKind, KeyValue, WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown, Unavailable
@@ -197,7 +196,7 @@ def _values(seen: RangeSnapshot[KeyValue]) -> State:
     return {key: item.value for key, item in seen.items()}
 
 
-def build(seed: int, **changes: Any) -> CacheScenario:
+def build(seed: int) -> CacheScenario:
     """The cache under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -206,4 +205,4 @@ def build(seed: int, **changes: Any) -> CacheScenario:
         pause=chance.choice((0.0, 0.2, 2.0)),
         stranger=chance.choice((True, True, False)),
     )
-    return CacheScenario(RandomChoices(seed), shape, budget=chance.randrange(6), **changes)
+    return CacheScenario(RandomChoices(seed), shape, budget=chance.randrange(6))

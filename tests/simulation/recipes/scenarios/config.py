@@ -19,7 +19,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 from coord._core.backend import Backend
 from coord._core.model import EventKind, KeyValue, WatchEvent
@@ -419,7 +418,7 @@ def _parsed(item: KeyValue) -> HistoryEntry:
     return entry
 
 
-def build(seed: int, **changes: Any) -> ConfigScenario:
+def build(seed: int) -> ConfigScenario:
     """The configuration under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -433,4 +432,4 @@ def build(seed: int, **changes: Any) -> ConfigScenario:
         retrier=chance.choice((6.0, 60.0)),
         rollouts=chance.choice(((), (), *ROLLOUTS)),
     )
-    return ConfigScenario(RandomChoices(seed), shape, budget=chance.randrange(7), **changes)
+    return ConfigScenario(RandomChoices(seed), shape, budget=chance.randrange(7))

@@ -10,7 +10,6 @@ from __future__ import annotations
 import itertools
 import random
 from dataclasses import dataclass
-from typing import Any
 
 from coord._core.model import WatchEvent
 from coord.errors import CallTimeout, OutcomeUnknown
@@ -123,7 +122,7 @@ class CounterScenario(Scenario):
         return self.world.server.keys(RECEIPTS)
 
 
-def build(seed: int, **changes: Any) -> CounterScenario:
+def build(seed: int) -> CounterScenario:
     """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -133,4 +132,4 @@ def build(seed: int, **changes: Any) -> CounterScenario:
         swaps=chance.random() < 0.25,
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return CounterScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return CounterScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

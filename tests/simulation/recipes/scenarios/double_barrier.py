@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Any
 
 from coord._client.leases.ledger import CONFIRM_FIRST
 from coord._core.model import WatchEvent
@@ -134,7 +133,7 @@ class DoubleBarrierScenario(Scenario):
         return [item.key for item in self.world.server.range(Get(PLACES, PLACES[:-1] + b"0")).items]
 
 
-def build(seed: int, **changes: Any) -> DoubleBarrierScenario:
+def build(seed: int) -> DoubleBarrierScenario:
     """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -145,4 +144,4 @@ def build(seed: int, **changes: Any) -> DoubleBarrierScenario:
         limit=chance.choice((3.0, 30.0, 30.0)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return DoubleBarrierScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return DoubleBarrierScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

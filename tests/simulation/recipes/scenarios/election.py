@@ -324,7 +324,7 @@ def _state(leader: Leader | None) -> State:
     return None if leader is None else (leader.key, leader.term, leader.value, leader.revision)
 
 
-def build(seed: int, **changes: Any) -> ElectionScenario:
+def build(seed: int) -> ElectionScenario:
     """The election under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -339,4 +339,4 @@ def build(seed: int, **changes: Any) -> ElectionScenario:
         reporters=chance.choice((0, 0, 1)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return ElectionScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return ElectionScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

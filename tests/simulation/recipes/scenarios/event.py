@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Any
 
 from coord._core.model import WatchEvent
 from coord.errors import CallTimeout
@@ -119,7 +118,7 @@ class EventScenario(Scenario):
         return [key for key in self.world.server.keys(KEY) if key != KEY]
 
 
-def build(seed: int, **changes: Any) -> EventScenario:
+def build(seed: int) -> EventScenario:
     """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -129,4 +128,4 @@ def build(seed: int, **changes: Any) -> EventScenario:
         patience=chance.choice((1.0, 6.0, 20.0)),
         limit=chance.choice((1.0, 30.0, 30.0, 60.0)),
     )
-    return EventScenario(RandomChoices(seed), shape, budget=chance.randrange(6), **changes)
+    return EventScenario(RandomChoices(seed), shape, budget=chance.randrange(6))

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Any
 
 from coord._core.model import EventKind, WatchEvent
 from coord.recipes._base.guard import GuardBase
@@ -182,7 +181,7 @@ class EveryScenario(Contention):
         return self.world.server.keys(every_queue_of(NAME))
 
 
-def build(seed: int, **changes: Any) -> EveryScenario:
+def build(seed: int) -> EveryScenario:
     """The job under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     clients = chance.choice((1, 2, 2, 3))
@@ -195,4 +194,4 @@ def build(seed: int, **changes: Any) -> EveryScenario:
         fails=chance.random() < 0.2,
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)), cancel=0, close=0)
-    return EveryScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return EveryScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Any
 
 from coord.errors import CallTimeout, OutcomeUnknown
 from coord.ops import Get
@@ -114,7 +113,7 @@ class LatchScenario(Scenario):
         return self.world.server.keys(b"coord/latches/B/calls")
 
 
-def build(seed: int, **changes: Any) -> LatchScenario:
+def build(seed: int) -> LatchScenario:
     """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -126,4 +125,4 @@ def build(seed: int, **changes: Any) -> LatchScenario:
         limit=chance.choice((2.0, 40.0)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return LatchScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return LatchScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

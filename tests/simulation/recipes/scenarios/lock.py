@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Any
 
 from coord.recipes._base.wait_queue import WaitQueue, lock_rules
 from tests.simulation.recipes.scenarios.contention import NAME, Contention
@@ -49,7 +48,7 @@ class LockScenario(Contention):
         return await self.take_turns(client, line.take, cycles=shape.cycles, hold=shape.hold, limit=shape.limit)
 
 
-def build(seed: int, **changes: Any) -> LockScenario:
+def build(seed: int) -> LockScenario:
     """The lock under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -59,4 +58,4 @@ def build(seed: int, **changes: Any) -> LockScenario:
         limit=chance.choice((None, None, None, 3.0, 30.0, 0)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return LockScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return LockScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

@@ -105,7 +105,7 @@ def fences_of(guard: GuardBase) -> dict[str, int]:
     return dict(guard.fences)
 
 
-def build(seed: int, **changes: Any) -> LocksScenario:
+def build(seed: int) -> LocksScenario:
     """Several names under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -125,4 +125,4 @@ def build(seed: int, **changes: Any) -> LocksScenario:
         meddled=chance.choice((False, False, True)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return LocksScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return LocksScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Any
 
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import AlreadyDone, AlreadyRunning, CallTimeout, LockLost, LockTimeout, OnceFailed, OutcomeUnknown
@@ -161,7 +160,7 @@ class OnceScenario(Contention):
         return self.world.server.keys(once_queue_of(NAME))
 
 
-def build(seed: int, **changes: Any) -> OnceScenario:
+def build(seed: int) -> OnceScenario:
     """The job under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -172,4 +171,4 @@ def build(seed: int, **changes: Any) -> OnceScenario:
         limit=chance.choice((None, None, None, 3.0, 30.0, 0)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return OnceScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return OnceScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

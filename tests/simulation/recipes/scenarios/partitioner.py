@@ -206,7 +206,7 @@ def _overlap(one: Shard, other: Shard) -> bool:
     return first != second or one.number == other.number
 
 
-def build(seed: int, **changes: Any) -> PartitionerScenario:
+def build(seed: int) -> PartitionerScenario:
     """The partitioner under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     count = chance.choice((2, 2, 3, 3))
@@ -219,4 +219,4 @@ def build(seed: int, **changes: Any) -> PartitionerScenario:
         grace=chance.choice((1.0, 4.0)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return PartitionerScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(1, 8), **changes)
+    return PartitionerScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(1, 8))

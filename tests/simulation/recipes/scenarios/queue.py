@@ -350,7 +350,7 @@ def _proven_until(job: JobBase) -> float:
     return min(proven, job._expires_at)
 
 
-def build(seed: int, **changes: Any) -> QueueScenario:
+def build(seed: int) -> QueueScenario:
     """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -380,4 +380,4 @@ def build(seed: int, **changes: Any) -> QueueScenario:
     if shape.capacity is not None:
         shape = replace(shape, revivals=0)  # revivals ignore the limit
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return QueueScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(7), **changes)
+    return QueueScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(7))

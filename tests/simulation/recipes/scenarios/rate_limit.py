@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from coord._core.model import KeyValue, WatchEvent
 from coord.errors import CallTimeout
@@ -165,7 +165,7 @@ class RateLimitScenario(Scenario):
                     raise Violation(f"{tokens} tokens in {length} s")
 
 
-def build(seed: int, **changes: Any) -> RateLimitScenario:
+def build(seed: int) -> RateLimitScenario:
     """Return the scenario for a seed."""
     chance = random.Random(~seed)
     clients = chance.choice((2, 2, 3))
@@ -179,4 +179,4 @@ def build(seed: int, **changes: Any) -> RateLimitScenario:
         rate=chance.choice((Rate(2.0, 3), Rate(0.5, 3), Rate(7.3, 5))),
         retrier=chance.choice((None, None, 2.0, 20.0)),
     )
-    return RateLimitScenario(RandomChoices(seed), shape, budget=chance.randrange(6), **changes)
+    return RateLimitScenario(RandomChoices(seed), shape, budget=chance.randrange(6))

@@ -395,7 +395,7 @@ def _values(known: Any) -> State:
     return {key: instance._encode() for key, instance in known.items()}
 
 
-def build(seed: int, **changes: Any) -> RegistryScenario:
+def build(seed: int) -> RegistryScenario:
     """The registry under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -410,4 +410,4 @@ def build(seed: int, **changes: Any) -> RegistryScenario:
         stale=chance.choice((True, False, False)),
     )
     faults = Faults(revoke=chance.choice((0, 2)))
-    return RegistryScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(7), **changes)
+    return RegistryScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(7))

@@ -105,7 +105,7 @@ class RLockScenario(Contention):
             await inner._release()
 
 
-def build(seed: int, **changes: Any) -> RLockScenario:
+def build(seed: int) -> RLockScenario:
     """The lock under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -116,4 +116,4 @@ def build(seed: int, **changes: Any) -> RLockScenario:
         inner_first=chance.choice((True, False)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return RLockScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return RLockScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

@@ -9,7 +9,6 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.keys import both_of, writers_of
@@ -90,7 +89,7 @@ def is_writer(key: bytes) -> bool:
     return key.startswith(WRITERS)
 
 
-def build(seed: int, **changes: Any) -> RWLockScenario:
+def build(seed: int) -> RWLockScenario:
     """The lock under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -102,4 +101,4 @@ def build(seed: int, **changes: Any) -> RWLockScenario:
         limit=chance.choice((None, None, None, 3.0, 30.0, 0)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return RWLockScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return RWLockScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

@@ -9,7 +9,6 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from coord.errors import CallTimeout, UsageError
 from coord.ops import Get
@@ -145,7 +144,7 @@ class SemaphoreScenario(Contention):
         return self.world.server.keys(PLACES)
 
 
-def build(seed: int, **changes: Any) -> SemaphoreScenario:
+def build(seed: int) -> SemaphoreScenario:
     """The semaphore under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -157,4 +156,4 @@ def build(seed: int, **changes: Any) -> SemaphoreScenario:
         limit=chance.choice((None, None, None, 3.0, 30.0, 0)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return SemaphoreScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return SemaphoreScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Any
 
 from coord.errors import CallTimeout
 from coord.ops import Get
@@ -78,7 +77,7 @@ class SequenceScenario(Scenario):
         self.entered.extend(ids)
 
 
-def build(seed: int, **changes: Any) -> SequenceScenario:
+def build(seed: int) -> SequenceScenario:
     """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -87,4 +86,4 @@ def build(seed: int, **changes: Any) -> SequenceScenario:
         blocks=chance.choice(((1,), (1,), (10,), (1, 3))),
         retrier=chance.choice((1.0, 10.0, 30.0)),
     )
-    return SequenceScenario(RandomChoices(seed), shape, budget=chance.randrange(6), **changes)
+    return SequenceScenario(RandomChoices(seed), shape, budget=chance.randrange(6))

@@ -173,7 +173,7 @@ class StmScenario(Scenario):
             raise Violation(f"{wrong} were done twice, or though they were not")
 
 
-def build(seed: int, **changes: Any) -> StmScenario:
+def build(seed: int) -> StmScenario:
     """Return the scenario for a seed."""
     chance = random.Random(~seed)
     isolations: tuple[Isolation, ...] = ("serializable_snapshot", "serializable", "repeatable_reads")
@@ -187,4 +187,4 @@ def build(seed: int, **changes: Any) -> StmScenario:
         isolation=chance.choice(isolations),
         flagged=chance.choice((False, True)),
     )
-    return StmScenario(RandomChoices(seed), shape, budget=chance.randrange(8), **changes)
+    return StmScenario(RandomChoices(seed), shape, budget=chance.randrange(8))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from coord._core.backend import Backend
 from coord._core.model import EventKind, WatchEvent
@@ -210,7 +210,7 @@ class TopicScenario(Scenario):
         return super().settled()
 
 
-def build(seed: int, **changes: Any) -> TopicScenario:
+def build(seed: int) -> TopicScenario:
     """Return the scenario for a seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -221,4 +221,4 @@ def build(seed: int, **changes: Any) -> TopicScenario:
         keep=chance.choice((1, 1, 2, 50)),
         pause=chance.choice((0.0, 0.0, 3.0)),
     )
-    return TopicScenario(RandomChoices(seed), shape, budget=chance.randrange(7), **changes)
+    return TopicScenario(RandomChoices(seed), shape, budget=chance.randrange(7))

@@ -11,7 +11,6 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import AlreadyDone, CallTimeout, LockTimeout
@@ -94,7 +93,7 @@ class UniqueScenario(Contention):
         return self.world.server.keys(LINE)
 
 
-def build(seed: int, **changes: Any) -> UniqueScenario:
+def build(seed: int) -> UniqueScenario:
     """The work under the shape and the faults that belong to this seed."""
     chance = random.Random(~seed)
     shape = Shape(
@@ -105,4 +104,4 @@ def build(seed: int, **changes: Any) -> UniqueScenario:
         limit=chance.choice((None, None, None, 3.0, 30.0, 0)),
     )
     faults = Faults(revoke=chance.choice((0, 0, 2)))
-    return UniqueScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6), **changes)
+    return UniqueScenario(RandomChoices(seed), shape, faults=faults, budget=chance.randrange(6))

@@ -1,0 +1,20 @@
+"""The simulator finds bugs that are put into the recipes on purpose, and reports nothing without them."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.recipes import proof
+from tests.simulation.recipes.mutants import election, lock, queue
+
+pytestmark = pytest.mark.parametrize(
+    "mutant", [*lock.MUTANTS, *election.MUTANTS, *queue.MUTANTS], ids=lambda mutant: mutant.name
+)
+
+
+def test_the_bug_is_found(mutant: proof.Mutant) -> None:
+    proof.is_found(mutant, seeds=6000)
+
+
+def test_without_the_bug_the_same_runs_are_clean(mutant: proof.Mutant) -> None:
+    proof.is_clean(mutant, seeds=30 if mutant in queue.MUTANTS else 10)
