@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     from coord._client.leases.api import AsyncLeases
     from coord._client.leases.session import Session
     from coord._client.maintenance import AsyncMaintenance
+    from coord._client.operations.findings import Finding
+    from coord._client.operations.inventory import Inventory
     from coord._client.settings import Password
     from coord._client.tls import PathOrPem, Tls
     from coord._client.watch import AsyncWatch, OnCompacted
@@ -57,6 +59,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.config.config import Config
     from coord.recipes._blocking.counter import Counter
     from coord.recipes._blocking.election import Election, Leadership
+    from coord.recipes._blocking.jobs.control import PeriodicJob
     from coord.recipes._blocking.jobs.every import Every, ScheduledFunction
     from coord.recipes._blocking.jobs.once import Once, OnceGuard
     from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
@@ -73,6 +76,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.queue.queue import Queue
     from coord.recipes._blocking.rate_limit import RateLimit
     from coord.recipes._blocking.registry.discover import View
+    from coord.recipes._blocking.registry.drain import Drains
     from coord.recipes._blocking.registry.register import Registration, Service
     from coord.recipes._blocking.registry.serving import Serving
     from coord.recipes._blocking.sequence import IdSequence
@@ -98,6 +102,7 @@ if TYPE_CHECKING:
         RoleReport,
         RoleTransition,
     )
+    from coord.recipes.jobs.control import AsyncPeriodicJob, PeriodicJobStatus
     from coord.recipes.jobs.every import AsyncEvery, AsyncScheduledFunction
     from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
     from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard, ShardChange
@@ -120,6 +125,7 @@ if TYPE_CHECKING:
     from coord.recipes.locks.semaphore import AsyncPermit, AsyncSemaphore
     from coord.recipes.membership.monitor import AsyncMonitor, MonitorEvent, MonitorEventKind, OnEvent
     from coord.recipes.membership.party import AsyncMembership, AsyncParty, PartyChange, PartyMember
+    from coord.recipes.queue.admin import ActiveJob
     from coord.recipes.queue.dead import DeadJob
     from coord.recipes.queue.delivery import PendingJob
     from coord.recipes.queue.depth import QueueDepth
@@ -129,6 +135,7 @@ if TYPE_CHECKING:
     from coord.recipes.rate_limit import AsyncRateLimit
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.discover import AsyncView, InstanceChange
+    from coord.recipes.registry.drain import AsyncDrains, Drain
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
@@ -139,6 +146,7 @@ if TYPE_CHECKING:
 
     __all__ = [
         "Access",
+        "ActiveJob",
         "Address",
         "Alarm",
         "AsyncAuth",
@@ -148,6 +156,7 @@ if TYPE_CHECKING:
         "AsyncConfig",
         "AsyncCounter",
         "AsyncDoubleBarrier",
+        "AsyncDrains",
         "AsyncElection",
         "AsyncEvent",
         "AsyncEvery",
@@ -170,6 +179,7 @@ if TYPE_CHECKING:
         "AsyncOnceGuard",
         "AsyncPartitioner",
         "AsyncParty",
+        "AsyncPeriodicJob",
         "AsyncPermit",
         "AsyncProgress",
         "AsyncQueue",
@@ -218,12 +228,15 @@ if TYPE_CHECKING:
         "Delete",
         "DeleteResult",
         "DoubleBarrier",
+        "Drain",
+        "Drains",
         "Duration",
         "Election",
         "Event",
         "EventKind",
         "Every",
         "FencedTxn",
+        "Finding",
         "Get",
         "Guard",
         "GuardEvent",
@@ -233,6 +246,7 @@ if TYPE_CHECKING:
         "IdSequence",
         "Instance",
         "InstanceChange",
+        "Inventory",
         "Isolation",
         "Job",
         "JobRun",
@@ -276,6 +290,8 @@ if TYPE_CHECKING:
         "Password",
         "PathOrPem",
         "PendingJob",
+        "PeriodicJob",
+        "PeriodicJobStatus",
         "Permission",
         "Permit",
         "Progress",

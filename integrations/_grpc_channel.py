@@ -67,12 +67,14 @@ class _ServiceChannel:
         self._current: tuple[str, Any] = ("", None)
 
     def _newest(self) -> Any:
-        """The gRPC channel, or None if there never was an instance."""
+        """The gRPC channel, or None if there never was an instance or the service is drained."""
         instances, period = resolved = self._view.instances, time.monotonic() // DNS_SECONDS
         if resolved != self._resolved:
             target = _target(each for one in instances if one.available for each in _resolve(one.address, period))
             if target and target != self._current[0]:  # if none is registered, the last ones may still respond
                 self._current = target, self._connect(target)
+            elif not target and any(one.drained for one in instances):
+                self._disconnect()
             self._resolved = resolved
         return self._current[1]
 

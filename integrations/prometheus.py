@@ -90,7 +90,7 @@ class _Metrics:
 
 
 def targets(instances: Iterable[coord.Instance]) -> list[dict[str, Any]]:
-    """The instances in the format that Prometheus reads, with the label `service`."""
+    """The instances in the format that Prometheus reads, with the label `service`. Drained ones are omitted."""
     return [
         {
             "targets": [each.address],
@@ -106,6 +106,7 @@ def targets(instances: Iterable[coord.Instance]) -> list[dict[str, Any]]:
             },
         }
         for each in instances
+        if not each.drained
     ]
 
 

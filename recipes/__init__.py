@@ -16,6 +16,7 @@ RECIPES: Final = {
     "once": "jobs.once.AsyncOnce",
     "unique": "jobs.unique.AsyncUnique",
     "every": "jobs.every.AsyncEvery",
+    "periodic_job": "jobs.control.AsyncPeriodicJob",
     "partitioner": "jobs.partitioner.AsyncPartitioner",
     # services
     "register": "registry.register.AsyncRegistration",
@@ -23,6 +24,7 @@ RECIPES: Final = {
     "serving": "registry.serving.AsyncServing",
     "discover": "registry.discover.AsyncView",
     "instances": "registry.discover.async_instances",
+    "drains": "registry.drain.AsyncDrains",
     "party": "membership.party.AsyncParty",
     "monitor": "membership.monitor.AsyncMonitor",
     # configuration and data

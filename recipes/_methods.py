@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.counter import AsyncCounter
     from coord.recipes.election import AsyncElection, AsyncLeadership
+    from coord.recipes.jobs.control import AsyncPeriodicJob
     from coord.recipes.jobs.every import AsyncEvery
     from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
     from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from coord.recipes.rate_limit import AsyncRateLimit
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.discover import AsyncView
+    from coord.recipes.registry.drain import AsyncDrains
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
@@ -243,6 +245,15 @@ class AsyncRecipes:
             self, every, name=name, timezone=timezone, ttl=ttl, offset=offset, grace=grace, keep=keep, guard=guard
         )
 
+    def periodic_job(self: RecipeClient, name: str | bytes) -> AsyncPeriodicJob:
+        """Controls a job that other processes run with `every`: ``await client.periodic_job("cleanup").pause()``.
+
+        See `coord.aio.periodic_job`.
+        """
+        from coord.recipes.jobs.control import AsyncPeriodicJob
+
+        return AsyncPeriodicJob(self, name)
+
     def partitioner(
         self: RecipeClient,
         name: str,
@@ -368,6 +379,15 @@ class AsyncRecipes:
         from coord.recipes.registry.discover import async_instances
 
         return await async_instances(self, service, layout=layout, timeout=timeout)
+
+    def drains(self: RecipeClient, service: str) -> AsyncDrains:
+        """The drains of a service: ``await client.drains("orders").add("10.0.0.7:8080", reason="kernel update")``.
+
+        See `coord.aio.drains`.
+        """
+        from coord.recipes.registry.drain import AsyncDrains
+
+        return AsyncDrains(self, service)
 
     def party(self: RecipeClient, name: str, *, timeout: Timeout = DEFAULT) -> AsyncParty:
         """A group of processes that know each other: ``async with client.party("workers").join({"role": "x"}) as me: ...``.

@@ -46,7 +46,7 @@ from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import is_contender
 from coord.recipes._base.mirror import Mirror
-from coord.recipes._base.owner import OwnerInfo, describe_caller, parse_owner
+from coord.recipes._base.owner import OwnerInfo, describe_candidate, parse_owner
 from coord.recipes._base.retry import (
     OUTAGE_PAUSE_SECONDS,
     Retrier,
@@ -760,7 +760,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         return WaitQueue(backend, election_rules(self._key))
 
     def _stored_value(self, value: CandidateValue) -> bytes:
-        return describe_caller(self._client) if value is None else to_bytes(value)
+        return describe_candidate(self._client) if value is None else to_bytes(value)
 
     @async_as_coroutine
     async def _lead(self, backend: Backend, value: bytes, timeout: Timeout) -> AsyncLeadership:

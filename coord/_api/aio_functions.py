@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from coord.recipes.config.state import ConfigChange
     from coord.recipes.counter import AsyncCounter
     from coord.recipes.election import AsyncElection, AsyncLeadership
+    from coord.recipes.jobs.control import AsyncPeriodicJob
     from coord.recipes.jobs.every import AsyncEvery
     from coord.recipes.jobs.once import AsyncOnce, AsyncOnceGuard
     from coord.recipes.jobs.partitioner import AsyncPartitioner, AsyncShard
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
     from coord.recipes.rate_limit import AsyncRateLimit
     from coord.recipes.registry.balance import BalanceName
     from coord.recipes.registry.discover import AsyncView
+    from coord.recipes.registry.drain import AsyncDrains
     from coord.recipes.registry.instance import Instance
     from coord.recipes.registry.layouts import Layout
     from coord.recipes.registry.register import Address, AsyncRegistration, AsyncService, RegisterOptions
@@ -433,6 +435,28 @@ def every(
     )
 
 
+def periodic_job(name: str | bytes) -> AsyncPeriodicJob:
+    """Controls a job that other processes run with `every`: ``await client.periodic_job("cleanup").pause()``.
+
+    Args:
+        name: Name of the job.
+
+    Raises:
+        UsageError: If the name is empty.
+
+    Example:
+        >>> import coord
+        >>> async with coord.aio.connect("memory://") as client:
+        ...     cleanup = client.periodic_job("cleanup")
+        ...     await cleanup.pause()
+        ...     (await cleanup.status()).paused
+        True
+    """
+    from coord.recipes.jobs.control import AsyncPeriodicJob
+
+    return AsyncPeriodicJob(default_or_later(), name)
+
+
 def partitioner(
     name: str,
     shards: int,
@@ -684,6 +708,30 @@ async def instances(service: str = "", *, layout: Layout = "coord", timeout: Tim
     from coord.recipes.registry.discover import async_instances
 
     return await async_instances(default_or_later(), service, layout=layout, timeout=timeout)
+
+
+def drains(service: str) -> AsyncDrains:
+    """The drains of a service: ``await client.drains("orders").add("10.0.0.7:8080", reason="kernel update")``.
+
+    A drained instance stays registered, but it is not `available`, so balancers send it no new requests. The drain
+    still applies if the instance registers again with the same id or address. Only ``layout="coord"`` supports drains.
+
+    Args:
+        service: Name of the service.
+
+    Raises:
+        UsageError: If the name is empty.
+
+    Example:
+        >>> import coord
+        >>> async with coord.aio.connect("memory://") as client, client.register("orders", "10.0.0.7:8080"):
+        ...     _ = await client.drains("orders").add("10.0.0.7:8080", reason="kernel update", duration="1h")
+        ...     [instance.available for instance in await client.instances("orders")]
+        [False]
+    """
+    from coord.recipes.registry.drain import AsyncDrains
+
+    return AsyncDrains(default_or_later(), service)
 
 
 def party(name: str, *, timeout: Timeout = DEFAULT) -> AsyncParty:

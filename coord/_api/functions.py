@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.config.config import Config
     from coord.recipes._blocking.counter import Counter
     from coord.recipes._blocking.election import Election, Leadership
+    from coord.recipes._blocking.jobs.control import PeriodicJob
     from coord.recipes._blocking.jobs.every import Every
     from coord.recipes._blocking.jobs.once import Once, OnceGuard
     from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.queue.queue import Queue
     from coord.recipes._blocking.rate_limit import RateLimit
     from coord.recipes._blocking.registry.discover import View
+    from coord.recipes._blocking.registry.drain import Drains
     from coord.recipes._blocking.registry.register import Registration, Service
     from coord.recipes._blocking.registry.serving import Serving
     from coord.recipes._blocking.sequence import IdSequence
@@ -437,6 +439,28 @@ def every(
     )
 
 
+def periodic_job(name: str | bytes) -> PeriodicJob:
+    """Controls a job that other processes run with `every`: ``client.periodic_job("cleanup").pause()``.
+
+    Args:
+        name: Name of the job.
+
+    Raises:
+        UsageError: If the name is empty.
+
+    Example:
+        >>> import coord
+        >>> with coord.connect("memory://") as client:
+        ...     cleanup = client.periodic_job("cleanup")
+        ...     cleanup.pause()
+        ...     (cleanup.status()).paused
+        True
+    """
+    from coord.recipes._blocking.jobs.control import PeriodicJob
+
+    return PeriodicJob(default_or_later(), name)
+
+
 def partitioner(
     name: str,
     shards: int,
@@ -686,6 +710,30 @@ def instances(service: str = "", *, layout: Layout = "coord", timeout: Timeout =
     from coord.recipes._blocking.registry.discover import instances
 
     return instances(default_or_later(), service, layout=layout, timeout=timeout)
+
+
+def drains(service: str) -> Drains:
+    """The drains of a service: ``client.drains("orders").add("10.0.0.7:8080", reason="kernel update")``.
+
+    A drained instance stays registered, but it is not `available`, so balancers send it no new requests. The drain
+    still applies if the instance registers again with the same id or address. Only ``layout="coord"`` supports drains.
+
+    Args:
+        service: Name of the service.
+
+    Raises:
+        UsageError: If the name is empty.
+
+    Example:
+        >>> import coord
+        >>> with coord.connect("memory://") as client, client.register("orders", "10.0.0.7:8080"):
+        ...     _ = client.drains("orders").add("10.0.0.7:8080", reason="kernel update", duration="1h")
+        ...     [instance.available for instance in client.instances("orders")]
+        [False]
+    """
+    from coord.recipes._blocking.registry.drain import Drains
+
+    return Drains(default_or_later(), service)
 
 
 def party(name: str, *, timeout: Timeout = DEFAULT) -> Party:

@@ -9,7 +9,7 @@ import threading
 import warnings
 from collections.abc import AsyncIterator, Callable, Sequence
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from coord import ops
 from coord._client import calls, server_address
@@ -54,6 +54,11 @@ SESSION_TTL: Final = 10.0
 
 PAGE_SIZE: Final = 1000
 """Default number of keys that `scan` reads at once. Usually that is well below a megabyte and 10 ms for the server."""
+
+if TYPE_CHECKING:
+    from coord._client.operations.findings import Finding
+    from coord._client.operations.inventory import Inventory
+    from coord.recipes.locks.graph import LockGraph
 
 
 class ClientBase:
@@ -481,6 +486,37 @@ class AsyncClient(ClientBase, AsyncRecipes):
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return (await self._caller.leader(timeout)).address
+
+    async def inventory(self, *, locks: bool = True, timeout: Timeout = DEFAULT) -> Inventory:
+        """List the locks, elections, services, queues, periodic jobs and configurations that exist.
+
+        This does not scan a large store. See `Inventory` for what it cannot find. With ``locks=False`` it skips locks
+        and elections, which take the longest to find.
+
+        Raises:
+            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+        """
+        from coord._client.operations.inventory import async_read_inventory
+
+        return await async_read_inventory(self._caller, self._backend, timeout, find_locks=locks)
+
+    async def doctor(self, *, lock_graph: LockGraph | None = None, timeout: Duration = 3) -> list[Finding]:
+        """Check the cluster and the objects in it, and return the problems, most severe first.
+
+        An unreachable server is a finding, not an exception. Nothing is written.
+
+        Args:
+            lock_graph: The locks to check for deadlocks; by default those that `inventory` finds.
+            timeout: How long to wait for each server.
+
+        Raises:
+            HistoryLost, ClosedError.
+        """
+        from coord._client.operations.doctor import AsyncDoctor
+
+        return await AsyncDoctor(self, self._caller, self._core.settings, timeout_seconds(timeout, None)).run(
+            lock_graph
+        )
 
     @property
     def lease(self) -> AsyncLeases:

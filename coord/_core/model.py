@@ -250,6 +250,7 @@ class ServerStatus:
         raft_applied_index: Applied Raft index.
         errors: Problems of the member, such as active alarms.
         learner: True if the member does not vote.
+        db_size_quota: The size limit of the database in bytes; 0 for etcd before 3.6, which does not report it.
     """
 
     header: Header
@@ -263,6 +264,7 @@ class ServerStatus:
     raft_applied_index: int = 0
     errors: Sequence[str] = ()
     learner: bool = False
+    db_size_quota: int = 0
 
 
 @dataclass(frozen=True, slots=True)

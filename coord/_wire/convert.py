@@ -286,6 +286,7 @@ def server_status(message: rpc_pb2.StatusResponse, endpoint: str) -> ServerStatu
         message.raftAppliedIndex,
         tuple(message.errors),
         message.isLearner,
+        message.dbSizeQuota,
     )
 
 

@@ -129,7 +129,10 @@ class Store:
         for instance in sorted(view.instances, key=lambda each: each.key):  # by age they would change places
             if instance.available:
                 found[instance.service].append(instance)
-        missing = self._instances.keys() - found.keys()
+        drained = {(each.service, each.address) for each in view.instances if each.drained}
+        for service, last in self._instances.items():
+            self._instances[service] = [each for each in last if (service, each.address) not in drained]
+        missing = {service for service, last in self._instances.items() if last} - found.keys()
         for service in sorted(missing - self._missing):
             output.problem(f"coord render: no instance of {service!r} takes requests; the files keep the last ones")
         self._instances, self._missing = {**self._instances, **found}, missing

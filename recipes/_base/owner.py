@@ -29,6 +29,7 @@ class OwnerInfo:
         since: The Unix time of the request. It is informational and never used for ordering.
         client: A random ID of the client.
         raw: The stored value.
+        candidate: Whether it is a candidate in an election, rather than a holder or waiter of a lock.
     """
 
     host: str = ""
@@ -37,6 +38,7 @@ class OwnerInfo:
     since: float = 0.0
     client: str = ""
     raw: bytes = b""
+    candidate: bool = False
 
     def __str__(self) -> str:
         return f"{self.task or 'pid'} {self.pid} on {self.host}" if self.host else as_text(self.raw)
@@ -59,6 +61,11 @@ def describe_caller(client: object, task: str | None = None) -> bytes:
     return f'{prefix},"task":{_quoted(task)},"since":{time.time():.3f}}}'.encode()
 
 
+def describe_candidate(client: object) -> bytes:
+    """Like `describe_caller`, with a field that tells an election from a lock."""
+    return describe_caller(client).removesuffix(b"}") + b',"candidate":true}'
+
+
 def parse_owner(value: bytes) -> OwnerInfo:
     """Parse a stored value. This never raises, because other clients may store anything."""
     try:
@@ -71,6 +78,7 @@ def parse_owner(value: bytes) -> OwnerInfo:
             since=float(since) if isinstance(since, (int, float)) else 0.0,
             client=str(fields.get("client", "")),
             raw=value,
+            candidate=fields.get("candidate") is True,
         )
     except PARSE_ERRORS:
         return OwnerInfo(raw=value)

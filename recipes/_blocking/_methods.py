@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.config.config import Config
     from coord.recipes._blocking.counter import Counter
     from coord.recipes._blocking.election import Election, Leadership
+    from coord.recipes._blocking.jobs.control import PeriodicJob
     from coord.recipes._blocking.jobs.every import Every
     from coord.recipes._blocking.jobs.once import Once, OnceGuard
     from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from coord.recipes._blocking.queue.queue import Queue
     from coord.recipes._blocking.rate_limit import RateLimit
     from coord.recipes._blocking.registry.discover import View
+    from coord.recipes._blocking.registry.drain import Drains
     from coord.recipes._blocking.registry.register import Registration, Service
     from coord.recipes._blocking.registry.serving import Serving
     from coord.recipes._blocking.sequence import IdSequence
@@ -245,6 +247,15 @@ class Recipes:
             self, every, name=name, timezone=timezone, ttl=ttl, offset=offset, grace=grace, keep=keep, guard=guard
         )
 
+    def periodic_job(self: RecipeClient, name: str | bytes) -> PeriodicJob:
+        """Controls a job that other processes run with `every`: ``client.periodic_job("cleanup").pause()``.
+
+        See `coord.periodic_job`.
+        """
+        from coord.recipes._blocking.jobs.control import PeriodicJob
+
+        return PeriodicJob(self, name)
+
     def partitioner(
         self: RecipeClient,
         name: str,
@@ -368,6 +379,15 @@ class Recipes:
         from coord.recipes._blocking.registry.discover import instances
 
         return instances(self, service, layout=layout, timeout=timeout)
+
+    def drains(self: RecipeClient, service: str) -> Drains:
+        """The drains of a service: ``client.drains("orders").add("10.0.0.7:8080", reason="kernel update")``.
+
+        See `coord.drains`.
+        """
+        from coord.recipes._blocking.registry.drain import Drains
+
+        return Drains(self, service)
 
     def party(self: RecipeClient, name: str, *, timeout: Timeout = DEFAULT) -> Party:
         """A group of processes that know each other: ``with client.party("workers").join({"role": "x"}) as me: ...``.

@@ -20,7 +20,7 @@ from coord._core.signals import exit_on_sigterm
 from coord.errors import HistoryLost, LeadershipLost, NotOwner, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.guard import Guard, lost_on_close
-from coord.recipes._base.owner import describe_caller
+from coord.recipes._base.owner import describe_candidate
 from coord.recipes._base.retry import grace_period_end, logger, retry_forever
 from coord.recipes._base.wait_queue import Ownership, WaitQueue, acquire_options, election_rules
 from coord.recipes._blocking._base.contended import Contended
@@ -190,7 +190,7 @@ class Election(Contended[Leadership]):
         return WaitQueue(backend, election_rules(self._key))
 
     def _stored_value(self, value: CandidateValue) -> bytes:
-        return describe_caller(self._client) if value is None else to_bytes(value)
+        return describe_candidate(self._client) if value is None else to_bytes(value)
 
     @as_coroutine
     def _lead(self, backend: Backend, value: bytes, timeout: Timeout) -> Leadership:

@@ -10,10 +10,12 @@ that or a later time. So each run starts at most once and in order, regardless o
 from __future__ import annotations
 
 import functools
+import json
 import logging
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
@@ -21,16 +23,16 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from coord._core.backend import Backend
+from coord._core.backend import Backend, WatchTarget
 from coord._core.callables import async_call, async_check_function, parameters
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.keys import prefix_end
-from coord._core.model import DEFAULT
+from coord._core.model import DEFAULT, KeyValue
 from coord._core.signals import exit_on_sigterm
 from coord._core.validation import check_int
-from coord.errors import LeaseLost, OutcomeUnknown, UsageError
-from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
+from coord.errors import CallTimeout, LeaseLost, OutcomeUnknown, UsageError
+from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn, missing, unchanged
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.failures import ended_itself
 from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
@@ -65,7 +67,7 @@ CONFLICT_PAUSE: Final = 1000
 """Milliseconds to wait after a run could not be started."""
 
 LEADERSHIP_ENDED: Final = (LeaseLost, PlaceLost)
-"""Errors with which `PeriodicJob.lead` ends when another process leads or soon will."""
+"""Errors with which `JobRunner.lead` ends when another process leads or soon will."""
 
 _LOOKBACK_HOURS: Final = (4, 50, 800, 12_000, 1_000_000)
 """How far back to search for the latest due time of a cron expression, in steps."""
@@ -79,6 +81,16 @@ def every_runs_of(name: bytes) -> bytes:
 def every_queue_of(name: bytes) -> bytes:
     """The prefix of the keys of processes that lead a periodic job or wait to lead."""
     return own_range(b"every", name) + b"/line"
+
+
+class ControlKeys:
+    """The keys through which `coord.periodic_job` and the leader of a job communicate."""
+
+    def __init__(self, name: bytes) -> None:
+        self.schedule: Final = own_range(b"every", name) + b"/schedule"
+        self.control: Final = own_range(b"every", name) + b"/control/"
+        self.paused: Final = self.control + b"paused"
+        self.requested: Final = self.control + b"run"
 
 
 # --- Schedules
@@ -100,6 +112,10 @@ class Schedule(ABC):
     @abstractmethod
     def after(self, instant: int) -> int:
         """The first due time after this instant."""
+
+    @abstractmethod
+    def arguments(self) -> dict[str, object]:
+        """The constructor arguments that determine the due times."""
 
     def next(self, last: int, wall: int) -> int:
         """Return the next due time, always later than `last`. Only the latest missed run is caught up.
@@ -130,6 +146,10 @@ class Interval(Schedule):
 
     def __str__(self) -> str:
         return f"{self.period / 1000:g} s"
+
+    def arguments(self) -> dict[str, object]:
+        """See `Schedule.arguments`."""
+        return {"period": self.period, "offset": self.offset}
 
     def current(self, wall: int) -> int:
         """See `Schedule.current`."""
@@ -168,6 +188,10 @@ class Cron(Schedule):
 
     def __str__(self) -> str:
         return f"{self.expression!r} in {self._zone}"
+
+    def arguments(self) -> dict[str, object]:
+        """See `Schedule.arguments`."""
+        return {"expression": self.expression, "zone": str(self._zone)}
 
     def current(self, wall: int) -> int:
         """See `Schedule.current`. The epoch if the job was never due."""
@@ -229,7 +253,7 @@ RunBody = Callable[[G, JobRun], Awaitable[JobRun]]
 """Runs the job and returns the run with its end. Never raises an exception of the job."""
 
 
-class PeriodicJob(Generic[G]):
+class JobRunner(Generic[G]):
     """The algorithm, as run by one process.
 
     Args:
@@ -250,6 +274,7 @@ class PeriodicJob(Generic[G]):
         self._runs: Final = every_runs_of(options.name)
         self._end: Final = prefix_end(self._runs)
         self._queue: Final = WaitQueue(backend, election_rules(every_queue_of(options.name)))
+        self._keys: Final = ControlKeys(options.name)
         self._warned = False
 
     async def take(self, by: bytes) -> G:
@@ -268,33 +293,47 @@ class PeriodicJob(Generic[G]):
             RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
         """
         retrier = Retrier(self._backend, None, guard._session)
+        await retrier.txn(
+            Txn(guard.proof, (Put(self._keys.schedule, json.dumps(self._schedule.arguments()).encode()),))
+        )
         recent = await self._recent(retrier)
         # Before the first run ever, no run counts as missed.
         first = self._schedule.current(int(self._wall() * 1000))
         while True:
+            control = await retrier.read(Get(self._keys.control, prefix_end(self._keys.control)))
+            flags = {item.key: item for item in control.items}
+            request = flags.get(self._keys.requested)
             wall = int(self._wall() * 1000)
             first = min(first, self._schedule.current(wall))  # The clock may have been years ahead, and was set back.
             last = recent[0] if recent else first
             due = self._schedule.next(last, wall)
-            if due > wall:
-                await self._sleep(guard, due - wall)
+            if request is not None:
+                due = max(wall, last + 1)
+            elif self._keys.paused in flags:
+                await self._sleep(guard, CLOCK_CHECK_SECONDS * 1000, control.header.revision)
+                continue
+            elif due > wall:
+                await self._sleep(guard, due - wall, control.header.revision)
                 if due > self._schedule.after(self._schedule.after(wall)):
                     self._warn_ahead(last - wall)
                     recent = await self._recent(retrier)  # to notice a `reset`
                 continue
-            run = await self._begin(guard, by, due, recent, retrier)
+            run = await self._begin(guard, by, due, recent, request, retrier)
             guard.check()
             if run is None:
                 # The clock of the previous leader is ahead, or something else uses these keys. Do not retry at once.
-                await self._sleep(guard, CONFLICT_PAUSE)
+                await self._sleep(guard, CONFLICT_PAUSE, control.header.revision)
                 recent = await self._recent(retrier)
                 continue
             recent = [due, *recent][: self._options.keep]
             await self._finish(guard, await body(guard, run), retrier)
 
-    async def _sleep(self, guard: G, milliseconds: int) -> None:
-        seconds = min(milliseconds / 1000, CLOCK_CHECK_SECONDS)
-        await self._backend.sleep(until=self._backend.now() + seconds, session=guard._session)
+    async def _sleep(self, guard: G, milliseconds: float, revision: int) -> None:
+        """Sleep, but wake up if the job is paused, resumed or triggered after `revision`."""
+        until = self._backend.now() + min(milliseconds / 1000, CLOCK_CHECK_SECONDS)
+        target = WatchTarget(self._keys.control, prefix_end(self._keys.control))
+        with suppress(CallTimeout):
+            await Retrier(self._backend, until, guard._session).watch([target], revision + 1, lambda _: True)
 
     def _warn_ahead(self, milliseconds: int) -> None:
         if not self._warned:
@@ -312,16 +351,21 @@ class PeriodicJob(Generic[G]):
     def _key(self, due: int) -> bytes:
         return self._runs + b"%016d" % due
 
-    async def _begin(self, guard: G, by: bytes, due: int, recent: list[int], retrier: Retrier) -> JobRun | None:
-        """Record the start of a run. Return None if this run or a later one has already started."""
+    async def _begin(
+        self, guard: G, by: bytes, due: int, recent: list[int], request: KeyValue | None, retrier: Retrier
+    ) -> JobRun | None:
+        """Record the start of a run. Return None if this run or a later one has already started, or if paused."""
         key = self._key(due)
         mine = new_run(guard, by, self._wall(), due=due / 1000)
         writes: tuple[Op, ...] = (Put(key, mine._encode()),)
+        allowed = missing(self._keys.paused)
+        if request is not None:
+            allowed, writes = unchanged(request.key, request), (*writes, Delete(request.key))
         if len(recent) >= self._options.keep:
             writes += (Delete(self._runs, self._key(recent[self._options.keep - 1]) + b"\0"),)
         answer = await retrier.txn(
             Txn(
-                compares=(*guard.proof, Compare(key, Attribute.CREATE, Relation.EQUAL, 0, self._end)),
+                compares=(*guard.proof, allowed, Compare(key, Attribute.CREATE, Relation.EQUAL, 0, self._end)),
                 then=writes,
                 otherwise=(Get(guard.key, keys_only=True), Get(key)),
             )
@@ -520,8 +564,8 @@ class AsyncEvery:
         while True:
             await run_async(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))
 
-    def _job(self, backend: Backend) -> PeriodicJob[AsyncGuard]:
-        return PeriodicJob(backend, self._options, time.time, functools.partial(AsyncGuard, backend, self.name))
+    def _job(self, backend: Backend) -> JobRunner[AsyncGuard]:
+        return JobRunner(backend, self._options, time.time, functools.partial(AsyncGuard, backend, self.name))
 
 
 class AsyncScheduledFunction(Generic[P, R]):

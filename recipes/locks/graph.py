@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,7 +21,15 @@ from coord._core.ops import span
 from coord.errors import Compacted
 from coord.ops import Get, Txn
 from coord.recipes._base.client import HasBackend, call_deadline
-from coord.recipes._base.keys import RWLOCKS, SEMAPHORES, looks_like_place, own_range, permit_count_of, place_in
+from coord.recipes._base.keys import (
+    RWLOCKS,
+    SEMAPHORES,
+    is_reserved,
+    looks_like_place,
+    own_range,
+    permit_count_of,
+    place_in,
+)
 from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
 from coord.recipes.locks.semaphore import parse_count
 
@@ -186,44 +195,48 @@ async def read_graph(backend: Backend, prefix: str | bytes, deadline: float | No
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
     """
+    name = to_bytes(prefix)
+    ranges = [span(own_range(recipe, name) if recipe else name, prefix=True) for recipe in _KINDS]
     while True:
-        try:
-            revision, places = await _places(backend, to_bytes(prefix), deadline)
-            semaphores = [name for name, kind in places if kind == "semaphore"]
-            counts = await _values(backend, list(map(permit_count_of, semaphores)), revision, deadline)
-        except Compacted:
-            continue  # it took so long that the revision is gone
-        locks = [_lock(name, kind, items, counts) for (name, kind), items in places.items()]
-        return LockGraph(revision, tuple(sorted(locks, key=lambda lock: (lock.name, lock.kind))))
+        revision, keys = 0, []
+        with suppress(Compacted):  # reading took so long that the revision is gone
+            for start, end in ranges:
+                revision, found = await list_keys(backend, start, end, revision, deadline)
+                keys += found
+            return await graph_of_keys(backend, keys, revision, deadline)
 
 
-async def _places(
-    backend: Backend, prefix: bytes, deadline: float | None
-) -> tuple[int, dict[tuple[bytes, str], list[KeyValue]]]:
-    """The revision, and the contenders of each lock, oldest first."""
-    likely: list[bytes] = []
-    revision = 0
-    for recipe in _KINDS:
-        start, end = span(own_range(recipe, prefix) if recipe else prefix, prefix=True)
-        more = True
-        while more:
-            page = await backend.range(
-                Get(start, end, limit=PAGE, revision=revision, keys_only=True), deadline=deadline
-            )
-            revision = revision or page.header.revision
-            for item in page.items:
-                if looks_like_place(item.key.rpartition(b"/")[2]):
-                    likely.append(item.key)
-                start = item.key + b"\x00"
-            more = page.more
-    found: dict[tuple[bytes, str], list[KeyValue]] = defaultdict(list)
-    # etcd 3.7 leaves the lease out of reads without values, and only the lease tells a contender from other data.
-    items = (await _values(backend, likely, revision, deadline)).values()
-    for item in sorted(items, key=lambda item: item.create_revision):
-        place = place_in(item)
-        if place is not None:
-            found[place.name, _KINDS[place.recipe]].append(item)
-    return revision, found
+async def list_keys(
+    backend: Backend, start: bytes, end: bytes, revision: int, deadline: float | None
+) -> tuple[int, list[bytes]]:
+    """Return the revision of the read, and the keys in a range that may be contenders."""
+    keys: list[bytes] = []
+    while True:
+        page = await backend.range(Get(start, end, limit=PAGE, revision=revision, keys_only=True), deadline=deadline)
+        revision = revision or page.header.revision
+        keys += [item.key for item in page.items if _may_contend(item.key)]
+        if not page.more:
+            return revision, keys
+        start = page.items[-1].key + b"\x00"
+
+
+def _may_contend(key: bytes) -> bool:
+    name, _, tail = key.rpartition(b"/")
+    return looks_like_place(tail) and (not is_reserved(name) or name.split(b"/")[1:2] in ([RWLOCKS], [SEMAPHORES]))
+
+
+async def graph_of_keys(backend: Backend, keys: Iterable[bytes], revision: int, deadline: float | None) -> LockGraph:
+    """Build the graph from those of `keys` that are contenders at `revision`."""
+    # etcd 3.7 omits the lease from reads without values, and only the lease tells a contender from other data.
+    items = (await _values(backend, sorted(filter(_may_contend, set(keys))), revision, deadline)).values()
+    places: dict[tuple[bytes, str], list[KeyValue]] = defaultdict(list)
+    for item in sorted(items, key=lambda item: (item.create_revision, item.key)):
+        if (place := place_in(item)) is not None:
+            places[place.name, _KINDS[place.recipe]].append(item)
+    semaphores = [permit_count_of(name) for name, kind in places if kind == "semaphore"]
+    counts = await _values(backend, semaphores, revision, deadline)
+    locks = [_lock(name, kind, found, counts) for (name, kind), found in places.items()]
+    return LockGraph(revision, tuple(sorted(locks, key=lambda lock: (lock.name, lock.kind))))
 
 
 async def _values(

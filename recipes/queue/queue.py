@@ -24,6 +24,7 @@ from coord.recipes._base.retry import Retrier, retry_forever
 from coord.recipes._base.wait_queue import AcquireOptions
 from coord.recipes._base.waiting import wait_limit
 from coord.recipes.barriers.event import write_state
+from coord.recipes.queue.admin import ActiveJob, list_active, purge_jobs
 from coord.recipes.queue.consumer import Consumer
 from coord.recipes.queue.dead import DeadJob, list_dead, remove_dead
 from coord.recipes.queue.delivery import AsyncDelivery
@@ -260,6 +261,26 @@ class AsyncQueue(AsyncDelivery[AsyncJob]):
         """Whether delivery is stopped by `pause` or by a closed gate. This sends a request; await it in asyncio."""
         page = await run_async(self._head.read(self._retrier(DEFAULT)))
         return not (page.gate_open or page.gate_can_open)
+
+    async def in_progress(self, *, timeout: Timeout = DEFAULT) -> list[ActiveJob]:
+        """Return the jobs that consumers are processing, in the order in which they were taken.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return await run_async(list_active(self._keys, self._retrier(timeout)))
+
+    async def purge(self, *, dead: bool = False, timeout: Timeout = DEFAULT) -> int:
+        """Delete the ready and delayed jobs, or with ``dead=True`` the dead jobs, and return their number.
+
+        Jobs that have been taken are kept, even if their consumer has died.
+
+        Raises:
+            CallTimeout: If the timeout expires. Some jobs may have been deleted.
+        """
+        await self._background_puts.flush()
+        prefixes = (self._keys.dead,) if dead else (self._keys.delayed, self._keys.ready)
+        return await run_async(purge_jobs(self._keys, prefixes, self._retrier(timeout)))
 
     async def dead(self, *, timeout: Timeout = DEFAULT) -> list[DeadJob]:
         """Return the jobs that have used all their attempts, in queue order.

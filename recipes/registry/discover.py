@@ -15,7 +15,7 @@ from coord._core.backend import Backend
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout, waits
 from coord._core.keys import prefix_end
-from coord._core.model import DEFAULT, KeyValue
+from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import NoInstances, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
@@ -24,6 +24,7 @@ from coord.recipes._base.snapshot import Pairs, RangeSnapshot
 from coord.recipes._base.state_file import StateFile
 from coord.recipes._base.view import AsyncLiveView, FollowTask
 from coord.recipes.registry.balance import BalanceName, Picker, make_balance
+from coord.recipes.registry.drain import Drain, parse_drain
 from coord.recipes.registry.instance import (
     LEAVING,
     Instance,
@@ -75,7 +76,44 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
         self._layout: Layout = layout
         self._tags = tags.items()
         self._panic_mode = panic_mode or PanicMode(0)
+        self._drains: dict[bytes, Drain] = {}
         self.from_file = False
+
+    def replace(self, items: Iterable[KeyValue], revision: int) -> list[InstanceChange]:
+        """Replace all instances and drains."""
+        items = list(items)
+        self._drains = {item.key: drain for item in items if (drain := self._parse_drain(item))}
+        self._drain_retained()
+        return super().replace((item for item in items if item.key not in self._drains), revision)
+
+    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[InstanceChange]:
+        """Apply the events of one revision. A change of the drains can affect every instance."""
+        stored: dict[bytes, Instance | None] = {}
+        drains_changed = False
+        for event in events:
+            if (drain := self._parse_drain(event.item)) is None:
+                stored[event.item.key] = self._load(event.item) if event.kind is EventKind.PUT else None
+                continue
+            drains_changed = True
+            if event.kind is EventKind.PUT:
+                self._drains[event.item.key] = drain
+            else:
+                self._drains.pop(event.item.key, None)
+        if drains_changed:
+            self._drain_retained()
+            stored = {key: each and self._apply_drains(each) for key, each in {**self._values, **stored}.items()}
+        return self._update(stored, revision)
+
+    def _parse_drain(self, item: KeyValue) -> Drain | None:
+        return parse_drain(item) if self._layout == "coord" else None
+
+    def _apply_drains(self, instance: Instance) -> Instance:
+        drained = any(drain.covers(instance) for drain in self._drains.values())
+        return instance if drained == instance.drained else replace(instance, drained=drained)
+
+    def _drain_retained(self) -> None:
+        with self._lock:
+            self._panic_mode.update(self._apply_drains)
 
     def restore(self, instances: Iterable[Instance], revision: int) -> None:
         """Use the instances of a state file until the first read."""
@@ -89,7 +127,8 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
             return self._panic_mode.retained(self._backend.now())
 
     def _parse(self, item: KeyValue) -> Instance | None:
-        return parse_instance(item, self._service, self._layout)
+        instance = parse_instance(item, self._service, self._layout)
+        return instance and self._apply_drains(instance)
 
     def _is_visible(self, value: Instance) -> bool:
         return value.state != LEAVING and self._tags <= value.metadata.items()

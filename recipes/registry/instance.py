@@ -47,6 +47,7 @@ class Instance:
         state: UP, or the reason why it receives no requests: UNHEALTHY, LEAVING, or a state of another version of
             coord.
         layout: How it is stored.
+        drained: Whether a drain applies to it; see `coord.drains`.
     """
 
     service: str
@@ -58,6 +59,7 @@ class Instance:
     revision: int = 0
     state: str = UP
     layout: Layout = "coord"
+    drained: bool = False
     _report: Callable[[Instance], None] | None = field(default=None, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -72,8 +74,8 @@ class Instance:
 
     @property
     def available(self) -> bool:
-        """True if the instance is up and its weight is not 0."""
-        return self.state == UP and self.weight > 0
+        """True if the instance is up, is not drained, and its weight is not 0."""
+        return self.state == UP and self.weight > 0 and not self.drained
 
     def failed(self) -> None:
         """Report a failed request. The view that picked this instance ejects it temporarily.
@@ -239,7 +241,8 @@ def _parse_foreign(item: KeyValue, service: str, layout: Layout) -> Instance | N
 
 def to_json(instance: Instance) -> dict[str, Any]:
     """An instance as JSON, for the state file of a view."""
-    return {"key": instance.key.decode(), "value": instance._encode().decode(), "revision": instance.revision}
+    stored = {"key": instance.key.decode(), "value": instance._encode().decode(), "revision": instance.revision}
+    return stored | {"drained": True} if instance.drained else stored
 
 
 def from_json(stored: Any, service: str, layout: Layout) -> Instance:
@@ -253,4 +256,4 @@ def from_json(stored: Any, service: str, layout: Layout) -> Instance:
     found = parse_instance(item, service, layout)
     if found is None:
         raise ValueError(f"{item.key!r} holds no instance")
-    return found
+    return replace(found, drained=True) if stored.get("drained") else found

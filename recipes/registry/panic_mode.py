@@ -7,7 +7,7 @@ the instances themselves.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from types import MappingProxyType
 from typing import Final
 
@@ -107,6 +107,12 @@ class PanicMode:
                 self._window,
                 self._duration,
             )
+
+    def update(self, transform: Callable[[Instance], Instance]) -> None:
+        """Replace each vanished instance with ``transform(instance)``."""
+        self._vanished = {key: (when, transform(instance)) for key, (when, instance) in self._vanished.items()}
+        if self._retained:
+            self._retain()
 
     def _retain(self) -> None:
         self._retained = MappingProxyType({key: instance for key, (_, instance) in self._vanished.items()})

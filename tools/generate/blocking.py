@@ -108,6 +108,9 @@ def edits(found: Source, definition: ast.AST) -> Iterator[Edit]:
             "AsyncGenerator",
         ):
             yield from _result_type(found, node)
+        elif isinstance(node, ast.ImportFrom) and node.module and any(is_async(alias.name) for alias in node.names):
+            names = ", ".join(alias.name for alias in node.names)
+            yield Edit(*found.span(node), f"from {blocking_module(node.module)} import {names}")
 
 
 def _result_type(found: Source, node: ast.Subscript) -> Iterator[Edit]:

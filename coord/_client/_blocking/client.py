@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from coord import ops
 from coord._client import calls, server_address
@@ -42,6 +42,13 @@ from coord._core.validation import check_int
 from coord._core.waiting import in_thread
 from coord.ops import Get, Order, Target
 from coord.recipes._blocking._methods import Recipes
+
+if TYPE_CHECKING:
+    from coord._client.operations.findings import Finding
+if TYPE_CHECKING:
+    from coord._client.operations.inventory import Inventory
+if TYPE_CHECKING:
+    from coord.recipes.locks.graph import LockGraph
 
 
 class Client(ClientBase, Recipes):
@@ -408,6 +415,35 @@ class Client(ClientBase, Recipes):
             CallTimeout, Unavailable, RequestRefused, ClosedError.
         """
         return (self._caller.leader(timeout)).address
+
+    def inventory(self, *, locks: bool = True, timeout: Timeout = DEFAULT) -> Inventory:
+        """List the locks, elections, services, queues, periodic jobs and configurations that exist.
+
+        This does not scan a large store. See `Inventory` for what it cannot find. With ``locks=False`` it skips locks
+        and elections, which take the longest to find.
+
+        Raises:
+            CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
+        """
+        from coord._client._blocking.operations.inventory import read_inventory
+
+        return read_inventory(self._caller, self._backend, timeout, find_locks=locks)
+
+    def doctor(self, *, lock_graph: LockGraph | None = None, timeout: Duration = 3) -> list[Finding]:
+        """Check the cluster and the objects in it, and return the problems, most severe first.
+
+        An unreachable server is a finding, not an exception. Nothing is written.
+
+        Args:
+            lock_graph: The locks to check for deadlocks; by default those that `inventory` finds.
+            timeout: How long to wait for each server.
+
+        Raises:
+            HistoryLost, ClosedError.
+        """
+        from coord._client._blocking.operations.doctor import Doctor
+
+        return Doctor(self, self._caller, self._core.settings, timeout_seconds(timeout, None)).run(lock_graph)
 
     @property
     def lease(self) -> Leases:

@@ -28,8 +28,8 @@ from coord.recipes.jobs.every import (
     MAX_KEPT_RUNS,
     MIN_GRACE,
     JobOptions,
+    JobRunner,
     P,
-    PeriodicJob,
     R,
     _milliseconds,
     _schedule,
@@ -188,8 +188,8 @@ class Every:
         while True:
             run_blocking(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))
 
-    def _job(self, backend: Backend) -> PeriodicJob[Guard]:
-        return PeriodicJob(backend, self._options, time.time, functools.partial(Guard, backend, self.name))
+    def _job(self, backend: Backend) -> JobRunner[Guard]:
+        return JobRunner(backend, self._options, time.time, functools.partial(Guard, backend, self.name))
 
 
 class ScheduledFunction(Generic[P, R]):

@@ -26,6 +26,7 @@ from coord.recipes._base.wait_queue import AcquireOptions
 from coord.recipes._base.waiting import wait_limit
 from coord.recipes._blocking.queue.job import Job
 from coord.recipes.barriers.event import write_state
+from coord.recipes.queue.admin import ActiveJob, list_active, purge_jobs
 from coord.recipes.queue.consumer import Consumer
 from coord.recipes.queue.dead import DeadJob, list_dead, remove_dead
 from coord.recipes.queue.delivery import Delivery
@@ -262,6 +263,26 @@ class Queue(Delivery[Job]):
         """Whether delivery is stopped by `pause` or by a closed gate. This sends a request; it in asyncio."""
         page = run_blocking(self._head.read(self._retrier(DEFAULT)))
         return not (page.gate_open or page.gate_can_open)
+
+    def in_progress(self, *, timeout: Timeout = DEFAULT) -> list[ActiveJob]:
+        """Return the jobs that consumers are processing, in the order in which they were taken.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return run_blocking(list_active(self._keys, self._retrier(timeout)))
+
+    def purge(self, *, dead: bool = False, timeout: Timeout = DEFAULT) -> int:
+        """Delete the ready and delayed jobs, or with ``dead=True`` the dead jobs, and return their number.
+
+        Jobs that have been taken are kept, even if their consumer has died.
+
+        Raises:
+            CallTimeout: If the timeout expires. Some jobs may have been deleted.
+        """
+        self._background_puts.flush()
+        prefixes = (self._keys.dead,) if dead else (self._keys.delayed, self._keys.ready)
+        return run_blocking(purge_jobs(self._keys, prefixes, self._retrier(timeout)))
 
     def dead(self, *, timeout: Timeout = DEFAULT) -> list[DeadJob]:
         """Return the jobs that have used all their attempts, in queue order.

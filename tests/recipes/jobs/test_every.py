@@ -23,7 +23,7 @@ from coord.ops import Delete, Put, Txn
 from coord.recipes._base.guard import Guard
 from coord.recipes._blocking.jobs.every import Every
 from coord.recipes.jobs import every as every_module
-from coord.recipes.jobs.every import AsyncEvery, Cron, Interval, JobOptions, PeriodicJob
+from coord.recipes.jobs.every import AsyncEvery, Cron, Interval, JobOptions, JobRunner
 from coord.recipes.jobs.runs import JobRun, RunOutcome
 from tests.support.direct_backend import DirectBackend, Place
 
@@ -121,7 +121,7 @@ def test_a_cron_job_is_run_once_each_night(day: str, hours: tuple[float, ...], m
             return run._done(run.due, None)
 
         async def program() -> None:
-            job = PeriodicJob(client, options, lambda: start + client.now(), partial(Guard, client, "report"))
+            job = JobRunner(client, options, lambda: start + client.now(), partial(Guard, client, "report"))
             with await job.take(b"{}") as held:
                 await job.lead(held, b"{}", body)
 

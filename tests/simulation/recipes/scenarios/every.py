@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from coord._core.model import EventKind, WatchEvent
 from coord.recipes._base.guard import GuardBase
 from coord.recipes._base.wait_queue import Ownership, election_rules
-from coord.recipes.jobs.every import LEADERSHIP_ENDED, Interval, JobOptions, PeriodicJob, every_queue_of, every_runs_of
+from coord.recipes.jobs.every import LEADERSHIP_ENDED, Interval, JobOptions, JobRunner, every_queue_of, every_runs_of
 from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
 from tests.simulation.recipes.scenarios.contention import NAME, Contention, SimGuard
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
@@ -94,7 +94,7 @@ class EveryScenario(Contention):
             return SimGuard(backend, "job", place, None)
 
         options = JobOptions(NAME, Interval(int(PERIOD * 1000)), self.shape.keep, self.world.ttl)
-        job = PeriodicJob(backend, options, lambda: self.wall(client, skew), own)
+        job = JobRunner(backend, options, lambda: self.wall(client, skew), own)
 
         async def body(guard: SimGuard, run: JobRun) -> JobRun:
             self._may_run(run, self.wall(client, skew))

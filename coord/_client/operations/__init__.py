@@ -1,0 +1,1 @@
+"""Tools for operators: the inventory of a cluster, and the checks of ``client.doctor()``."""

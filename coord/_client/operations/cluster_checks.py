@@ -1,0 +1,103 @@
+"""Judges the status of servers, their membership and their certificates."""
+
+from __future__ import annotations
+
+import re
+import socket
+import ssl
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from coord._client.address import Endpoint
+from coord._client.operations.findings import Finding
+from coord._client.tls import Tls, read_pem, ssl_context
+from coord._core.model import Alarm, ClusterMember, ServerStatus
+
+DEFAULT_QUOTA: Final = 2 * 1024**3  # assumed for etcd before 3.6, which does not report its quota
+QUOTA_WARNING: Final = 0.8
+CERTIFICATE_WARNING_DAYS: Final = 30
+
+DEFECTS: Final = (
+    ({(3, 5): 3}, "can corrupt data after a crash"),
+    ({(3, 4): 38, (3, 5): 23, (3, 6): 5}, "can confirm the renewal of a revoked lease, so a lock may have two holders"),
+    ({(3, 4): 42, (3, 5): 28, (3, 6): 9}, "can return stale reads"),
+)
+"""Known defects of etcd, each with the first patch release of every series that fixes it."""
+
+ALARM_ADVICE: Final = {
+    "NOSPACE": "Delete keys, compact, and defragment each member. Then call client.maintenance.disarm().",
+    "CORRUPT": "Remove the member, delete its data directory and add it again. Then call client.maintenance.disarm().",
+}
+
+
+def check_status(status: ServerStatus) -> Iterator[Finding]:
+    """Check the version and the database size of one server."""
+    if match := re.match(r"(\d+)\.(\d+)\.(\d+)", status.version):
+        major, minor, patch = map(int, match.groups())
+        defects = [text for fixed, text in DEFECTS if patch < fixed.get((major, minor), 0)]
+        if (major, minor) < (3, 5):
+            defects.append("no longer receives fixes")
+        if defects:
+            message = f"etcd {status.version} {'; it '.join(defects)}"
+            advice = "Upgrade to the latest patch release of etcd 3.5 or later."
+            yield Finding("warning", "version", "endpoint", status.endpoint, message, advice)
+    quota = status.db_size_quota or DEFAULT_QUOTA
+    if quota > 0 and status.db_size >= QUOTA_WARNING * quota:
+        assumed = "" if status.db_size_quota else "assumed "
+        message = f"the database uses {status.db_size / quota:.0%} of its {assumed}quota of {quota / 2**20:.0f} MiB"
+        advice = "Compact and defragment it, or raise --quota-backend-bytes. Writes fail when the quota is reached."
+        yield Finding("warning", "quota", "endpoint", status.endpoint, message, advice)
+
+
+def check_members(members: Sequence[ClusterMember], statuses: Sequence[ServerStatus]) -> Iterator[Finding]:
+    """Check that all voting members have responded."""
+    responded = {status.header.member_id for status in statuses}
+    voters = [member for member in members if not member.learner]
+    if missing := [member.name or f"{member.id:x}" for member in voters if member.id not in responded]:
+        needed = len(voters) // 2 + 1
+        message = f"{len(missing)} of {len(voters)} members did not respond ({', '.join(missing)}); quorum is {needed}"
+        advice = "Restart or replace them. If they are running, check their --advertise-client-urls."
+        yield Finding("warning", "quorum", "cluster", "", message, advice)
+
+
+def check_alarms(alarms: Sequence[Alarm]) -> Iterator[Finding]:
+    """Report each active alarm."""
+    for alarm in alarms:
+        message = f"member {alarm.member_id:x} has raised the alarm {alarm.kind}, so writes are rejected"
+        yield Finding("error", "alarm", "cluster", "", message, ALARM_ADVICE.get(alarm.kind, "Read the member's log."))
+
+
+def check_certificates(endpoints: Sequence[Endpoint], tls: Tls, timeout: float | None) -> list[Finding]:
+    """Check the expiry dates of the servers' certificates and of the client's own. This blocks."""
+    findings: list[Finding] = []
+    for endpoint in endpoints:
+        host, _, port = endpoint.address.rpartition(":")
+        if not port.isdecimal():
+            continue
+        host = host.strip("[]")
+        with (
+            suppress(OSError),  # the connectivity check reports failed handshakes
+            socket.create_connection((host, int(port)), timeout) as plain,
+            ssl_context(tls).wrap_socket(plain, server_hostname=tls.server_name or host) as connection,
+        ):
+            if date := (connection.getpeercert() or {}).get("notAfter"):
+                findings += _check_expiry("endpoint", endpoint.address, "server", ssl.cert_time_to_seconds(str(date)))
+    with suppress(ImportError):  # the standard library cannot parse certificate files
+        from cryptography import x509
+
+        for role, source in (("client", tls.cert), ("CA", tls.ca)):
+            if source is not None:
+                dates = [each.not_valid_after_utc for each in x509.load_pem_x509_certificates(read_pem(source))]
+                # A chain is valid until its first certificate expires, and a bundle of CAs until its last one does.
+                findings += _check_expiry("cluster", "", role, (max if role == "CA" else min)(dates).timestamp())
+    return findings
+
+
+def _check_expiry(kind: str, name: str, role: str, expiry: float) -> Iterator[Finding]:
+    days = (expiry - time.time()) / 86400
+    if days < CERTIFICATE_WARNING_DAYS:
+        date = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(expiry))
+        message = f"the {role} certificate {'expires' if days > 0 else 'expired'} on {date}"
+        yield Finding("warning" if days > 0 else "error", "certificate", kind, name, message, "Renew the certificate.")

@@ -1,0 +1,126 @@
+"""Collects the state of a cluster and runs all checks on it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from typing import Final
+
+from coord._client import calls
+from coord._client.caller import AsyncCaller
+from coord._client.operations.cluster_checks import check_alarms, check_certificates, check_members, check_status
+from coord._client.operations.findings import Finding
+from coord._client.operations.inventory import async_read_inventory
+from coord._client.operations.recipe_checks import check_job, check_locks, check_queue, check_service
+from coord._client.settings import Settings
+from coord._client.tls import Tls
+from coord._core.coroutines import run_async
+from coord._core.error_groups import TRANSIENT
+from coord._core.model import DEFAULT, ServerStatus
+from coord._core.waiting import async_in_thread
+from coord.errors import CoordError, PermissionDenied, RequestRefused, UsageError
+from coord.ops import Get
+from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes.jobs.control import AsyncPeriodicJob
+from coord.recipes.locks.graph import LockGraph
+from coord.recipes.queue.queue import AsyncQueue
+from coord.recipes.registry.discover import async_instances
+
+SLOW_READ_SECONDS: Final = 0.1
+SEVERITIES: Final = ("error", "warning", "info")
+
+
+class AsyncDoctor:
+    """One run of ``client.doctor()``. `timeout` applies to each request that checks a server."""
+
+    def __init__(self, client: RecipeClient, caller: AsyncCaller, settings: Settings, timeout: float | None) -> None:
+        self._client = client
+        self._caller = caller
+        self._settings = settings
+        self._timeout = timeout
+        self._findings: list[Finding] = []
+
+    async def run(self, graph: LockGraph | None) -> list[Finding]:
+        """Return the findings, most severe first."""
+        try:
+            if await self._check_servers() and await self._check_reads():
+                with suppress(PermissionDenied):
+                    self._findings += check_alarms(await self._caller.run(calls.alarms(), self._timeout))
+                await self._check_recipes(graph)
+        except (*TRANSIENT, RequestRefused) as error:
+            advice = "Check the connection, and that the user may read all keys."
+            self._findings.append(Finding("warning", "inventory", "cluster", "", f"checks skipped: {error}", advice))
+        if secure := [endpoint for endpoint in self._settings.endpoints if endpoint.secure]:
+            tls = self._settings.tls or Tls()
+            self._findings += await async_in_thread(check_certificates, secure, tls, self._timeout)
+        return sorted(self._findings, key=lambda finding: SEVERITIES.index(finding.severity))
+
+    async def _check_servers(self) -> bool:
+        """Check the configured endpoints, then the other members. Return False if no endpoint responds."""
+        results = {each.address: await self._status(each.address) for each in self._settings.endpoints}
+        reachable = any(
+            not isinstance(result, CoordError) or isinstance(result, PermissionDenied) for result in results.values()
+        )
+        for address, result in results.items():
+            if isinstance(result, CoordError) and not isinstance(result, PermissionDenied):
+                advice = "Check that the server is running, and the address, TLS settings and credentials."
+                self._findings.append(
+                    Finding(
+                        "warning" if reachable else "error", "connectivity", "endpoint", address, str(result), advice
+                    )
+                )
+        statuses = [result for result in results.values() if isinstance(result, ServerStatus)]
+        if statuses:
+            with suppress(*TRANSIENT):  # reported by `_check_reads`
+                members = await self._caller.run(calls.members(linearizable=False), self._timeout)
+                responded = {status.header.member_id for status in statuses}
+                for member in members:
+                    if member.id not in responded and member.client_urls:
+                        url = member.client_urls[0]
+                        result = results.get(self._caller.endpoint(url).address) or await self._status(url)
+                        statuses += [result] if isinstance(result, ServerStatus) else []
+                self._findings += check_members(members, statuses)
+        self._findings += [finding for status in statuses for finding in check_status(status)]
+        return reachable
+
+    async def _status(self, url: str) -> ServerStatus | CoordError:
+        endpoint = self._caller.endpoint(url)
+        try:
+            return await self._caller.run(calls.status(endpoint.address), self._timeout, endpoint)
+        except (*TRANSIENT, RequestRefused) as error:
+            return error
+
+    async def _check_reads(self) -> bool:
+        """Time linearizable reads, which need a quorum. Return False if they fail."""
+        backend, durations = self._client._backend, []
+        try:
+            for _ in range(3):
+                started = backend.now()
+                await run_async(backend.range(Get(b"coord/"), deadline=client_deadline(self._client, self._timeout)))
+                durations.append(backend.now() - started)
+        except TRANSIENT as error:
+            advice = "Start a majority of the members and check the network between them, or restore a snapshot."
+            self._findings.append(Finding("error", "quorum", "cluster", "", f"no quorum: {error}", advice))
+            return False
+        if min(durations) > SLOW_READ_SECONDS:
+            message = f"a read takes {min(durations) * 1000:.0f} ms"
+            advice = "Check the network to and between the members, and their CPU and disk load."
+            self._findings.append(Finding("warning", "latency", "cluster", "", message, advice))
+        return True
+
+    async def _check_recipes(self, graph: LockGraph | None) -> None:
+        client = self._client
+        inventory = await async_read_inventory(self._caller, client._backend, DEFAULT, find_locks=graph is None)
+        self._findings += check_locks(graph or inventory.graph, graph is not None or inventory.complete)
+        for name in inventory.queues:
+            with suppress(UsageError):  # another program wrote a name that no queue can have
+                queue = AsyncQueue(client, name)
+                self._findings += check_queue(name, await queue.depth(), await queue.paused)
+        for name in inventory.jobs:
+            with suppress(UsageError):
+                self._findings += check_job(await AsyncPeriodicJob(client, name).status(2))
+        services = defaultdict(list)
+        for instance in await async_instances(client):
+            services[instance.service].append(instance)
+        for name, registered in services.items():
+            self._findings += check_service(name, registered)

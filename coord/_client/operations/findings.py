@@ -1,0 +1,28 @@
+"""The result of a check."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A problem that ``client.doctor()`` has found.
+
+    Attributes:
+        severity: "error" if something is broken, "warning" if it needs attention, "info" if it is probably intended.
+        check: "connectivity", "latency", "quorum", "alarm", "quota", "certificate", "version", "deadlock",
+            "dead-jobs", "periodic-job", "paused", "availability" or "inventory".
+        kind: The kind of the object: "cluster", "endpoint", "lock", "service", "queue" or "job".
+        name: The name of the object; empty for the cluster.
+        message: What is wrong.
+        advice: What to do about it.
+    """
+
+    severity: Literal["error", "warning", "info"]
+    check: str
+    kind: str
+    name: str
+    message: str
+    advice: str

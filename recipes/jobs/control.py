@@ -1,0 +1,136 @@
+"""Inspects, pauses and triggers a periodic job from any process."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+
+from coord._core.coroutines import run_async
+from coord._core.durations import Timeout
+from coord._core.keys import prefix_end
+from coord._core.model import DEFAULT, KeyValue
+from coord._core.validation import check_int
+from coord.errors import UsageError
+from coord.ops import Delete, Get, Op, Order, Put, Txn
+from coord.recipes._base.client import Named, RecipeClient
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.owner import OwnerInfo, parse_owner
+from coord.recipes.jobs.every import MAX_KEPT_RUNS, ControlKeys, Cron, Interval, every_queue_of, every_runs_of
+from coord.recipes.jobs.runs import JobRun, parse_run
+
+
+@dataclass(frozen=True, slots=True)
+class PeriodicJobStatus:
+    """The state of a periodic job.
+
+    Attributes:
+        name: Name of the job.
+        paused: Whether scheduled runs are suspended.
+        run_requested: Whether a `run_now` request has not been started yet.
+        schedule: The schedule of the latest leader as text; empty if the job was never started.
+        runs: The most recent runs, newest first.
+        next_run: The Unix time of the next scheduled run; None if the job is paused or its schedule is unknown.
+        processes: The processes that have started the job. The first is the leader. Without any, nothing runs.
+    """
+
+    name: str
+    paused: bool
+    run_requested: bool
+    schedule: str
+    runs: tuple[JobRun, ...]
+    next_run: float | None
+    processes: tuple[OwnerInfo, ...]
+
+
+class AsyncPeriodicJob(Named):
+    """Controls a job that other processes run with `every`: ``await client.periodic_job("cleanup").pause()``.
+
+    Args:
+        name: Name of the job.
+
+    Raises:
+        UsageError: If the name is empty.
+
+    Example:
+        >>> import coord
+        >>> async with coord.aio.connect("memory://") as client:
+        ...     cleanup = client.periodic_job("cleanup")
+        ...     await cleanup.pause()
+        ...     (await cleanup.status()).paused
+        True
+    """
+
+    what = "periodic job"
+
+    def __init__(self, client: RecipeClient, name: str | bytes) -> None:
+        super().__init__(client, name)
+        self._keys = ControlKeys(self._key)
+
+    async def status(self, limit: int = 10, *, timeout: Timeout = DEFAULT) -> PeriodicJobStatus:
+        """Return the state of the job with up to `limit` runs. Malformed records are ignored.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        check_int(limit, "limit", minimum=1, maximum=MAX_KEPT_RUNS)
+        request = status_request(self._key, limit)
+        found = await run_async(self._client._backend.txn(request, deadline=self._deadline(timeout)))
+        queue = sorted(found.range(1).items, key=lambda item: item.create_revision)
+        runs = []
+        for item in found.range(0).items:
+            with suppress(UsageError):
+                runs.append(parse_run(item)._judged(queue))
+        paused, requested = bool(found.range(2).items), bool(found.range(3).items)
+        schedule, next_run = describe_schedule(found.range(4).first)
+        processes = tuple(parse_owner(item.value) for item in queue)
+        return PeriodicJobStatus(
+            self.name, paused, requested, schedule, tuple(runs), None if paused else next_run, processes
+        )
+
+    async def pause(self, *, timeout: Timeout = DEFAULT) -> None:
+        """Start no scheduled runs until `resume` is called, even after restarts. A run in progress continues.
+
+        Raises:
+            CallTimeout, OutcomeUnknown: If the server is unreachable.
+        """
+        await self._write(Put(self._keys.paused), timeout)
+
+    async def resume(self, *, timeout: Timeout = DEFAULT) -> None:
+        """Resume the schedule. As after an outage, the latest missed run is caught up if `grace` allows it.
+
+        Raises:
+            CallTimeout, OutcomeUnknown: If the server is unreachable.
+        """
+        await self._write(Delete(self._keys.paused), timeout)
+
+    async def run_now(self, *, timeout: Timeout = DEFAULT) -> None:
+        """Request one run, even if the job is paused, and return without waiting for it.
+
+        The run starts as soon as the job has a leader and no run is in progress. Pending requests are merged.
+
+        Raises:
+            CallTimeout, OutcomeUnknown: If the server is unreachable.
+        """
+        await self._write(Put(self._keys.requested), timeout)
+
+    async def _write(self, op: Op, timeout: Timeout) -> None:
+        await run_async(self._client._backend.txn(Txn(then=(op,)), deadline=self._deadline(timeout)))
+
+
+def status_request(name: bytes, limit: int) -> Txn:
+    """Return a read of a job's runs, processes, pause flag, run request and schedule."""
+    runs, queue, keys = every_runs_of(name), every_queue_of(name) + b"/", ControlKeys(name)
+    ranges = (Get(runs, prefix_end(runs), limit=limit, order=Order.DESCEND), Get(queue, prefix_end(queue)))
+    return Txn(then=(*ranges, Get(keys.paused), Get(keys.requested), Get(keys.schedule)))
+
+
+def describe_schedule(item: KeyValue | None) -> tuple[str, float | None]:
+    """Return a stored schedule as text, and its next due time."""
+    try:
+        fields = json.loads(b"" if item is None else item.value)
+        schedule = Cron(**fields) if "expression" in fields else Interval(**fields)
+        return str(schedule), schedule.after(int(time.time() * 1000)) / 1000
+    except (*PARSE_ERRORS, ArithmeticError, UsageError):
+        return "", None

@@ -1,0 +1,88 @@
+"""Lists the jobs in progress, and purges a queue."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from coord._core.model import KeyValue, TxnResult
+from coord.ops import Delete, Get, Txn, unchanged
+from coord.recipes._base.retry import Retrier
+from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, all_of, parse_content, parse_entry, parse_ready
+
+BATCH: Final = 32  # etcd allows 128 operations in a transaction, including nested ones
+
+
+@dataclass(frozen=True, slots=True)
+class ActiveJob:
+    """A job that a consumer is processing.
+
+    Attributes:
+        id: The id that `put` returned.
+        value: The encoded item.
+        attempts: How many times the job has been delivered, including this time.
+        put_at: The Unix time at which the job was put, by the producer's clock; 0 if unknown.
+        lease: The consumer's lease. The job is redelivered if it expires or is revoked.
+    """
+
+    id: str
+    value: bytes
+    attempts: int
+    put_at: float
+    lease: int
+
+
+async def list_active(keys: QueueKeys, retrier: Retrier) -> list[ActiveJob]:
+    """Return the jobs that have a live consumer, in the order in which they were taken."""
+    found = await retrier.txn(Txn(then=(Get(*all_of(keys.taken_jobs)), Get(*all_of(keys.claims + b"/")))))
+    leases = {claim.value: claim.lease for claim in found.range(1).items}
+    taken = (_entry(keys, item) for item in sorted(found.range(0).items, key=lambda item: item.create_revision))
+    entries = [entry for entry in taken if entry is not None and entry.job.encode() in leases]
+    contents = await _contents(keys, entries, retrier)
+    return [
+        ActiveJob(entry.job, content.value, entry.attempts, content.put_at, leases[entry.job.encode()])
+        for entry in entries
+        if (content := contents.get(entry.job)) is not None
+    ]
+
+
+async def purge_jobs(keys: QueueKeys, prefixes: Sequence[bytes], retrier: Retrier) -> int:
+    """Delete the jobs under each prefix and return their number. Jobs that are taken in the meantime are kept."""
+    deleted = 0
+    for prefix in prefixes:
+        start, end = all_of(prefix)
+        # Limited to the initial count, so that busy producers cannot keep the purge running forever.
+        remaining = (await retrier.read(Get(start, end, count_only=True))).count
+        while remaining > 0 and (items := (await retrier.read(Get(start, end, limit=min(BATCH, remaining)))).items):
+            start, remaining = items[-1].key + b"\0", remaining - len(items)
+            jobs = [(item, entry) for item in items if (entry := _entry(keys, item)) is not None]
+            contents = await _contents(keys, [entry for _, entry in jobs], retrier)
+            deletes = tuple(
+                Txn(
+                    (unchanged(item.key, item),),
+                    (Delete(item.key), *keys.delete_job(entry.job, contents.get(entry.job, Content(b"", {})))),
+                )
+                for item, entry in jobs
+            )
+            result = await retrier.txn(Txn(then=deletes))
+            deleted += sum(isinstance(each, TxnResult) and each.succeeded for each in result.results)
+    return deleted
+
+
+def _entry(keys: QueueKeys, item: KeyValue) -> QueueEntry | None:
+    if item.key.startswith(keys.ready):
+        return parse_ready(keys, item)
+    parsed = parse_entry(item.value)
+    return None if parsed is None else parsed[0]
+
+
+async def _contents(keys: QueueKeys, entries: Sequence[QueueEntry], retrier: Retrier) -> dict[str, Content]:
+    contents = {}
+    for start in range(0, len(entries), BATCH):
+        batch = entries[start : start + BATCH]
+        found = await retrier.txn(Txn(then=tuple(Get(keys.job_key(entry.job)) for entry in batch)))
+        for position, entry in enumerate(batch):
+            if (item := found.range(position).first) is not None:
+                contents[entry.job] = parse_content(item.value)
+    return contents

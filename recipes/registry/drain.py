@@ -1,0 +1,182 @@
+"""Drains: records that take instances out of load balancing.
+
+A drain is the key ``coord/services/<service>/!drain/<instance>``. It is in the range of its service, so views receive
+it through the watch that they already have. It does not belong to the instance's lease, so it outlives a registration.
+"""
+
+from __future__ import annotations
+
+import builtins
+import json
+import time
+from dataclasses import asdict, dataclass
+from typing import Any, Final
+from urllib.parse import unquote
+
+from coord._core.coroutines import run_async
+from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.keys import prefix_end
+from coord._core.model import DEFAULT, KeyValue
+from coord.errors import UsageError
+from coord.ops import Delete, Get, Put, Txn
+from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.failures import PARSE_ERRORS
+from coord.recipes._base.keys import quoted
+from coord.recipes._base.owner import describe_caller, parse_owner
+from coord.recipes.registry.instance import SERVICES_PREFIX, Instance, parse_instance, service_prefix
+
+DRAINS: Final = b"!drain/"  # "!" cannot occur in the id of an instance
+
+
+@dataclass(frozen=True, slots=True)
+class Drain:
+    """A record that keeps requests away from an instance or a whole service.
+
+    Attributes:
+        service: Name of the service.
+        instance: The id or address of the instance; None for the whole service.
+        address: The address that the instance had when it was drained, if known. The drain also applies to it.
+        reason: Why it was drained.
+        by: The process that added the drain.
+        since: When it was added, as a Unix time.
+        until: When it expires, as a Unix time; None if it lasts until it is removed.
+    """
+
+    service: str
+    instance: str | None
+    address: str | None
+    reason: str
+    by: str
+    since: float
+    until: float | None
+
+    def covers(self, instance: Instance) -> bool:
+        """Return whether the drain applies to an instance."""
+        named = self.instance in (None, instance.id, instance.address) or self.address == instance.address
+        return named and self.service == instance.service
+
+
+def parse_drain(item: KeyValue) -> Drain | None:
+    """Parse a stored key, or return None if it is not a drain. A drain with a malformed value still applies."""
+    quoted_service, _, rest = item.key.removeprefix(SERVICES_PREFIX).partition(b"/")
+    if not rest.startswith(DRAINS):
+        return None
+    service, instance = unquote(quoted_service), unquote(rest.removeprefix(DRAINS)) or None
+    try:
+        fields: Any = json.loads(item.value)
+        address, until = fields["address"] and str(fields["address"]), fields["until"] and float(fields["until"])
+        reason, by, since = str(fields["reason"]), str(fields["by"]), float(fields["since"])
+    except PARSE_ERRORS:
+        return Drain(service, instance, None, "", "", 0.0, None)
+    return Drain(service, instance, address or None, reason, by, since, until or None)
+
+
+class AsyncDrains:
+    """The drains of a service: ``await client.drains("orders").add("10.0.0.7:8080", reason="kernel update")``.
+
+    A drained instance stays registered, but it is not `available`, so balancers send it no new requests. The drain
+    still applies if the instance registers again with the same id or address. Only ``layout="coord"`` supports drains.
+
+    Args:
+        service: Name of the service.
+
+    Raises:
+        UsageError: If the name is empty.
+
+    Example:
+        >>> import coord
+        >>> async with coord.aio.connect("memory://") as client, client.register("orders", "10.0.0.7:8080"):
+        ...     _ = await client.drains("orders").add("10.0.0.7:8080", reason="kernel update", duration="1h")
+        ...     [instance.available for instance in await client.instances("orders")]
+        [False]
+    """
+
+    def __init__(self, client: RecipeClient, service: str) -> None:
+        quoted("service", service)
+        self._client = client
+        self._service = service
+        self._prefix = service_prefix(service) + DRAINS
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._service!r}>"
+
+    async def add(
+        self,
+        instance: Instance | str | None = None,
+        *,
+        reason: str,
+        duration: Duration | None = None,
+        timeout: Timeout = DEFAULT,
+    ) -> Drain:
+        """Drain an instance, replacing an earlier drain of the same name.
+
+        Args:
+            instance: The instance, its id or its address. None drains the whole service.
+            reason: An explanation for other operators.
+            duration: Remove the drain automatically after this time.
+            timeout: How long to wait for the server.
+
+        Raises:
+            UsageError: If an argument is invalid.
+            CallTimeout, OutcomeUnknown: If the server is unreachable.
+        """
+        if not isinstance(reason, str) or not reason:
+            raise UsageError(f"reason must be a non-empty str, got {reason!r}")
+        ttl = None if duration is None else ttl_seconds(duration)
+        backend, deadline = self._client._backend, client_deadline(self._client, timeout)
+        name, address = await self._resolve(instance, deadline)
+        now, by = time.time(), str(parse_owner(describe_caller(self._client)))
+        drain = Drain(self._service, name, address, reason, by, now, None if ttl is None else now + ttl)
+        lease = 0 if ttl is None else await run_async(backend.grant(ttl, deadline=deadline))
+        key = self._prefix + (b"" if name is None else quoted("instance", name))
+        await run_async(
+            backend.txn(Txn(then=(Put(key, json.dumps(asdict(drain)).encode(), lease),)), deadline=deadline)
+        )
+        return drain
+
+    async def remove(self, instance: Instance | str | None = None, *, timeout: Timeout = DEFAULT) -> bool:
+        """Remove the drains of an instance, or the drain of the whole service. Return False if there were none.
+
+        The two are independent: an instance receives requests again when neither it nor its service is drained.
+
+        Raises:
+            CallTimeout, OutcomeUnknown: If the server is unreachable.
+        """
+        deadline = client_deadline(self._client, timeout)
+        name, address = await self._resolve(instance, deadline)
+        names = {name, address or name}
+        deletes = tuple(
+            Delete(key)
+            for key, drain in (await self._read(deadline)).items()
+            if names & {drain.instance, drain.address or drain.instance}
+        )
+        if deletes:
+            await run_async(self._client._backend.txn(Txn(then=deletes), deadline=deadline))
+        return bool(deletes)
+
+    async def list(self, *, timeout: Timeout = DEFAULT) -> builtins.list[Drain]:
+        """Return the drains of the service.
+
+        Raises:
+            CallTimeout: If the server is unreachable.
+        """
+        return [*(await self._read(client_deadline(self._client, timeout))).values()]
+
+    async def _read(self, deadline: float | None) -> dict[bytes, Drain]:
+        found = await run_async(
+            self._client._backend.range(Get(self._prefix, prefix_end(self._prefix)), deadline=deadline)
+        )
+        return {item.key: drain for item in found.items if (drain := parse_drain(item))}
+
+    async def _resolve(self, instance: Instance | str | None, deadline: float | None) -> tuple[str | None, str | None]:
+        """Return the name and address of an instance. The address matters because ids change on restart by default."""
+        if instance is None:
+            return None, None
+        if isinstance(instance, Instance):
+            if (instance.service, instance.layout) != (self._service, "coord"):
+                raise UsageError(f'instance must belong to {self._service!r} and use layout="coord", got {instance!r}')
+            return instance.id, instance.address
+        key = service_prefix(self._service) + quoted("instance", instance)
+        item = (await run_async(self._client._backend.range(Get(key), deadline=deadline))).first
+        registered = None if item is None else parse_instance(item)
+        return instance, None if registered is None else registered.address
