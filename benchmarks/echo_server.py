@@ -17,7 +17,7 @@ import grpc.aio
 
 from benchmarks import places
 from coord._wire import mvcc_pb2, rpc_pb2
-from coord.server.member.journal import WorkerThread
+from coord.server.runtime.workers import WorkerThread
 
 _HEADER = rpc_pb2.ResponseHeader(cluster_id=1 << 63, member_id=1 << 62, revision=1000, raft_term=2)
 _ANSWER = rpc_pb2.PutResponse(header=_HEADER).SerializeToString()

@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import Any
 
 from coord._wire.rpc_pb2 import PutRequest
-from coord.server.member.boot import open_member
-from coord.server.member.member import Member
-from coord.server.member.pending import Pending
-from coord.server.settings.config import ServerConfig
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
+from coord.server.local_member import Member
+from coord.server.runtime.pending import Pending
 
 VALUE = b"v" * 256
 

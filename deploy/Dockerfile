@@ -13,7 +13,7 @@ FROM python:3.13-slim-bookworm
 COPY --from=build /usr/local/coord /usr/local/coord
 ENV PATH=/usr/local/coord/bin:$PATH
 # The imports compile the standard library. On a read-only file system, every start would do that again.
-RUN python -c "import coord.cli.main, coord.server.process, http.client" \
+RUN python -c "import coord.cli.main, coord.server.run.process, http.client" \
     && install -d -m 700 -o 65532 -g 65532 /var/lib/coord
 
 # The health check has a port of its own, so that it also works if clients need TLS.

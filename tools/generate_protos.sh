@@ -33,4 +33,4 @@ if [ -z "$python" ]; then
 fi
 
 [ -n "$target" ] || exit 0
-"$python" -m grpc_tools.protoc -I. --python_out="$target" --pyi_out="$target" coord/_wire/*.proto coord/server/entry.proto coord/server/peer.proto
+"$python" -m grpc_tools.protoc -I. --python_out="$target" --pyi_out="$target" coord/_wire/*.proto coord/server/state/entry.proto coord/server/peers/peer.proto

@@ -311,7 +311,7 @@ class LocalServer:
         }
         environment["PYTHONPATH"] = os.pathsep.join(_python_path())
         with open(log, "ab") as sink:
-            command = [sys.executable, "-m", "coord.server.local", str(self.directory)]
+            command = [sys.executable, "-m", "coord.server.run.local", str(self.directory)]
             child = processes.start_daemon(command, sink, environment)
         _children[self.directory] = child
         return child

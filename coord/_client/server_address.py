@@ -24,7 +24,7 @@ from coord._client.local_server import START_TIMEOUT, LocalServer, check_allowed
 from coord.errors import ForkedError, UsageError
 
 if TYPE_CHECKING:
-    from coord.server.embedded import EmbeddedServer
+    from coord.server.run.embedded import EmbeddedServer
 
 _VARIABLES = ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS")
 
@@ -138,7 +138,7 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
 
 
 def _embed(path: str | None) -> ServerAddress:
-    from coord.server.embedded import EmbeddedServer
+    from coord.server.run.embedded import EmbeddedServer
 
     server = EmbeddedServer(path)
     return ServerAddress(server.start(), embedded=server, pid=os.getpid())

@@ -17,7 +17,7 @@ from coord._wire.statuses import LEARNER_NOT_READY
 from coord.cli import output
 from coord.cli.options import options_of
 from coord.errors import CallTimeout, CoordError, OutcomeUnknown, RequestRefused, Unavailable, UsageError
-from coord.server.trial_cluster import TrialCluster
+from coord.server.run.local_cluster import LocalCluster
 
 if TYPE_CHECKING:
     from coord import Client
@@ -53,7 +53,7 @@ def start(
         # Handle SIGTERM like Ctrl-C, so that the members are stopped and the directory is deleted.
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         directory = data_dir or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="coord-cluster-")))
-        cluster = stack.enter_context(TrialCluster(directory, size, port=port))
+        cluster = stack.enter_context(LocalCluster(directory, size, port=port))
         for member in cluster.members:
             output.line(f"{member.name}  {member.client_url}  process {member.process.pid if member.process else 0}")
         output.line(f"export COORD_ENDPOINTS={cluster.url}")

@@ -13,7 +13,8 @@ from coord._client.address import parse
 from coord.cli import output
 from coord.cli.options import Options, options_of
 from coord.errors import UsageError
-from coord.server.settings.config import DEFAULT_CLIENT_URL, Discovery
+from coord.server.config.discovery import Discovery
+from coord.server.config.server_config import DEFAULT_CLIENT_URL
 
 app = typer.Typer(help="Let the members of a new cluster find each other.", no_args_is_help=True)
 

@@ -39,7 +39,7 @@ from coord.cli import (
 from coord.cli.options import GLOBAL_WITH_VALUE, SKIP_VERIFY, Format, Options
 from coord.cli.output import error_message, problem
 from coord.errors import CoordError, LocalServerNotice, UsageError
-from coord.server.settings.config import parse_duration
+from coord.server.config.durations import parse_duration
 
 app = typer.Typer(
     name="coord",

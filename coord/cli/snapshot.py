@@ -9,7 +9,7 @@ import typer
 
 from coord.cli import output
 from coord.cli.options import options_of
-from coord.server.settings.config import DEFAULT_NAME, DEFAULT_PEER_URL, ServerConfig
+from coord.server.config.server_config import DEFAULT_NAME, DEFAULT_PEER_URL, ServerConfig
 
 app = typer.Typer(help="Save and restore the data of a cluster.", no_args_is_help=True)
 
@@ -32,9 +32,9 @@ def save(context: typer.Context, file: File) -> None:
 @app.command()
 def status(context: typer.Context, file: File, skip_hash_check: SkipHashCheck = False) -> None:
     """Check a snapshot and print its hash, revision, number of keys, size and version."""
-    from coord.server.member import snapshots
+    from coord.server.snapshot import backup_file as snapshots
 
-    with snapshots.open_snapshot(file, check_hash=not skip_hash_check) as database:
+    with snapshots.open_backup(file, check_hash=not skip_hash_check) as database:
         found = snapshots.read_status(database)
     if options_of(context).json:
         shown = {"hash": found.hash, "revision": found.revision, "totalKey": found.keys, "totalSize": found.size}
@@ -66,7 +66,7 @@ def restore(
 
     For a cluster of several members, run it once for each of them with the same file.
     """
-    from coord.server.member import snapshots
+    from coord.server.snapshot.restore import restore
 
     if bool(bump_revision) != mark_compacted:
         raise typer.BadParameter("--mark-compacted required if --bump-revision > 0")
@@ -78,5 +78,5 @@ def restore(
         initial_cluster_token=initial_cluster_token,
         initial_advertise_peer_urls=initial_advertise_peer_urls.split(","),
     )
-    snapshots.restore(file, config, check_hash=not skip_hash_check, bump_revision=bump_revision)
+    restore(file, config, check_hash=not skip_hash_check, bump_revision=bump_revision)
     output.line(f"Restored {file}. Start the member with: coord server --name={name} --data-dir={config.directory}")

@@ -18,7 +18,7 @@ from coord.errors import LeaseNotFound, UsageError
 
 if TYPE_CHECKING:
     from coord import Client
-    from coord.server.entry_pb2 import V2Node
+    from coord.server.state.entry_pb2 import V2Node
 
 REPORT_KEYS = 5000
 
@@ -55,16 +55,16 @@ def migrate(
 
 def _read_nodes(client: Client) -> dict[str, V2Node]:
     """Read all nodes from a snapshot. The v2 API itself cannot list hidden keys."""
-    from coord.server.member.snapshots import open_snapshot
+    from coord.server.snapshot.backup_file import open_backup
+    from coord.server.state.v2.store import stored_nodes
     from coord.server.storage.backend import Bucket
-    from coord.server.v2.store import stored_nodes
 
     bucket = Bucket.V2.value.encode()
     client.members()  # a linearizable read, after which the member has applied all acknowledged writes
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "snapshot")
         client.maintenance.snapshot(path)
-        with open_snapshot(path) as database:
+        with open_backup(path) as database:
             if bucket not in database.buckets:
                 raise UsageError("this server's snapshots have no v2 keys; for etcd 3.4, use `etcdctl migrate`")
             return {node.key: node for node in stored_nodes(database.scan(bucket))}
@@ -72,7 +72,7 @@ def _read_nodes(client: Client) -> dict[str, V2Node]:
 
 def _expiration(key: str, nodes: dict[str, V2Node]) -> int:
     """Return when a key or a directory above it expires; 0 for never."""
-    from coord.server.v2.store import parents_of
+    from coord.server.state.v2.nodes import parents_of
 
     return min(filter(None, (nodes[each].expiration for each in (key, *parents_of(key)) if each)), default=0)
 

@@ -11,9 +11,13 @@ import platform
 import sys
 from collections.abc import Mapping, Sequence
 
-from coord.server import logs, proxy
-from coord.server.settings import flags
-from coord.server.settings.config import ConfigError, ServerConfig
+from coord.server import proxy
+from coord.server.config import flags
+from coord.server.config.environment import from_environment, variable
+from coord.server.config.errors import ConfigError
+from coord.server.config.file import from_file
+from coord.server.config.server_config import ServerConfig
+from coord.server.runtime import logs
 from coord.server.version import ETCD_VERSION, coord_version
 
 _CONFIG_FILE = "config-file"
@@ -22,11 +26,11 @@ _CONFIG_FILE = "config-file"
 def run(argv: Sequence[str] | None = None) -> int:
     """Run a server as configured by the command line and the environment; returns the exit code.
 
-    After a signal this does not return, see `coord.server.process.serve`.
+    After a signal this does not return, see `coord.server.run.process.serve`.
     """
     words = list(sys.argv[1:] if argv is None else argv)
     if words and words[0] in proxy.COMMANDS:
-        from coord.server.proxy import command
+        from coord.server.run import proxy as command
 
         return command.run(words[0], words[1:])
     if {"-h", "--help", "-help"} & set(words):
@@ -47,7 +51,7 @@ def run(argv: Sequence[str] | None = None) -> int:
         logs.release(handlers)
         return 1
     # Imported here, because --version and invalid flags do not need gRPC.
-    from coord.server.process import serve
+    from coord.server.run.process import serve
 
     return serve(config)
 
@@ -62,10 +66,10 @@ def configure(words: Sequence[str], environ: Mapping[str, str]) -> ServerConfig:
     given, rest = flags.split(words)
     if rest:
         raise ConfigError(f"'{rest[0]}' is not a valid flag")
-    path = given.pop(_CONFIG_FILE, "") or environ.get(flags.variable(_CONFIG_FILE), "")
+    path = given.pop(_CONFIG_FILE, "") or environ.get(variable(_CONFIG_FILE), "")
     if path:
-        return flags.build(flags.from_file(path), ["loaded settings from a file; other flags are ignored"])
-    found, warnings = flags.from_environment(given, environ)
+        return flags.build(from_file(path), ["loaded settings from a file; other flags are ignored"])
+    found, warnings = from_environment(given, environ)
     return flags.build({**found, **given}, warnings)
 
 

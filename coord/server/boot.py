@@ -1,87 +1,54 @@
-"""Opens a member: creates a new data directory, or checks and recovers an existing one.
-
-The log is the last part of a new directory to be created, so a directory without a log is new. If acknowledged entries
-are missing from the log or the database, the directory is refused with an explanation of what to do.
-"""
+"""Opens a data directory and assembles a member from its parts."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
-from coord._system.files import is_private
 from coord._wire.rpc_pb2 import Member as MemberMessage
-from coord.errors import CoordError
-from coord.server.consensus import CONF_CHANGE, NORMAL, Entry, SnapshotMetadata
-from coord.server.entry_pb2 import MembershipChange
-from coord.server.logs import logger
-from coord.server.machine.apply import StateMachine
-from coord.server.machine.members import conf_state_of
-from coord.server.member.commands import Identity, cluster_id, member_id
+from coord.server.config.server_config import ServerConfig
+from coord.server.local_member import Disk, Member
+from coord.server.member.bootstrap import (
+    FIRST_TERM,
+    BootRefused,
+    LogSizes,
+    RunningCluster,
+    create_log,
+    initial_identity,
+    prepare_wal_path,
+    recover_log,
+    warn_if_accessible,
+)
+from coord.server.member.environment import Environment
 from coord.server.member.flusher import Flusher
-from coord.server.member.housekeeping import PauseDetector
-from coord.server.member.journal import Journal, MemoryJournal, UnsyncedFiles, WalJournal
-from coord.server.member.member import Disk, Member
-from coord.server.member.metrics import Metrics
+from coord.server.member.force_new_cluster import discard_membership_changes, remove_other_members
+from coord.server.member.log_writer import LogWriter, MemoryLogWriter, WalWriter
 from coord.server.member.network import Network
+from coord.server.member.pause_detector import PauseDetector
 from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import RaftDriver, make_raft_driver
 from coord.server.member.replica import Replica
 from coord.server.member.version_guard import VersionGuard
-from coord.server.raft.core import Message
-from coord.server.runtime.environment import Environment
-from coord.server.settings.config import ServerConfig
-from coord.server.snapshot.install import finish_installation
-from coord.server.snapshot.receive import IDENTITY, IncomingSnapshot
-from coord.server.storage.backend import Backend, Bucket, LmdbBackend, MemoryBackend, default_map_size
-from coord.server.storage.files import DataDir, Files, RealFiles, StorageError, make_directories
-from coord.server.storage.wal import Metadata, Recovered, Wal
-from coord.server.transport.listeners import Certificates
-
-_log = logger(__name__)
-
-_FIRST_TERM = 1
-"""The term before that of the first leader. A new server then reports Raft term 2, as etcd does."""
-
-_INITIAL_POSITION = (1, _FIRST_TERM)
-"""Index and term of the initial snapshot mark of a new cluster. The log has no entry there."""
-
-
-class BootRefused(CoordError):
-    """The data directory cannot be used. The message says why and what to do."""
-
-
-@dataclass(frozen=True, slots=True)
-class RunningCluster:
-    """A running cluster that this member joins, as reported by the other members.
-
-    Attributes:
-        identity: The identity of this member.
-        members: All members, including this one.
-    """
-
-    identity: Identity
-    members: list[MemberMessage]
-
-
-@dataclass(frozen=True, slots=True)
-class LogSizes:
-    """Sizes of parts of the log in bytes.
-
-    Attributes:
-        segment: Size of one file. A start reads the last file completely, and two are allocated in advance: with etcd's
-            64 MB, a server for a single lock would use 128 MB of disk and start a third of a second later.
-        snapshot: Bytes of entries after which a snapshot mark is written, even after few entries. A start reads all
-            entries after the mark.
-    """
-
-    segment: int = 16 << 20
-    snapshot: int = 64 << 20
+from coord.server.peers.identity import MemberIdentity, encode_identity
+from coord.server.raft.messages import Message
+from coord.server.runtime.metrics import Metrics
+from coord.server.snapshot.receive import IncomingSnapshot
+from coord.server.state.machine import StateMachine
+from coord.server.state.members import conf_state_of
+from coord.server.storage.backend import Backend
+from coord.server.storage.data_dir import DataDir
+from coord.server.storage.errors import StorageError
+from coord.server.storage.lmdb_backend import LmdbBackend, default_map_size
+from coord.server.storage.memory_backend import MemoryBackend
+from coord.server.storage.unsynced_files import UnsyncedFiles
+from coord.server.storage.wal.format import Metadata
+from coord.server.storage.wal.log import Wal
+from coord.server.storage.wal.recovery import Recovered
+from coord.server.transport.certificates import Certificates
 
 
 def open_member(
@@ -129,21 +96,6 @@ def end_process(error: BaseException) -> None:
     os._exit(1)
 
 
-def initial_identity(config: ServerConfig) -> Identity:
-    """The identity for a new data directory."""
-    ids = {each.name: each.ID for each in initial_members(config)}
-    return Identity(cluster_id(ids.values()), ids[config.name])
-
-
-def initial_members(config: ServerConfig) -> list[MemberMessage]:
-    """The members of a new cluster."""
-    token = config.initial_cluster_token
-    return [
-        MemberMessage(ID=member_id(urls, token), name=name, peerURLs=sorted(urls))
-        for name, urls in config.members().items()
-    ]
-
-
 def _open_in_memory(
     config: ServerConfig,
     loop: asyncio.AbstractEventLoop,
@@ -158,11 +110,11 @@ def _open_in_memory(
     raft = _make_raft(
         config, identity, Recovered(Metadata(identity.cluster_id, identity.member_id)), 0, state, environment
     )
-    journal = MemoryJournal(metrics)
-    replica = _make_replica(config, identity, raft, state, backend, journal, loop, environment, metrics, end)
+    log_writer = MemoryLogWriter(metrics)
+    replica = _make_replica(config, identity, raft, state, backend, log_writer, loop, environment, metrics, end)
     dialer = environment.dialer(Certificates(config.peer_security))
     network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, dialer, lambda offer: None)
-    return Member(config, loop, replica, state, backend, journal, clock, None, network)
+    return Member(config, loop, replica, state, backend, log_writer, clock, None, network)
 
 
 def _open_on_disk(
@@ -183,14 +135,14 @@ def _open_on_disk(
     backend: LmdbBackend | None = None
     wal: Wal | None = None
     try:
-        wal_path = _wal_path(config, directory, files)
+        wal_path = prepare_wal_path(config, directory, files)
         warn_if_accessible(directory.root)
         warn_if_accessible(wal_path)
         backend = LmdbBackend.open(files, directory.db, map_size=default_map_size(config.quota_bytes))
         if Wal.exists(files, wal_path):
-            wal, recovered = _recover(files, directory, wal_path, backend, log.segment)
+            wal, recovered = recover_log(files, directory, wal_path, backend, log.segment)
         else:
-            wal, recovered = _create(files, wal_path, backend, config, joining, log.segment)
+            wal, recovered = create_log(files, wal_path, backend, config, joining, log.segment)
         return _assemble(config, loop, environment, directory, backend, wal, recovered, log, end)
     except BaseException:
         if wal is not None:
@@ -199,157 +151,6 @@ def _open_on_disk(
             backend.close()
         directory.close()
         raise
-
-
-def warn_if_accessible(directory: Path) -> None:
-    """Warn if other users have any permission on a directory that holds the data."""
-    mode = directory.stat().st_mode & 0o777
-    if not is_private(directory):
-        _log.warning(
-            "other users have permissions on a directory with data; run chmod 700",
-            path=str(directory),
-            mode=f"{mode:o}",
-        )
-
-
-def _wal_path(config: ServerConfig, directory: DataDir, files: Files) -> Path:
-    if not config.wal_dir:
-        return directory.wal
-    path = Path(config.wal_dir)
-    make_directories(files, path.parent)
-    files.mkdir(path)
-    files.sync_directory(path.parent)
-    directory.lock_log(path)
-    return path
-
-
-def create_with_data(config: ServerConfig, fill: Callable[[LmdbBackend], None]) -> None:
-    """Create the data directory of a founding member whose database is not empty. `fill` writes the database.
-
-    Raises:
-        BootRefused: If the directory cannot be written or is in use.
-        OSError: If the directory cannot be created.
-    """
-    files = RealFiles()
-    try:
-        with contextlib.ExitStack() as stack:
-            directory = DataDir(files, Path(config.directory))
-            stack.callback(directory.close)
-            with contextlib.closing(LmdbBackend.open(files, directory.incoming)) as incoming:
-                fill(incoming)
-                incoming.seal(0, 0)
-                incoming.flush()
-            # Not earlier: a server would start with the half of the data that an interrupted restore left there.
-            files.replace_database(directory.incoming, directory.db)
-            files.remove_database(directory.incoming)
-            backend = LmdbBackend.open(files, directory.db)
-            stack.callback(backend.close)
-            wal, _ = _create(files, _wal_path(config, directory, files), backend, config, None, LogSizes().segment)
-            wal.close()
-    except StorageError as error:
-        raise BootRefused(str(error)) from error
-
-
-def _create(
-    files: Files,
-    path: Path,
-    backend: LmdbBackend,
-    config: ServerConfig,
-    joining: RunningCluster | None,
-    segment_size: int,
-) -> tuple[Wal, Recovered]:
-    identity, members = initial_identity(config), initial_members(config)
-    if joining is not None:
-        identity, members = joining.identity, joining.members
-    index = backend.applied[0]
-    if index:
-        raise BootRefused(
-            f"the database holds log entry {index}, but there is no log in {path}. "
-            "Put the log back (was it on another disk, --wal-dir?) or restore from a snapshot."
-        )
-    # An earlier start with other settings may have failed after this point.
-    for stored, _ in list(backend.scan(Bucket.MEMBERS)):
-        backend.delete(Bucket.MEMBERS, stored)
-    backend.put(Bucket.META, IDENTITY, _encode_identity(identity))
-    for member in members:
-        backend.put(Bucket.MEMBERS, member.ID.to_bytes(8, "big"), member.SerializeToString(deterministic=True))
-    backend.seal(0, 0)
-    backend.flush()
-    mark = _initial_mark(members, joins=joining is not None)
-    metadata = Metadata(identity.cluster_id, identity.member_id)
-    _log.info("created a new data directory", member=f"{identity.member_id:x}", cluster=f"{identity.cluster_id:x}")
-    wal = Wal.create(files, path, metadata, mark=mark, segment_size=segment_size)
-    backend.seal(mark.index, mark.term)
-    return wal, Recovered(metadata, mark=mark)
-
-
-def _initial_mark(members: list[MemberMessage], *, joins: bool) -> SnapshotMetadata:
-    """The snapshot mark at the start of a new log.
-
-    The log of a new cluster starts after a snapshot of its first membership, which no log entry contains. So a member
-    that joins later with an empty directory is sent a snapshot and not the log. (For a cluster that starts with one
-    member, `make_raft_driver` does the same.)
-    """
-    if joins or len(members) == 1:
-        return SnapshotMetadata(0, 0)
-    return SnapshotMetadata(*_INITIAL_POSITION, conf_state_of(members))
-
-
-def _recover(
-    files: Files, directory: DataDir, path: Path, backend: LmdbBackend, segment_size: int
-) -> tuple[Wal, Recovered]:
-    wal, recovered = Wal.open(files, path, segment_size=segment_size)
-    if recovered.torn_bytes:
-        _log.warning(
-            "removed an unfinished write from the end of the log; it was never acknowledged", bytes=recovered.torn_bytes
-        )
-    finish_installation(files, directory, backend, recovered.mark)
-    stored_identity = backend.get(Bucket.META, IDENTITY)
-    if stored_identity and not backend.applied[0] and (recovered.mark.index, recovered.mark.term) == _INITIAL_POSITION:
-        # At this position the state is just the first members, and they were stored before the log was created.
-        backend.seal(*_INITIAL_POSITION)
-    try:
-        check_consistency(recovered, backend.applied, stored_identity)
-    except BootRefused:
-        wal.close()
-        raise
-    return wal, recovered
-
-
-def check_consistency(recovered: Recovered, applied: tuple[int, int], stored_identity: bytes | None) -> None:
-    """Check that log and database belong together and overlap.
-
-    Raises:
-        BootRefused: If they do not.
-    """
-    metadata, (index, term) = recovered.metadata, applied
-    identity = Identity(metadata.cluster_id, metadata.member_id)
-    if stored_identity not in (None, _encode_identity(identity)):
-        raise BootRefused(
-            f"the log belongs to {identity}, but the database belongs to another member. Do not mix data directories."
-        )
-    if index > recovered.last_index:
-        raise BootRefused(
-            f"the database holds log entry {index}, but the log ends at {recovered.last_index}: acknowledged writes "
-            "are missing from the log. Restore from a snapshot or replace this member."
-        )
-    if index < recovered.mark.index:
-        raise BootRefused(
-            f"the log starts after entry {recovered.mark.index}, but the database ends at entry {index}: the writes "
-            "between them are lost. Restore from a snapshot or replace this member."
-        )
-    found = _term_at(recovered, index)
-    if index and found != term:
-        raise BootRefused(
-            f"log entry {index} has term {found}, but term {term} in the database: they have different histories. "
-            "Do not mix data directories. Restore from a snapshot or replace this member."
-        )
-
-
-def _term_at(recovered: Recovered, index: int) -> int:
-    if index == recovered.mark.index:
-        return recovered.mark.term
-    return recovered.entries[index - recovered.mark.index - 1].term
 
 
 def _assemble(
@@ -363,7 +164,7 @@ def _assemble(
     log: LogSizes,
     end: Callable[[BaseException], None],
 ) -> Member:
-    identity = Identity(recovered.metadata.cluster_id, recovered.metadata.member_id)
+    identity = MemberIdentity(recovered.metadata.cluster_id, recovered.metadata.member_id)
     metrics = Metrics()
     clock = PauseDetector(environment.monotonic, metrics)
     if config.force_new_cluster:
@@ -381,13 +182,13 @@ def _assemble(
         member.fetch_snapshot(offer)
 
     recovered_bytes = sum(len(entry.data) for entry in recovered.entries)
-    journal = WalJournal(wal, environment.worker(loop, "coord-wal"), metrics, fatal, recovered_bytes)
-    replica = _make_replica(config, identity, raft, state, backend, journal, loop, environment, metrics, end)
+    log_writer = WalWriter(wal, environment.worker(loop, "coord-wal"), metrics, fatal, recovered_bytes)
+    replica = _make_replica(config, identity, raft, state, backend, log_writer, loop, environment, metrics, end)
     flusher = Flusher(
         loop,
         backend,
         environment.worker(loop, "coord-flush"),
-        journal,
+        log_writer,
         metrics,
         snapshot_count=config.snapshot_count,
         snapshot_bytes=log.snapshot,
@@ -400,18 +201,18 @@ def _assemble(
     replica.admission.lagging = lambda: backend.lagging or flusher.lagging
     replica.after_apply.append(flusher.flush_if_large)
     map_size = default_map_size(config.quota_bytes)
-    incoming = IncomingSnapshot(environment.files, directory.incoming, _encode_identity(identity), map_size)
+    incoming = IncomingSnapshot(environment.files, directory.incoming, encode_identity(identity), map_size)
     dialer = environment.dialer(Certificates(config.peer_security))
     network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, dialer, fetch_snapshot)
     guard = VersionGuard(identity.member_id, state.members, network.senders.version, lambda: backend.format)
     replica.check_versions = guard.check
     disk = Disk(directory, backend, flusher, incoming)
-    member = Member(config, loop, replica, state, backend, journal, clock, disk, network)
+    member = Member(config, loop, replica, state, backend, log_writer, clock, disk, network)
     return member
 
 
 def _make_state(
-    config: ServerConfig, identity: Identity, backend: Backend, term: Callable[[], int], clock: PauseDetector
+    config: ServerConfig, identity: MemberIdentity, backend: Backend, term: Callable[[], int], clock: PauseDetector
 ) -> StateMachine:
     """Restore the state machine from the backend."""
     state = StateMachine(
@@ -435,7 +236,7 @@ def _make_state(
 
 def _make_raft(
     config: ServerConfig,
-    identity: Identity,
+    identity: MemberIdentity,
     recovered: Recovered,
     applied: int,
     state: StateMachine,
@@ -446,7 +247,7 @@ def _make_raft(
         recovered,
         applied,
         conf_state_of(state.members.list()),
-        first_term=_FIRST_TERM,
+        first_term=FIRST_TERM,
         election_ticks=config.election_timeout_ms // config.heartbeat_interval_ms,
         catch_up=config.snapshot_catchup_entries,
         randrange=environment.random.randrange,
@@ -455,11 +256,11 @@ def _make_raft(
 
 def _make_replica(
     config: ServerConfig,
-    identity: Identity,
+    identity: MemberIdentity,
     raft: RaftDriver,
     state: StateMachine,
     backend: Backend,
-    journal: Journal,
+    log_writer: LogWriter,
     loop: asyncio.AbstractEventLoop,
     environment: Environment,
     metrics: Metrics,
@@ -469,7 +270,7 @@ def _make_replica(
         identity,
         raft,
         state,
-        journal,
+        log_writer,
         loop=loop,
         environment=environment,
         applied=backend.applied,
@@ -482,35 +283,3 @@ def _make_replica(
         metrics=metrics,
         on_fatal=end,
     )
-
-
-def _encode_identity(identity: Identity) -> bytes:
-    return identity.cluster_id.to_bytes(8, "big") + identity.member_id.to_bytes(8, "big")
-
-
-# --- --force-new-cluster: a cluster that lost its majority for good continues as a single member
-#
-# The whole log is kept, as after an election, because uncommitted entries may have been acknowledged by others. (etcd
-# drops what this member does not know to be committed, and so loses the last acknowledged writes.) Only membership
-# changes that are not applied yet are dropped, because they would bring the other members back.
-#
-# Source: etcd server/etcdserver/bootstrap.go, --force-new-cluster.
-
-
-def discard_membership_changes(recovered: Recovered, applied: int) -> None:
-    """Replace the membership changes after `applied` in the log with empty entries."""
-    _log.warning("this member continues as a new single-member cluster", last=recovered.last_index, applied=applied)
-    recovered.entries = [
-        Entry(each.term, each.index, NORMAL, b"") if each.kind == CONF_CHANGE and each.index > applied else each
-        for each in recovered.entries
-    ]
-
-
-def remove_other_members(state: StateMachine, remaining: int) -> None:
-    """Make `remaining` the only member, and a voter."""
-    members = state.members
-    if members.is_learner(remaining):
-        members.change(MembershipChange(kind=MembershipChange.PROMOTE, member=MemberMessage(ID=remaining)))
-    for member in members.list():
-        if remaining != member.ID:
-            members.change(MembershipChange(kind=MembershipChange.REMOVE, member=MemberMessage(ID=member.ID)))

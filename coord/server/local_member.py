@@ -10,38 +10,36 @@ from functools import partial
 
 from coord._wire.rpc_pb2 import NOSPACE
 from coord._wire.statuses import FAILED_PRECONDITION, RESOURCE_EXHAUSTED, STOPPED, UNAVAILABLE, Refused, Status
-from coord.server.entry_pb2 import MemberAttributes
-from coord.server.invariant import invariant
-from coord.server.logs import logger
-from coord.server.machine.apply import StateMachine
-from coord.server.machine.members import decode_members
-from coord.server.member.commands import Identity
+from coord.server.config.server_config import ServerConfig
+from coord.server.member.admission import NoSpaceAlarm, Quota, max_cost
+from coord.server.member.compaction import CompactionRunner
 from coord.server.member.corruption import CorruptionCheck
+from coord.server.member.expiry import LEASE_SCAN_SECONDS, LeaseCheckpointer, LeaseExpiry, V2Expiry
 from coord.server.member.flusher import Flusher
-from coord.server.member.housekeeping import (
-    LEASE_SCAN_SECONDS,
-    TICK_SECONDS,
-    CompactionRunner,
-    LeaseCheckpointer,
-    LeaseExpiry,
-    PauseDetector,
-    Periodic,
-    V2Expiry,
-    WatcherCatchUp,
-)
-from coord.server.member.journal import Journal
-from coord.server.member.metrics import Metrics
+from coord.server.member.log_writer import LogWriter
 from coord.server.member.network import Network
-from coord.server.member.pending import Chained, Pending
-from coord.server.member.proposals import NoSpaceAlarm, Quota, max_cost
+from coord.server.member.pause_detector import TICK_SECONDS, PauseDetector
 from coord.server.member.replica import Replica
-from coord.server.raft.core import Message
-from coord.server.settings.config import ServerConfig
+from coord.server.member.watcher_catch_up import WatcherCatchUp
+from coord.server.peers.identity import MemberIdentity
+from coord.server.raft.messages import Message
+from coord.server.runtime.invariant import invariant
+from coord.server.runtime.logs import logger
+from coord.server.runtime.metrics import Metrics
+from coord.server.runtime.pending import Chained, Pending
+from coord.server.runtime.timers import Periodic
 from coord.server.snapshot.install import install
 from coord.server.snapshot.receive import IncomingSnapshot, SnapshotReceiver
 from coord.server.snapshot.send import SnapshotSender
-from coord.server.storage.backend import Bucket, LmdbBackend, MemoryBackend, SnapshotReader
-from coord.server.storage.files import DataDir, StorageError
+from coord.server.state.entry_pb2 import MemberAttributes
+from coord.server.state.machine import StateMachine
+from coord.server.state.members import decode_members
+from coord.server.storage.backend import Bucket
+from coord.server.storage.data_dir import DataDir
+from coord.server.storage.errors import StorageError
+from coord.server.storage.lmdb_backend import LmdbBackend
+from coord.server.storage.memory_backend import MemoryBackend
+from coord.server.storage.reading import DatabaseReader
 
 _log = logger(__name__)
 
@@ -87,7 +85,7 @@ class Member:
         replica: Replica,
         state: StateMachine,
         backend: LmdbBackend | MemoryBackend,
-        journal: Journal,
+        log_writer: LogWriter,
         clock: PauseDetector,
         disk: Disk | None,
         network: Network,
@@ -96,16 +94,16 @@ class Member:
         self.replica = replica
         self.state = state
         self.backend = backend
-        self.identity: Identity = replica.identity
+        self.identity: MemberIdentity = replica.identity
         self.metrics: Metrics = replica.metrics
         self._loop = loop
-        self._journal = journal
+        self._log_writer = log_writer
         self._disk = disk
         self.network = network
         self._alarm = NoSpaceAlarm(self.identity.member_id, replica.propose)
         self._clears_alarm = False
         self._reading: dict[asyncio.Task[object], asyncio.Timeout] = {}  # those that use `open_state`
-        self.snapshot_sender = SnapshotSender(network, self.snapshot_reader, lambda: backend.size_in_use)
+        self.snapshot_sender = SnapshotSender(network, self.database_reader, lambda: backend.size_in_use)
         self.snapshot_receiver: SnapshotReceiver | None = None
         if disk is not None:
             self.snapshot_receiver = SnapshotReceiver(
@@ -221,7 +219,7 @@ class Member:
             else:
                 return
 
-    async def snapshot_reader(self, member: int) -> SnapshotReader:
+    async def database_reader(self, member: int) -> DatabaseReader:
         """Open a snapshot of the durable state for another member. The caller closes it.
 
         Raises:
@@ -233,7 +231,7 @@ class Member:
         assert self._disk is not None
         # A learner that got a snapshot from before it was added took itself for a voter.
         await self._disk.flusher.flush_all()
-        reader = self._disk.backend.snapshot_reader()
+        reader = self._disk.backend.database_reader()
         if all(member != each.ID for each in decode_members(reader.scan(Bucket.MEMBERS))):
             refusal = _NOT_ADDED
         elif reader.format > (self.network.senders.version(member) or 1):
@@ -246,7 +244,7 @@ class Member:
         raise Refused(refusal)
 
     @contextlib.asynccontextmanager
-    async def open_state(self) -> AsyncIterator[SnapshotReader | MemoryBackend]:
+    async def open_state(self) -> AsyncIterator[DatabaseReader | MemoryBackend]:
         """Everything that this member has applied by now, unchanged by later writes. Read it in a thread.
 
         Raises:
@@ -264,7 +262,7 @@ class Member:
         assert task is not None
         try:
             async with asyncio.timeout(None) as self._reading[task]:
-                with self._disk.backend.snapshot_reader() as reader:
+                with self._disk.backend.database_reader() as reader:
                     yield reader
         except TimeoutError:
             raise Refused(_REPLACED) from None
@@ -330,7 +328,7 @@ class Member:
             if self._disk is not None:
                 closing.callback(self._disk.directory.close)
                 closing.callback(self._disk.backend.close)
-            closing.push_async_callback(self._journal.close)
+            closing.push_async_callback(self._log_writer.close)
             if self._disk is not None:
                 await self._disk.flusher.stop(healthy=self.replica.failure is None)
 
@@ -354,8 +352,8 @@ class Member:
             timer.stop()
 
     def _maintain(self) -> None:
-        self._journal.maintain()
-        if self._journal.low_space:
+        self._log_writer.maintain()
+        if self._log_writer.low_space:
             self.raise_no_space_alarm()
         elif self._clears_alarm and self._has_alarm() and self._has_room():
             _log.info("there is free space again; accepting writes")

@@ -15,33 +15,36 @@ from coord.errors import CoordError
 from coord.server.api.auth import AuthApi, Authenticator
 from coord.server.api.cluster import ClusterApi
 from coord.server.api.concurrency import ConcurrencyApi
+from coord.server.api.credentials import JsonWebTokens, Passwords
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
 from coord.server.api.maintenance import MaintenanceApi
 from coord.server.api.pages import Pages
+from coord.server.api.peer import PeerService
+from coord.server.api.v2.router import V2Api
 from coord.server.api.watch import WatchApi
-from coord.server.http2 import KeepalivePolicy
-from coord.server.invariant import InvariantBroken
-from coord.server.logs import logger
-from coord.server.member.backups import Backups
-from coord.server.member.boot import open_member
-from coord.server.member.credentials import JsonWebTokens, Passwords
-from coord.server.member.housekeeping import AutoCompactor, Periodic, make_compaction_policy
-from coord.server.member.member import Member
+from coord.server.boot import open_member
+from coord.server.config.server_config import DEFAULT_PEER_URL, ServerConfig
+from coord.server.config.urls import Url, parse_url
+from coord.server.local_member import Member
+from coord.server.member.compaction import AutoCompactor, make_compaction_policy
+from coord.server.member.environment import Environment
+from coord.server.member.joining import contact_cluster
+from coord.server.member.prober import probe_peers
 from coord.server.peers.discovery import discover_cluster
-from coord.server.peers.joining import contact_cluster
-from coord.server.peers.prober import probe_peers
-from coord.server.peers.service import PeerService
-from coord.server.runtime.environment import Environment
-from coord.server.settings.config import DEFAULT_PEER_URL, ServerConfig, Url, parse_url
+from coord.server.runtime.invariant import InvariantBroken
+from coord.server.runtime.logs import logger
+from coord.server.runtime.timers import Periodic
+from coord.server.snapshot.backup import Backups
 from coord.server.transport import listeners
+from coord.server.transport.certificates import Certificates
 from coord.server.transport.gateway import Gateway
 from coord.server.transport.grpc_server import GrpcServer
-from coord.server.transport.handler_table import Health, Row, Table
-from coord.server.transport.listeners import Certificates
+from coord.server.transport.handler_table import Row, Table
+from coord.server.transport.health import Health
+from coord.server.transport.http2.keepalive import KeepalivePolicy
 from coord.server.transport.self_signed import add_certificates
 from coord.server.transport.web import Access, web_handler
-from coord.server.v2.api import V2Api
 from coord.server.version import ETCD_VERSION, coord_version
 
 _log = logger(__name__)
@@ -192,7 +195,7 @@ class Server:
             self._member = open_member(
                 config, loop, environment=self._environment, memory=self._memory, joining=joining, on_fatal=self.fail
             )
-            self._backups = Backups(self._member)
+            self._backups = Backups(config, self._member.identity.member_id, self._member.open_state)
             self._table = self._make_table(self._member)
             self._grpc = self._make_grpc(self._table)
             self._urls = [self._grpc.listen(url, certificates) for url in urls]
@@ -305,7 +308,7 @@ class Server:
         network.listening = True
         network.advertised_urls = [url for url in self.config.initial_advertise_peer_urls if url != DEFAULT_PEER_URL]
         await self._peers.start()
-        self._prober = asyncio.create_task(probe_peers(member), name="prober")
+        self._prober = asyncio.create_task(probe_peers(member.replica, network), name="prober")
 
     def _refuse_calls(self) -> None:
         """Refuse all calls in a way that tells clients to send them to another member."""

@@ -21,7 +21,7 @@ import pytest
 
 if TYPE_CHECKING:  # imported late, since every run of pytest loads this file
     from coord import Client
-    from coord.server.trial_cluster import TrialCluster
+    from coord.server.run.local_cluster import LocalCluster
     from coord.testing.server import FaultyServer
 
 _FAST = ("--heartbeat-interval=50", "--election-timeout=500")
@@ -37,12 +37,12 @@ def coord_server() -> Iterator[FaultyServer]:
 
 
 @pytest.fixture
-def coord_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TrialCluster]:
-    """A cluster of three processes, which a test can stop and kill; see `coord.server.trial_cluster.TrialCluster`."""
-    from coord.server.trial_cluster import TrialCluster
+def coord_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """Three processes, which a test can stop and kill; see `coord.server.run.local_cluster.LocalCluster`."""
+    from coord.server.run.local_cluster import LocalCluster
 
     # Not `tmp_path`: it contains the name of the test, and the paths of sockets would become too long.
-    with TrialCluster(tmp_path_factory.mktemp("c"), flags=_FAST) as cluster:
+    with LocalCluster(tmp_path_factory.mktemp("c"), flags=_FAST) as cluster:
         yield cluster
 
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from coord._system import event_loops, local_sockets
 from coord._system.peers import peer_pid
-from coord.server.settings.config import parse_url
+from coord.server.config.urls import parse_url
 from coord.server.transport import listeners
 
 _CHUNK: Final = 1 << 16

@@ -17,8 +17,8 @@ from coord._system.local_sockets import temporary_directory
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import AUTH_FAILED, INVALID_AUTH_TOKEN, UNAVAILABLE, Refused, Status
 from coord.errors import UsageError
-from coord.server.embedded import EmbeddedServer
-from coord.server.machine.txn import is_readonly
+from coord.server.run.embedded import EmbeddedServer
+from coord.server.state.validation import is_readonly
 from coord.server.transport.handler_table import Context, Row, Table
 from coord.testing.proxy import Link, Proxy
 
@@ -32,7 +32,7 @@ class FaultyServer:
     Args:
         user: Name of the user that clients must log in with, None for a server without authentication.
         password: Password of the user.
-        settings: Fields of `coord.server.settings.config.ServerConfig`.
+        settings: Fields of `coord.server.config.server_config.ServerConfig`.
 
     Raises:
         UsageError: If a setting is invalid.

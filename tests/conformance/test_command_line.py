@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from coord.server.settings.flags import find
+from coord.server.config.flags import find
 from tests.conftest import make_server
 
 

@@ -14,12 +14,12 @@ import pytest
 
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import Refused
-from coord.server.machine import txn as validate
 from coord.server.runtime.steps import finish
+from coord.server.state.validation import check_delete, check_put, check_range, check_txn, is_readonly
 from tests.conformance.random_requests import METHODS, Requests
 from tests.conformance.wire import Wire
 from tests.conftest import make_server
-from tests.server.machine import Machine
+from tests.server.state.machine import Machine
 
 REQUESTS = 1500
 
@@ -28,19 +28,19 @@ def by_machine(machine: Machine, kind: str, request: Any) -> Any:
     """The answer of the state machine, validated before as the server's API does it."""
     match kind:
         case "range":
-            validate.check_range(request)
+            check_range(request)
             return rpc_pb2.RangeResponse.FromString(machine.sm.range(request))
         case "time_to_live":
             return machine.sm.lease_time_to_live(request)
         case "hash_kv":
             return finish(machine.sm.hash_kv_steps(request.revision))
         case "put":
-            validate.check_put(request)
+            check_put(request)
         case "delete_range":
-            validate.check_delete(request)
+            check_delete(request)
         case "txn":
-            validate.check_txn(request, 128)
-            if validate.is_readonly(request):
+            check_txn(request, 128)
+            if is_readonly(request):
                 return finish(machine.sm.read_txn_steps(request))
         case _:
             pass

@@ -13,7 +13,7 @@ from tests.conformance.random_requests import Requests
 from tests.conformance.test_random_histories import answer_of_machine, answer_of_server
 from tests.conformance.wire import WatchStream, Wire
 from tests.conftest import make_server
-from tests.server.machine import Machine
+from tests.server.state.machine import Machine
 
 STEPS = 500
 WATCHERS = 12

@@ -2,8 +2,8 @@
 
 import coord
 from coord._wire import methods, rpc_pb2
-from coord.server.member.snapshots import restore
-from coord.server.settings.config import ServerConfig
+from coord.server.config.server_config import ServerConfig
+from coord.server.snapshot.restore import restore
 from tests.support.raw_calls import raw_call
 from tests.support.servers import running
 

@@ -21,20 +21,23 @@ from coord._wire.rpc_pb2 import (
     RangeResponse,
 )
 from coord._wire.statuses import Refused
-from coord.server.consensus import Entry, HardState, SnapshotMetadata
-from coord.server.entry_pb2 import MembershipChange
-from coord.server.machine.apply import StateMachine
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
+from coord.server.local_member import Member
 from coord.server.member import commands
-from coord.server.member.boot import BootRefused, check_consistency, open_member
-from coord.server.member.commands import Identity, cluster_id, member_id
-from coord.server.member.member import Member
+from coord.server.member.bootstrap import BootRefused, check_consistency
 from coord.server.member.replica import Replica
-from coord.server.mvcc.store import record_key
+from coord.server.mvcc.records import record_key
+from coord.server.peers.identity import MemberIdentity, cluster_id, member_id
+from coord.server.raft.consensus import Entry, HardState, SnapshotMetadata
 from coord.server.runtime.steps import finish
-from coord.server.settings.config import ServerConfig
-from coord.server.storage.backend import Bucket, LmdbBackend
+from coord.server.state.entry_pb2 import MembershipChange
+from coord.server.state.machine import StateMachine
+from coord.server.storage.backend import Bucket
 from coord.server.storage.files import RealFiles
-from coord.server.storage.wal import Metadata, Recovered
+from coord.server.storage.lmdb_backend import LmdbBackend
+from coord.server.storage.wal.format import Metadata
+from coord.server.storage.wal.recovery import Recovered
 from tests.server.storage.test_formats import unpack
 from tests.support.faulty_files import failing
 
@@ -70,7 +73,7 @@ async def put(member: Member, key: bytes, text: bytes) -> PutResponse:
 
 def test_ids_are_the_same_as_in_etcd() -> None:
     member = member_id(["http://127.0.0.1:24111"], "etcd-cluster")
-    identity = Identity(cluster_id([member]), member)
+    identity = MemberIdentity(cluster_id([member]), member)
     assert (identity.member_id, identity.cluster_id) == (0x8E9AAEDAB51D4DD8, 0x47C6AB1B7F4136A9)
 
 

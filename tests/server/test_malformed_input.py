@@ -19,14 +19,18 @@ from coord._wire import hpack, methods
 from coord._wire.frames import PREFACE, frame, request
 from coord._wire.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from coord._wire.statuses import Refused
-from coord.server.http2 import KeepalivePolicy
-from coord.server.settings import flags
-from coord.server.settings.config import ConfigError
+from coord.server.config import flags
+from coord.server.config.environment import from_environment, variable
+from coord.server.config.errors import ConfigError
+from coord.server.config.file import from_file
+from coord.server.config.flag_table import FLAGS
 from coord.server.transport import gateway, http1
 from coord.server.transport.grpc_server import GrpcServer
 from coord.server.transport.handler_table import Row, Table
+from coord.server.transport.http2.keepalive import KeepalivePolicy
+from coord.server.transport.json_codec import next_message, parse_first
 from coord.server.transport.web import Access, web_handler
-from tests.server.http2.peer import HEADERS, Client, Network
+from tests.server.transport.http2.peer import HEADERS, Client, Network
 
 TABLE = Table([Row(methods.KV_PUT, lambda ctx, request: b"")])
 
@@ -114,7 +118,7 @@ JSON = some.recursive(
 @given(JSON.map(json.dumps).map(str.encode) | some.binary())
 def test_json_requests(body: bytes) -> None:
     with suppress(Refused):
-        TxnRequest.FromString(gateway._parse_first(TxnRequest, body))
+        TxnRequest.FromString(parse_first(TxnRequest, body))
 
 
 @given(some.sampled_from(list(gateway.URLS.values())), some.data())
@@ -123,7 +127,7 @@ def test_json_requests_of_every_method(method: methods.Method, data: some.DataOb
     fields = some.sampled_from([field.name for field in method.request.DESCRIPTOR.fields] or ["none"])
     text = json.dumps(data.draw(some.dictionaries(fields, JSON, max_size=3)))
     with suppress(Refused):
-        gateway._next_message(method.request, text + data.draw(TEXT), data.draw(some.integers(0, 1)))
+        next_message(method.request, text + data.draw(TEXT), data.draw(some.integers(0, 1)))
 
 
 INT64 = some.integers(-(1 << 63), (1 << 63) - 1)
@@ -136,7 +140,7 @@ OPERATIONS = some.builds(RequestOp, request_put=PUTS) | some.builds(RequestOp, r
 @given(some.builds(TxnRequest, compare=some.lists(COMPARES, max_size=2), success=some.lists(OPERATIONS, max_size=3)))
 def test_json_of_protobuf_is_read_back(request: TxnRequest) -> None:
     body = json_format.MessageToJson(request).encode()
-    assert TxnRequest.FromString(gateway._parse_first(TxnRequest, body)) == request
+    assert TxnRequest.FromString(parse_first(TxnRequest, body)) == request
 
 
 # --- Settings
@@ -157,10 +161,10 @@ SETTINGS = some.sampled_from(
         "x=http://1.1.1.1:1",
     ]
 )
-FLAGS = some.sampled_from(sorted(flags.FLAGS))
+FLAG_NAMES = some.sampled_from(sorted(FLAGS))
 
 
-@given(some.dictionaries(FLAGS, SETTINGS | some.text(some.characters(codec="utf-8", exclude_characters="\0"))))
+@given(some.dictionaries(FLAG_NAMES, SETTINGS | some.text(some.characters(codec="utf-8", exclude_characters="\0"))))
 @example(texts={"data-dir": "x" * 300})
 @example(texts={"auto-compaction-retention": "1" * 400})
 @example(texts={"corrupt-check-time": "1" * 4000})  # took minutes
@@ -168,7 +172,7 @@ def test_flags_and_variables(texts: dict[str, str]) -> None:
     with suppress(flags.FlagError, ConfigError):
         flags.build(flags.split([f"--{name}={text}" for name, text in texts.items()])[0])
     with suppress(ConfigError):
-        flags.build(*flags.from_environment({}, {flags.variable(name): text for name, text in texts.items()}))
+        flags.build(*from_environment({}, {variable(name): text for name, text in texts.items()}))
 
 
 @pytest.fixture(scope="module")
@@ -176,7 +180,7 @@ def file(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("strange") / "file"
 
 
-CONTENT = some.dictionaries(FLAGS | some.sampled_from(["client-transport-security"]), SETTINGS | JSON, max_size=4)
+CONTENT = some.dictionaries(FLAG_NAMES | some.sampled_from(["client-transport-security"]), SETTINGS | JSON, max_size=4)
 
 
 @given(text=CONTENT.map(yaml.safe_dump) | CONTENT.map(json.dumps) | some.text())
@@ -188,4 +192,4 @@ CONTENT = some.dictionaries(FLAGS | some.sampled_from(["client-transport-securit
 def test_configuration_files(file: Path, text: str) -> None:
     file.write_text(text, errors="replace")
     with suppress(ConfigError):
-        flags.build(flags.from_file(str(file)))
+        flags.build(from_file(str(file)))

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from coord._wire.statuses import TIMED_OUT, Refused
-from coord.server.member.boot import open_member
-from coord.server.settings.config import ServerConfig
-from tests.server.test_replica import run
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
+from tests.server.member.test_replica import run
 
 
 def test_publishing_is_repeated_until_it_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,14 +13,14 @@ import pytest
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import TIMED_OUT, TOO_MANY_REQUESTS, Refused
-from coord.server.entry_pb2 import V2Command
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
 from coord.server.member import flusher, network, proposals
-from coord.server.member.boot import open_member
-from coord.server.member.pending import Pending
+from coord.server.runtime.pending import Pending
 from coord.server.runtime.steps import finish
 from coord.server.server import Server
-from coord.server.settings.config import ServerConfig
-from tests.server.test_peer_port import until
+from coord.server.state.entry_pb2 import V2Command
+from tests.server.api.test_peer_port import until
 from tests.server.test_three_members import put, run
 
 SHORT_LOG = ("--snapshot-count=5", "--snapshot-catchup-entries=1")
@@ -98,9 +98,9 @@ def test_forwarded_writes_are_limited(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_forwarded_writes_do_not_use_the_leaders_reserved_disk_space(tmp_path: Path) -> None:
     async def scenario(leader: Server, follower: Server, other: Server) -> None:
         leader.member._stop_timers()  # or the alarm would stop the write as well
-        with patch.object(leader.member.replica, "_journal", wraps=leader.member._journal) as journal:
-            type(journal).low_space = PropertyMock(return_value=True)
-            journal.room, journal.batch_bytes = 0, 1 << 20
+        with patch.object(leader.member.replica, "_log_writer", wraps=leader.member._log_writer) as log_writer:
+            type(log_writer).low_space = PropertyMock(return_value=True)
+            log_writer.room, log_writer.batch_bytes = 0, 1 << 20
             write(follower, b"k")
             await follower.member.replica.propose(compaction=pb.CompactionRequest(revision=1))
         assert leader.member.state.revision == 1
@@ -165,9 +165,9 @@ def test_a_snapshot_is_installed_in_place(tmp_path: Path, compacted: bool) -> No
 @pytest.mark.parametrize(
     ("step", "installed"),
     [
-        ("wal.encode_mark", False),
+        ("wal.log.encode_mark", False),
         ("files.RealFiles.replace_database", True),
-        ("backend.LmdbBackend.reopen", True),
+        ("lmdb_backend.LmdbBackend.reopen", True),
         (None, True),
     ],
 )

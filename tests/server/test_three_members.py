@@ -15,12 +15,12 @@ import pytest
 
 from coord._wire import methods
 from coord._wire import rpc_pb2 as pb
+from coord.server.config import flags
 from coord.server.member import outbox
-from coord.server.peers import links
-from coord.server.raft.core import Kind, Message
+from coord.server.peers.protocol import LEASE_RENEW
+from coord.server.raft.messages import Kind, Message
 from coord.server.server import Server
-from coord.server.settings import flags
-from tests.server.test_peer_port import until
+from tests.server.api.test_peer_port import until
 from tests.support.servers import Port
 
 
@@ -141,7 +141,7 @@ def test_a_follower_forwards_the_renewals_of_all_streams_together(tmp_path: Path
         call = peers.call
 
         async def held(member: int, method: Any, request: Any, seconds: float) -> Any:
-            if method is links.LEASE_RENEW:
+            if method is LEASE_RENEW:
                 forwarded.append(len(request.leases))
                 await released.wait()
             return await call(member, method, request, seconds)

@@ -13,8 +13,8 @@ from coord import errors
 from coord._wire.methods import METHODS
 from coord.cli.main import app
 from coord.errors import CoordError
-from coord.server.proxy.command import FLAGS as PROXY_FLAGS
-from coord.server.settings.flags import FLAGS
+from coord.server.config.flag_table import FLAGS
+from coord.server.run.proxy import FLAGS as PROXY_FLAGS
 from tests.conformance.differences import DIFFERENCES
 from tests.support import compatibility
 

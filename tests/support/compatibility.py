@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coord._wire.methods import DEFRAGMENT, KV_RANGE_STREAM, METHODS, SNAPSHOT
-from coord.server.settings.flags import FLAGS, GATES, Support
+from coord.server.config.flag_table import FLAGS, GATES, Support
 from tests.conformance.differences import BY_CASE, CRASH, DIFFERENCES, Difference
 from tests.e2e.etcd_suites import FAILING, NOT_APPLICABLE
 

@@ -18,7 +18,7 @@ DOCUMENTS = {
 # Each program runs in a process of its own, forked from one that has imported coord: that takes most of the time.
 RUNNER = """
 import os, sys
-import coord.aio, coord.server.embedded
+import coord.aio, coord.server.run.embedded
 for name in sys.argv[1:]:
     if not os.fork():
         break

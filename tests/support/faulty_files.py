@@ -13,8 +13,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from coord.server.invariant import InvariantBroken, invariant
-from coord.server.runtime.environment import Environment
+from coord.server.member.environment import Environment
+from coord.server.runtime.invariant import InvariantBroken, invariant
 from coord.server.storage.files import SECTOR, DatabaseFiles, FileLock, Files, OpenFile, RealFiles
 
 FDATASYNC, PREALLOCATE, WRITE, DATABASE = "fdatasync", "preallocate", "write", "database"

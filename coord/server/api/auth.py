@@ -1,6 +1,6 @@
 """Who calls, and the Auth service, which manages users and roles.
 
-`Authenticator` finds out who sends a call. What this user may do is decided by `coord.server.machine.auth`.
+`Authenticator` finds out who sends a call. What this user may do is decided by `coord.server.state.auth`.
 
 Source: etcd server/etcdserver/api/v3rpc/auth.go, server/etcdserver/v3_server.go.
 """
@@ -16,14 +16,13 @@ from typing import Any, Final
 from coord._wire import auth_pb2, methods, rpc_pb2, statuses
 from coord._wire.methods import Kind, Method
 from coord._wire.statuses import Refused
-from coord.server.entry_pb2 import Login
-from coord.server.logs import logger
-from coord.server.machine.auth import ROOT
-from coord.server.machine.ranges import OPEN_END
-from coord.server.member.credentials import PASSWORD_BYTES_MAX, JsonWebTokens, Passwords
-from coord.server.member.pending import Pending
+from coord.server.api.credentials import PASSWORD_BYTES_MAX, JsonWebTokens, Passwords
 from coord.server.member.replica import Replica
-from coord.server.transport.grpc_server import after, pending_for
+from coord.server.runtime.logs import logger
+from coord.server.runtime.pending import Pending, after, pending_for
+from coord.server.state.auth import ROOT
+from coord.server.state.entry_pb2 import Login
+from coord.server.state.ranges import OPEN_END
 from coord.server.transport.handler_table import ANONYMOUS, Context, Identity, Row, Rule
 
 _log = logger(__name__)

@@ -12,14 +12,13 @@ from typing import Any, Final
 
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import BAD_MEMBER_URLS, FUTURE_REVISION, Refused
-from coord.server.member.commands import member_id
-from coord.server.member.member import Member
-from coord.server.member.network import Reconfiguration
-from coord.server.member.pending import Pending
-from coord.server.peer_pb2 import HashRequest
-from coord.server.peers.links import HASH, PROMOTE
-from coord.server.settings.config import parse_url
-from coord.server.transport.grpc_server import after, pending_for
+from coord.server.config.urls import parse_url
+from coord.server.local_member import Member
+from coord.server.member.reconfiguration import Reconfiguration
+from coord.server.peers.identity import member_id
+from coord.server.peers.peer_pb2 import HashRequest
+from coord.server.peers.protocol import HASH, PROMOTE
+from coord.server.runtime.pending import Pending, after, pending_for
 from coord.server.transport.handler_table import Context, Row, Rule
 
 _FUTURE: Final = 2**63 - 1

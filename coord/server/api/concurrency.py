@@ -18,9 +18,9 @@ from coord._wire.methods import Kind, Method
 from coord._wire.statuses import COMPACTED, UNKNOWN, Refused, Status
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
-from coord.server.member.pending import Pending
-from coord.server.mvcc.watchers import WatchHub
-from coord.server.transport.handler_table import Context, Identity, Row, Stream
+from coord.server.runtime.pending import Pending
+from coord.server.transport.handler_table import CallStream, Context, Identity, Row
+from coord.server.watch.hub import WatchHub
 
 _LEASE_SECONDS: Final = 60  # of a caller without a lease
 
@@ -134,7 +134,7 @@ class ConcurrencyApi:
             raise Refused(_NO_LEADER)
         return election_pb2.LeaderResponse(header=found.header, kv=found.kvs[0])
 
-    async def observe(self, ctx: Context, stream: Stream) -> None:
+    async def observe(self, ctx: Context, stream: CallStream) -> None:
         """Send the leader, each new value of it, and each following leader.
 
         Raises:
@@ -146,7 +146,7 @@ class ConcurrencyApi:
             while True:
                 await self._observe_leader(ctx, name, stream)
 
-    async def _observe_leader(self, ctx: Context, name: bytes, stream: Stream) -> None:
+    async def _observe_leader(self, ctx: Context, name: bytes, stream: CallStream) -> None:
         """Send a leader until there is another one."""
         found = await self._oldest(ctx, name)
         if not found.kvs:
@@ -170,7 +170,7 @@ class ConcurrencyApi:
         with their client and with the server.
         """
 
-        async def serve(ctx: Context, stream: Stream) -> None:
+        async def serve(ctx: Context, stream: CallStream) -> None:
             request = await stream.receive()
             try:
                 ctx.identity = await self._identify(ctx)  # not by the table, since the code of its errors is lost, too

@@ -1,4 +1,4 @@
-"""What users prove themselves with: passwords and JSON web tokens. Simple tokens are in `coord.server.machine.auth`.
+"""What users prove themselves with: passwords and JSON web tokens. Simple tokens are in `coord.server.state.auth`.
 
 The libraries are imported when they are first needed: most servers have no users.
 
@@ -20,8 +20,9 @@ from typing import Any, Final, TypeVar
 from weakref import WeakValueDictionary
 
 from coord._wire.statuses import INVALID_ARGUMENT, PASSWORD_TOO_LONG, UNKNOWN, Refused, Status
-from coord.server.logs import logger
-from coord.server.settings.config import ConfigError, parse_duration
+from coord.server.config.durations import parse_duration
+from coord.server.config.errors import ConfigError
+from coord.server.runtime.logs import logger
 
 _log = logger(__name__)
 

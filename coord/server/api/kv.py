@@ -12,16 +12,16 @@ from typing import Any, TypeVar
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import NO_SPACE, Refused
 from coord.server.api.auth import when_permitted
-from coord.server.machine import txn as validate
-from coord.server.machine.auth import Caller
-from coord.server.machine.ranges import Parts, check_streamable, is_large, stream_parts
-from coord.server.member.pending import Chained, Pending
 from coord.server.member.replica import Replica
-from coord.server.mvcc.store import varint
+from coord.server.mvcc.records import varint
+from coord.server.runtime.pending import Chained, Pending, after
 from coord.server.runtime.scheduler import Job
 from coord.server.runtime.steps import UNIT_BYTES, WAIT, Steps
-from coord.server.transport.grpc_server import after, is_congested, per_connection
-from coord.server.transport.handler_table import Context, Row, Rule, Stream
+from coord.server.state.auth import Caller
+from coord.server.state.ranges import Parts, check_streamable, is_large, stream_parts
+from coord.server.state.validation import check_delete, check_put, check_range, check_txn, is_readonly, is_serializable
+from coord.server.transport.grpc_calls import is_congested, per_connection
+from coord.server.transport.handler_table import CallStream, Context, Row, Rule
 
 T = TypeVar("T")
 
@@ -66,7 +66,7 @@ class KvApi:
         Raises:
             Refused: If the request is invalid, or its revision is not available.
         """
-        validate.check_range(request)
+        check_range(request)
         barrier = None if request.serializable else self._replica.read_barrier()
         if barrier is None and not request.range_end and not self._auth.enabled:
             return self._state.range(request)
@@ -86,7 +86,7 @@ class KvApi:
     def _run(self, ctx: Context, read: Steps[T], *, large: bool) -> T | Job[T]:
         return self._scheduler.run(_paced(ctx, read), per_connection(ctx.call, _lanes)[large])
 
-    async def range_stream(self, ctx: Context, stream: Stream) -> None:
+    async def range_stream(self, ctx: Context, stream: CallStream) -> None:
         """Read keys, and send the response in parts of which each is small. The last one has the header and the count.
 
         Raises:
@@ -94,7 +94,7 @@ class KvApi:
             ClientDisconnected: The client disconnected.
         """
         request = await stream.receive()
-        validate.check_range(request)
+        check_range(request)
         check_streamable(request)
         if not request.serializable and (barrier := self._replica.read_barrier()) is not None:
             await barrier
@@ -112,7 +112,7 @@ class KvApi:
         Raises:
             Refused: If the request is invalid or cannot be accepted now.
         """
-        self._check(validate.check_put, request, put=request)
+        self._check(check_put, request, put=request)
         return self._propose(ctx, self._auth.check_put, request, put=request)
 
     def delete_range(self, ctx: Context, request: rpc_pb2.DeleteRangeRequest) -> Pending[Any]:
@@ -121,7 +121,7 @@ class KvApi:
         Raises:
             Refused: If the request is invalid or cannot be accepted now.
         """
-        validate.check_delete(request)
+        check_delete(request)
         return self._propose(ctx, self._auth.check_delete, request, delete_range=request)
 
     def _propose(self, ctx: Context, check: Callable[[Caller, T], None], request: T, **body: Any) -> Pending[Any]:
@@ -143,10 +143,10 @@ class KvApi:
         )
 
     def _txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
-        self._check(lambda txn: validate.check_txn(txn, self._max_txn_ops), request, txn=request)
-        if not validate.is_readonly(request):
+        self._check(lambda txn: check_txn(txn, self._max_txn_ops), request, txn=request)
+        if not is_readonly(request):
             return self._replica.propose_for(ctx.identity, txn=request)
-        barrier = None if validate.is_serializable(request) else self._replica.read_barrier()
+        barrier = None if is_serializable(request) else self._replica.read_barrier()
         return after(barrier, lambda: self._read_txn(ctx, request))
 
     def _read_txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:

@@ -12,12 +12,12 @@ from typing import Any
 from coord._wire import methods, rpc_pb2
 from coord._wire.methods import Method
 from coord._wire.statuses import USER_EMPTY, Refused
-from coord.server.member.pending import Pending
 from coord.server.member.renewals import Renewals
 from coord.server.member.replica import Replica, answer_as_leader
-from coord.server.peers.links import LEASE_TIME_TO_LIVE
-from coord.server.transport.grpc_server import after, answer_in_batches, pending_for
-from coord.server.transport.handler_table import Context, Identity, Row, Rule, Stream
+from coord.server.peers.protocol import LEASE_TIME_TO_LIVE
+from coord.server.runtime.pending import Pending, after, pending_for
+from coord.server.transport.grpc_calls import answer_in_batches
+from coord.server.transport.handler_table import CallStream, Context, Identity, Row, Rule
 
 _POSITIVE = 2**63 - 1
 
@@ -121,7 +121,7 @@ class LeaseApi:
             self._auth.check_leases(ctx.identity, self._lessor.ids())
         return self._state.lease_leases()
 
-    async def keep_alive(self, ctx: Context, stream: Stream) -> None:
+    async def keep_alive(self, ctx: Context, stream: CallStream) -> None:
         """Renew leases, with one response for each request, until the client closes its side of the stream.
 
         Raises:

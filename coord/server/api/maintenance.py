@@ -14,12 +14,13 @@ from typing import Any, Final
 
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import INVALID_DOWNGRADE_VERSION, NO_LEADER, WRONG_DOWNGRADE_VERSION, Refused
-from coord.server.member.journal import run_in_thread
-from coord.server.member.member import Member
-from coord.server.member.snapshots import tree_parts
+from coord.server.local_member import Member
+from coord.server.runtime.pending import pending_for
+from coord.server.runtime.workers import run_in_thread
+from coord.server.snapshot.backup_file import tree_parts
 from coord.server.storage.bbolt import first_pages
-from coord.server.transport.grpc_server import pending_for, per_connection
-from coord.server.transport.handler_table import Context, Row, Rule, Stream
+from coord.server.transport.grpc_calls import per_connection
+from coord.server.transport.handler_table import CallStream, Context, Row, Rule
 from coord.server.version import ETCD_VERSION, STORAGE_VERSION
 
 # A client may set an alarm with an unknown type.
@@ -90,7 +91,7 @@ class MaintenanceApi:
         """
         return self._replica.scheduler.start(self._state.hash_kv_steps(request.revision))
 
-    async def snapshot(self, ctx: Context, stream: Stream) -> None:
+    async def snapshot(self, ctx: Context, stream: CallStream) -> None:
         """Send the state of this member as a database file of etcd, and its SHA-256 at the end.
 
         Raises:

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 
 from coord._wire.methods import Kind
-from coord.server.member.backups import Backups
-from coord.server.member.member import Member
-from coord.server.member.metrics import Histogram, process_numbers
+from coord.server.local_member import Member
+from coord.server.runtime.metrics import Histogram, process_numbers
+from coord.server.snapshot.backup import Backups
 from coord.server.transport.handler_table import Table
 from coord.server.version import ETCD_VERSION
 

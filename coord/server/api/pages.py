@@ -15,8 +15,8 @@ from coord._wire import rpc_pb2
 from coord._wire.statuses import STOPPED, Refused
 from coord.server.api.maintenance import ALARM_NAMES
 from coord.server.api.metrics import metrics_text
-from coord.server.member.backups import Backups
-from coord.server.member.member import Member
+from coord.server.local_member import Member
+from coord.server.snapshot.backup import Backups
 from coord.server.transport.handler_table import Table
 from coord.server.transport.web import Page, PageMaker, Query
 from coord.server.version import ETCD_VERSION, STORAGE_VERSION

@@ -12,17 +12,34 @@ from typing import Any, Final
 from coord._wire import statuses
 from coord._wire.rpc_pb2 import MemberPromoteResponse
 from coord._wire.statuses import Refused, Status
-from coord.server.logs import logger
-from coord.server.member.network import Network, Reconfiguration
+from coord.server.member.network import Network
+from coord.server.member.reconfiguration import Reconfiguration
 from coord.server.member.renewals import LeaderRenewals
 from coord.server.member.replica import Replica, answer_as_leader
-from coord.server.peer_pb2 import HashRequest, MembersResponse, RenewRequest
-from coord.server.peers import links
+from coord.server.peers.codec import decode_message
 from coord.server.peers.connections import UPGRADE, IncomingConnection
-from coord.server.peers.links import CLUSTER_KEY, REMOVED, SENDER_KEY, Introduction, handshake
+from coord.server.peers.peer_pb2 import HashRequest, MembersResponse, RenewRequest
+from coord.server.peers.protocol import (
+    BULK_PATH,
+    CLUSTER_KEY,
+    HASH,
+    LEASE_RENEW,
+    LEASE_TIME_TO_LIVE,
+    MEMBERS,
+    OLD_MESSAGES,
+    PROMOTE,
+    REMOVED,
+    SENDER_KEY,
+    STATE,
+    URGENT_PATH,
+    VERSION_KEY,
+    Introduction,
+    handshake,
+)
+from coord.server.runtime.logs import logger
+from coord.server.runtime.pending import after
 from coord.server.snapshot.send import SnapshotSender
-from coord.server.transport.grpc_server import after
-from coord.server.transport.handler_table import Context, Row, Stream
+from coord.server.transport.handler_table import CallStream, Context, Row
 from coord.server.transport.http1 import Exchange
 from coord.server.transport.listeners import client_address
 from coord.server.transport.web import PLAIN, not_found
@@ -52,18 +69,18 @@ class PeerService:
     def rows(self) -> list[Row]:
         """Rows of the handler table."""
         return [
-            Row(links.OLD_MESSAGES, lambda ctx, _: self._check_sender(ctx), needs_leader=False),
-            Row(links.STATE, self.state, needs_leader=False),
-            Row(links.MEMBERS, self.members, needs_leader=False),
-            Row(links.HASH, self.hash, needs_leader=False),
-            Row(links.PROMOTE, self.promote),
-            Row(links.LEASE_RENEW, self.lease_renew, needs_leader=False),
-            Row(links.LEASE_TIME_TO_LIVE, self.lease_time_to_live, needs_leader=False),
+            Row(OLD_MESSAGES, lambda ctx, _: self._check_sender(ctx), needs_leader=False),
+            Row(STATE, self.state, needs_leader=False),
+            Row(MEMBERS, self.members, needs_leader=False),
+            Row(HASH, self.hash, needs_leader=False),
+            Row(PROMOTE, self.promote),
+            Row(LEASE_RENEW, self.lease_renew, needs_leader=False),
+            Row(LEASE_TIME_TO_LIVE, self.lease_time_to_live, needs_leader=False),
         ]
 
     async def accept(self, max_message_bytes: int, on_error: Callable[[Exception], None], exchange: Exchange) -> None:
         """Receive Raft messages from another member until it disconnects. `on_error` is told of defects."""
-        if exchange.path not in (links.URGENT_PATH, links.BULK_PATH) or exchange.header(b"upgrade") != UPGRADE:
+        if exchange.path not in (URGENT_PATH, BULK_PATH) or exchange.header(b"upgrade") != UPGRADE:
             await not_found(exchange)
             return
         address = client_address(exchange.transport)
@@ -84,7 +101,7 @@ class PeerService:
             raise
 
     def _receive(self, sender: int, payloads: list[bytes]) -> None:
-        members, messages = self._replica.state.members, list(map(links.decode_message, payloads))
+        members, messages = self._replica.state.members, list(map(decode_message, payloads))
         if members.get(sender) is not None:
             self._network.receive(messages)
         elif members.is_removed(sender):
@@ -137,7 +154,7 @@ class PeerService:
         barrier = replica.read_barrier() if request.index > replica.applied else None
         return after(barrier, lambda: replica.scheduler.start(replica.state.hash_kv_steps(request.revision)))
 
-    async def state(self, ctx: Context, stream: Stream) -> None:
+    async def state(self, ctx: Context, stream: CallStream) -> None:
         """Send the state to a member that is too far behind: all of it, or the rest of a broken transfer.
 
         Raises:
@@ -163,7 +180,7 @@ class PeerService:
         for key, value in handshake(self._identity, self._identity.member_id):
             if key != SENDER_KEY and metadata.get(key) != value:
                 text = f"wrong {key}: expected {value}, got {metadata.get(key)!s}"
-                if key == links.VERSION_KEY:
+                if key == VERSION_KEY:
                     text += "; these versions of coord cannot form a cluster, so run the same one on all members"
                 self._log_refusal(address, text)
                 raise Refused(Status(statuses.FAILED_PRECONDITION, text))

@@ -15,9 +15,10 @@ from typing import Any
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import INVALID_ARGUMENT, PERMISSION_DENIED, UNAUTHENTICATED, Refused
 from coord.server.member.replica import Replica
-from coord.server.mvcc.watchers import WatchHub, WatchQuota, WatchStream
-from coord.server.transport.grpc_server import per_connection
-from coord.server.transport.handler_table import Context, Identity, Row, Rule, Stream
+from coord.server.transport.grpc_calls import per_connection
+from coord.server.transport.handler_table import CallStream, Context, Identity, Row, Rule
+from coord.server.watch.hub import WatchHub
+from coord.server.watch.stream import WatchQuota, WatchStream
 
 # Spreads the progress notifications of streams that were opened at the same time.
 _JITTER = 0.1
@@ -47,7 +48,7 @@ class WatchApi:
         """The handlers of this service."""
         return [Row(methods.WATCH, self.watch, Rule.KEYS)]
 
-    async def watch(self, ctx: Context, stream: Stream) -> None:
+    async def watch(self, ctx: Context, stream: CallStream) -> None:
         """Serve one stream until the client disconnects, even if it has closed its side of the stream.
 
         Raises:
@@ -78,7 +79,7 @@ class _Session:
         self,
         hub: WatchHub,
         quota: WatchQuota,
-        stream: Stream,
+        stream: CallStream,
         interval_s: float,
         refusal: Callable[[rpc_pb2.WatchCreateRequest], str],
     ) -> None:

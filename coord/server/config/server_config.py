@@ -1,235 +1,22 @@
 """The settings of one server.
 
-`coord.server.settings.flags` creates a `ServerConfig` from the command line, the environment or a file, and
-`coord.server.embedded` creates one for a server in the same process. Error messages are those of etcd, so that users
-find them when they search for them.
+`coord.server.config.flags` creates a `ServerConfig` from the command line, the environment or a file, and
+`coord.server.run.embedded` creates one for a server in the same process. Error messages are those of etcd, so that
+users find them when they search for them.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import os
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from urllib.parse import urlsplit
 
-from coord.errors import UsageError
-
-
-@dataclass(frozen=True, slots=True)
-class Security:
-    """TLS for connections with clients or with other members. Contains only file names; nothing is read here.
-
-    Attributes:
-        cert_file: The certificate chain for incoming connections, PEM.
-        key_file: The private key of `cert_file`.
-        client_cert_file: The certificate for outgoing connections; empty means `cert_file`.
-        client_key_file: The private key of `client_cert_file`.
-        trusted_ca_file: The CA certificates that verify the other side.
-        client_cert_auth: Require a client certificate. Setting `trusted_ca_file` has the same effect.
-        allowed_cns: If not empty, client certificates must have one of these common names.
-        allowed_hostnames: If not empty, client certificates must be valid for one of these host names.
-        crl_file: A revocation list (DER). Its certificates are refused.
-        skip_san_verification: Do not compare the certificate of another member with its address.
-        auto_tls: Make a certificate if there is none.
-        server_ca_file: The CA certificates that verify servers; empty means `trusted_ca_file`.
-        server_name: The host name in the certificates of all servers; empty means that of their URL.
-        skip_server_verification: Accept any certificate of a server.
-
-    Source: etcd client/pkg/transport/listener.go TLSInfo.
-    """
-
-    cert_file: str = ""
-    key_file: str = ""
-    client_cert_file: str = ""
-    client_key_file: str = ""
-    trusted_ca_file: str = ""
-    client_cert_auth: bool = False
-    allowed_cns: Sequence[str] = ()
-    allowed_hostnames: Sequence[str] = ()
-    crl_file: str = ""
-    skip_san_verification: bool = False
-    auto_tls: bool = False
-    server_ca_file: str = ""
-    server_name: str = ""
-    skip_server_verification: bool = False
-
-    @property
-    def has_certificate(self) -> bool:
-        """True if there is a certificate for incoming connections, or will be."""
-        return bool(self.cert_file) or self.auto_tls
-
-    @property
-    def makes_certificate(self) -> bool:
-        """True if the server must make its certificate."""
-        return self.auto_tls and not self.cert_file
-
-    @property
-    def verifies_clients(self) -> bool:
-        """True if clients must present a certificate."""
-        return self.client_cert_auth or bool(self.trusted_ca_file)
-
-    def validate(self, prefix: str = "") -> None:
-        """Check everything that does not need the files. `prefix` is the prefix of the flag names in messages.
-
-        Raises:
-            ValueError: If a setting requires another one that is missing.
-        """
-        for cert, key in ((self.cert_file, self.key_file), (self.client_cert_file, self.client_key_file)):
-            if bool(cert) != bool(key):
-                raise ValueError(f"KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")
-        role = prefix or "client-"
-        dependent = {
-            f"{prefix}client-cert-auth": self.client_cert_auth,
-            f"{role}cert-allowed-cn": self.allowed_cns,
-            f"{role}cert-allowed-hostname": self.allowed_hostnames,
-            f"{role}crl-file": self.crl_file,
-        }
-        for name, value in dependent.items():
-            if value and not self.trusted_ca_file:
-                raise ValueError(f"--{name} requires --{prefix}trusted-ca-file")
-        if self.allowed_cns and self.allowed_hostnames:
-            raise ValueError(
-                "AllowedCN and AllowedHostname are mutually exclusive "
-                f"(cn={','.join(self.allowed_cns)}, hostname={','.join(self.allowed_hostnames)})"
-            )
-
-
-_TLS_VERSIONS = ("", "TLS1.2", "TLS1.3")
-_TLS13_SUITES = ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256")
-_CIPHERS = {
-    "AES_128_GCM_SHA256": "AES128-GCM-SHA256",
-    "AES_256_GCM_SHA384": "AES256-GCM-SHA384",
-    "CHACHA20_POLY1305_SHA256": "CHACHA20-POLY1305",
-    "CHACHA20_POLY1305": "CHACHA20-POLY1305",
-    "AES_128_CBC_SHA": "AES128-SHA",
-    "AES_128_CBC_SHA256": "AES128-SHA256",
-    "AES_256_CBC_SHA": "AES256-SHA",
-}
-_KEY_EXCHANGES = {"ECDHE_ECDSA": "ECDHE-ECDSA-", "ECDHE_RSA": "ECDHE-RSA-", "RSA": ""}
-
-CIPHER_SUITES: dict[str, str] = dict.fromkeys(_TLS13_SUITES, "") | {
-    f"TLS_{exchange}_WITH_{cipher}": prefix + name
-    for exchange, prefix in _KEY_EXCHANGES.items()
-    for cipher, name in _CIPHERS.items()
-    if prefix or cipher.startswith("AES")
-}
-"""The names of OpenSSL for cipher suites. As in etcd, those of TLS 1.3 are accepted but cannot be chosen."""
-
-
-@dataclass(frozen=True, slots=True)
-class TlsLimits:
-    """What clients and members may use when they connect to this server with TLS.
-
-    Attributes:
-        min_version: "TLS1.2" or "TLS1.3".
-        max_version: The same; empty for the newest.
-        cipher_suites: Keys of `CIPHER_SUITES`; empty for the default of OpenSSL.
-    """
-
-    min_version: str = "TLS1.2"
-    max_version: str = ""
-    cipher_suites: Sequence[str] = ()
-
-    def validate(self) -> None:
-        """Check the names and their combination.
-
-        Raises:
-            ConfigError: If a name is unknown, or nothing would be allowed.
-
-        Source: etcd server/embed/config.go Validate, client/pkg/tlsutil.
-        """
-        for version in (self.min_version, self.max_version):
-            if version not in _TLS_VERSIONS:
-                raise ConfigError(f'unexpected TLS version "{version}" (must be one of: TLS1.2, TLS1.3)')
-        if self.max_version and self.min_version > self.max_version:
-            raise ConfigError(f"min version ({self.min_version}) is greater than max version ({self.max_version})")
-        if self.min_version == "TLS1.3" and self.cipher_suites:
-            raise ConfigError("cipher suites cannot be configured when only TLS1.3 is enabled")
-        for suite in self.cipher_suites:
-            if suite not in CIPHER_SUITES:
-                raise ConfigError(f'unexpected TLS cipher suite "{suite}"')
-
-
-@dataclass(frozen=True, slots=True)
-class Discovery:
-    """How the first members of a cluster find each other: by `url`, by `token`, or by `domain`.
-
-    Attributes:
-        url: A directory of the v2 API in another cluster, the discovery service.
-        http_proxy: The proxy for requests to `url`.
-        token: The name of this cluster in a discovery service that speaks v3.
-        endpoints: The client URLs of that service.
-        insecure: Use no TLS for endpoints without a scheme, unless there are certificates.
-        cacert: The CA certificates that verify the discovery service.
-        cert: The client certificate for it.
-        key: The private key of `cert`.
-        user: The user at the discovery service, as NAME or NAME:PASSWORD.
-        password: The password of `user`.
-        timeout_s: The time limit for one request.
-        domain: The domain whose SRV records name the members.
-        suffix: Distinguishes the records of several clusters in one domain.
-        resolver: The DNS server for the SRV records as IP:port; empty for that of the system.
-        fallback: What a surplus server does: "proxy" or "exit".
-    """
-
-    url: str = ""
-    http_proxy: str = ""
-    token: str = ""
-    endpoints: Sequence[str] = ()
-    insecure: bool = True
-    cacert: str = ""
-    cert: str = ""
-    key: str = ""
-    user: str = ""
-    password: str = field(default="", repr=False)
-    timeout_s: float = 5.0
-    domain: str = ""
-    suffix: str = ""
-    resolver: str = ""
-    fallback: str = "proxy"
-
-    @property
-    def enabled(self) -> bool:
-        """True if any kind of discovery is configured."""
-        return bool(self.url or self.token or self.domain)
-
-    @property
-    def security(self) -> Security:
-        """TLS for connections to the discovery service."""
-        return Security(cert_file=self.cert, key_file=self.key, trusted_ca_file=self.cacert)
-
-    @property
-    def login(self) -> tuple[str, str] | None:
-        """User and password, if there is a user."""
-        name, _, password = self.user.partition(":")
-        return (name, self.password or password) if name else None
-
-    @property
-    def endpoint_urls(self) -> list[str]:
-        """The `endpoints`, each with a scheme."""
-        scheme = "http" if self.insecure and not (self.cacert or self.cert) else "https"
-        return [each if "://" in each else f"{scheme}://{each}" for each in self.endpoints]
-
-    def validate(self) -> None:
-        """Check everything that does not need the network.
-
-        Raises:
-            ConfigError: If a setting is invalid.
-        """
-        if bool(self.token) != bool(self.endpoints):
-            raise ConfigError("both --discovery-token and --discovery-endpoints must be set")
-        if self.url and not re.fullmatch(r"https?://[^/\s]+/[^?#\s]+", self.url):
-            raise ConfigError("--discovery must be a URL with a token; `coord discovery new` creates one")
-        if self.resolver and not _parse_config_url(f"http://{self.resolver}").host_is_ip:
-            raise ConfigError("--discovery-srv-resolver must be IP:port")
-        for url in self.endpoint_urls:
-            _parse_config_url(url)
-
-
-# --- Server settings
+from coord.server.config.discovery import Discovery
+from coord.server.config.durations import parse_duration
+from coord.server.config.errors import ConfigError
+from coord.server.config.security import Security, TlsLimits
+from coord.server.config.urls import check_bindable, parse_config_url, parse_members, parse_url
 
 DEFAULT_NAME = "default"
 DEFAULT_CLIENT_URL = "http://localhost:2379"
@@ -248,10 +35,6 @@ BCRYPT_COST_DEFAULT = 10
 REVISIONS_KEPT = 100_000
 """The history that an unattended server keeps. If it kept everything, a lock taken ten times a second would fill the
 quota within ten days and block all writes."""
-
-
-class ConfigError(UsageError):
-    """A setting is invalid. The message names it and the reason."""
 
 
 @dataclass(slots=True)
@@ -539,9 +322,9 @@ class ServerConfig:
     def _validate_urls(self) -> None:
         clients = (*self.listen_client_urls, *self.listen_client_http_urls)
         for url in (*clients, *self.listen_metrics_urls, *self.listen_peer_urls):
-            _check_bindable(_parse_config_url(url))
+            check_bindable(parse_config_url(url))
         for url in (*self.advertise_client_urls, *self.initial_advertise_peer_urls):
-            _parse_config_url(url)
+            parse_config_url(url)
         if not self.listen_client_urls:
             raise ConfigError("no client URL to listen on")
         for url in self.listen_client_http_urls:
@@ -563,10 +346,10 @@ class ServerConfig:
         if security.auto_tls and security.cert_file:
             self.warnings.append(f"ignoring {role} auto TLS since certs given")
         for url in urls:
-            if _parse_config_url(url).secure and not security.has_certificate:
+            if parse_config_url(url).secure and not security.has_certificate:
                 flags = f"--{prefix}cert-file, --{prefix}key-file"
                 raise ConfigError(f"TLS key/cert ({flags}) must be provided for {role} url {url} with HTTPS scheme")
-            if not _parse_config_url(url).secure and security.has_certificate:
+            if not parse_config_url(url).secure and security.has_certificate:
                 self.warnings.append(
                     f"The scheme of {role} url {url} is HTTP while {role} key/cert files are presented. "
                     f"Ignored {role} key/cert files."
@@ -649,146 +432,3 @@ class ServerConfig:
         urls = [url for each in members.values() for url in each]
         if len(urls) != len(set(urls)):
             raise ConfigError(f'initial cluster "{self.initial_cluster}" has duplicate URLs')
-
-
-def parse_members(text: str) -> dict[str, tuple[str, ...]]:
-    """Return the peer URLs by name for ``name=url,…``.
-
-    Raises:
-        ConfigError: If a URL is missing or invalid.
-    """
-    found: dict[str, list[str]] = {}
-    for part in text.split(","):
-        name, sign, url = part.partition("=")
-        if not sign or not url:
-            raise ConfigError(f"empty URL given for {name.strip()!r}")
-        _parse_config_url(url)
-        found.setdefault(name.strip(), []).append(url.strip())
-    return {name: tuple(urls) for name, urls in found.items()}
-
-
-def _parse_config_url(url: str) -> Url:
-    try:
-        return parse_url(url)
-    except ValueError as error:
-        raise ConfigError(str(error)) from error
-
-
-def _check_bindable(url: Url) -> None:
-    """Check that a listener can use the address. Names except localhost are refused, because they may change.
-
-    Source: etcd server/embed/config.go checkBindURLs.
-    """
-    if url.is_unix:
-        # The kernel allows 108 bytes for the path, and gRPC needs some of them.
-        if len(os.fsencode(url.path)) > 100:
-            raise ConfigError(f"unix socket path is longer than 100 bytes: {url.path}")
-    elif url.host != "localhost" and not url.host_is_ip:
-        raise ConfigError(f"expected IP in URL for binding ({url})")
-
-
-# --- Addresses
-
-_SCHEMES = ("http", "https", "unix", "unixs")
-
-
-@dataclass(frozen=True, slots=True)
-class Url:
-    """A parsed address: http://host:port, https://host:port, unix://path or unixs://path.
-
-    Attributes:
-        scheme: http, https, unix or unixs.
-        host: The host without brackets; empty for unix.
-        port: The port; 0 for unix and for any free port.
-        path: The socket path for unix; otherwise empty.
-    """
-
-    scheme: str
-    host: str = ""
-    port: int = 0
-    path: str = ""
-
-    @property
-    def is_unix(self) -> bool:
-        """True for a Unix domain socket."""
-        return self.scheme in ("unix", "unixs")
-
-    @property
-    def secure(self) -> bool:
-        """True if the scheme requires TLS."""
-        return self.scheme in ("https", "unixs")
-
-    @property
-    def host_is_ip(self) -> bool:
-        """True if the host is an IP address."""
-        try:
-            ipaddress.ip_address(self.host.partition("%")[0])
-        except ValueError:
-            return False
-        return True
-
-    @property
-    def is_local(self) -> bool:
-        """True if other machines cannot reach the address."""
-        if self.host_is_ip:
-            return ipaddress.ip_address(self.host.partition("%")[0]).is_loopback
-        return self.is_unix or self.host == "localhost"
-
-    @property
-    def grpc_address(self) -> str:
-        """The address in the notation of gRPC."""
-        if self.is_unix:
-            return f"unix:{self.path}"
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
-
-    def __str__(self) -> str:
-        return f"{self.scheme}://{self.path if self.is_unix else self.grpc_address}"
-
-
-def parse_url(text: str) -> Url:
-    """Parse an address.
-
-    Raises:
-        ValueError: If etcd would not accept the address either. The message is etcd's.
-
-    Source: etcd client/pkg/types/urls.go NewURLs.
-    """
-    text = text.strip()
-    scheme, sign, rest = text.partition("://")
-    if not sign or scheme not in _SCHEMES:
-        raise ValueError(f"URL scheme must be http, https, unix, or unixs: {text}")
-    if scheme in ("unix", "unixs"):
-        if not rest:
-            raise ValueError(f"URL has no socket path: {text}")
-        return Url(scheme, path=rest)
-    parts = urlsplit(text)
-    try:
-        port = parts.port
-    except ValueError:
-        port = None
-    if port is None or parts.hostname is None:
-        raise ValueError(f'URL address does not have the form "host:port": {text}')
-    if parts.path:
-        raise ValueError(f"URL must not contain a path: {text}")
-    return Url(scheme, parts.hostname, port)
-
-
-# --- Durations
-
-_DURATION_UNITS_S = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
-_DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")
-
-
-def parse_duration(text: str) -> float:
-    """Return the seconds of a Go duration such as ``1h30m`` or ``100ms``.
-
-    Raises:
-        ValueError: If the text is not a duration.
-    """
-    body, sign = (text[1:], -1.0) if text.startswith("-") else (text.removeprefix("+"), 1.0)
-    if body == "0":
-        return 0.0
-    parts = _DURATION_PART.findall(body)
-    if not parts or "".join(number + unit for number, unit in parts) != body:
-        raise ValueError(f"not a duration: {text!r}")
-    return sign * float(sum(float(number) * _DURATION_UNITS_S[unit] for number, unit in parts))

@@ -1,47 +1,14 @@
-"""The format of log entries: a versioned envelope around one command. Also the ids of members and requests."""
+"""The format of log entries: a versioned envelope around one command."""
 
 from __future__ import annotations
 
-import hashlib
 import itertools
-from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from coord.server.entry_pb2 import Envelope, MembershipChange
-from coord.server.invariant import invariant
-
-# --- Ids of members and clusters, computed like etcd's: the same configuration gives the same ids
-
-
-@dataclass(frozen=True, slots=True)
-class Identity:
-    """The owner of a data directory. It never changes."""
-
-    cluster_id: int
-    member_id: int
-
-    def __str__(self) -> str:
-        return f"member {self.member_id:x} of cluster {self.cluster_id:x}"
-
-
-def member_id(peer_urls: Iterable[str], token: str, added_at: int | None = None) -> int:
-    """Compute the id of a member. `added_at` (Unix seconds) is set if it joins a running cluster."""
-    text = "".join(sorted(peer_urls)) + token + ("" if added_at is None else str(added_at))
-    return _first8(text.encode())
-
-
-def cluster_id(member_ids: Iterable[int]) -> int:
-    """Compute the id of the cluster that starts with these members."""
-    return _first8(b"".join(one.to_bytes(8, "big") for one in sorted(member_ids)))
-
-
-def _first8(data: bytes) -> int:
-    # SHA-1 because etcd uses it. This is not used for security.
-    return int.from_bytes(hashlib.sha1(data, usedforsecurity=False).digest()[:8], "big")
-
+from coord.server.runtime.invariant import invariant
+from coord.server.state.entry_pb2 import Envelope, MembershipChange
 
 VERSION = 1
 """The envelope version that is written, and the only one that can be read."""

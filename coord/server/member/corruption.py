@@ -14,12 +14,12 @@ from typing import Final
 from coord._wire.rpc_pb2 import CORRUPT, AlarmRequest, HashKVResponse
 from coord._wire.statuses import STOPPED, Refused, Status
 from coord.errors import CoordError
-from coord.server.logs import logger
-from coord.server.machine.apply import UNKNOWN_MEMBER, comparable_hashes, find_corrupt_members
 from coord.server.member.network import Network
 from coord.server.member.replica import Replica
-from coord.server.peer_pb2 import HashRequest
-from coord.server.peers.links import HASH
+from coord.server.peers.peer_pb2 import HashRequest
+from coord.server.peers.protocol import HASH
+from coord.server.runtime.logs import logger
+from coord.server.state.hash_comparison import UNKNOWN_MEMBER, comparable_hashes, find_corrupt_members
 
 _log = logger(__name__)
 

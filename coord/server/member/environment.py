@@ -8,10 +8,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random
 
-from coord.server.member.journal import WorkerThread
-from coord.server.peers.links import Dialer
+from coord.server.peers.dialer import Dialer
+from coord.server.runtime.workers import WorkerThread
 from coord.server.storage.files import Files, RealFiles
-from coord.server.transport.listeners import Certificates
+from coord.server.transport.certificates import Certificates
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,77 +1,25 @@
-"""Work that the server does beside requests: lease expiry, compaction, slow watchers, garbage collection.
-
-Everything runs on the event loop, most of it from `Periodic` timers. Long work is left to the scheduler.
-"""
+"""Expires leases and v2 keys, and checkpoints the remaining time of leases, through the log."""
 
 from __future__ import annotations
 
-import asyncio
-import gc
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-from coord._wire.rpc_pb2 import CompactionRequest, LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest
-from coord._wire.statuses import COMPACTED, LEASE_NOT_FOUND, NOT_LEADER, Refused
-from coord.server.entry_pb2 import V2Command
-from coord.server.logs import logger
-from coord.server.machine.apply import StateMachine
-from coord.server.machine.auth import ROOT
-from coord.server.machine.lessor import Lessor
-from coord.server.member.metrics import Metrics
-from coord.server.member.pending import Pending
-from coord.server.mvcc.watchers import WatchHub
-from coord.server.runtime.scheduler import Job, Scheduler
-from coord.server.runtime.steps import STEP, WAIT, Steps
-from coord.server.v2.store import V2Store
+from coord._wire.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest
+from coord._wire.statuses import LEASE_NOT_FOUND, NOT_LEADER, Refused
+from coord.server.runtime.logs import logger
+from coord.server.runtime.metrics import Metrics
+from coord.server.runtime.pending import Pending
+from coord.server.runtime.steps import STEP, Steps
+from coord.server.state.auth import ROOT
+from coord.server.state.entry_pb2 import V2Command
+from coord.server.state.lessor import Lessor
+from coord.server.state.v2.store import V2Store
 
 _log = logger(__name__)
 
-
-class Periodic:
-    """Calls `work` every `seconds` until stopped, without a task. The interval starts when the last call ends.
-
-    An exception ends the repetition and is passed to `fail`: it is a defect of the server.
-    """
-
-    def __init__(
-        self,
-        loop: asyncio.AbstractEventLoop,
-        seconds: float,
-        work: Callable[[], None],
-        fail: Callable[[BaseException], None],
-    ) -> None:
-        self._loop = loop
-        self._seconds = seconds
-        self._work = work
-        self._fail = fail
-        self._timer: asyncio.TimerHandle | None = None
-
-    @property
-    def running(self) -> bool:
-        return self._timer is not None
-
-    def start(self) -> None:
-        self._timer = self._loop.call_later(self._seconds, self._run)
-
-    def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _run(self) -> None:
-        try:
-            self._work()
-        except Exception as error:  # noqa: BLE001 - asyncio would only log it, and the work would silently end
-            self._timer = None
-            self._fail(error)
-            return
-        if self._timer is not None:
-            self.start()
-
-
-# --- Leases
 
 # Source: etcd server/lease/lessor.go and server.go: 500 ms, leaseRevokeRate / 2, maxPendingRevokes.
 LEASE_SCAN_SECONDS = 0.5
@@ -191,55 +139,6 @@ class LeaseCheckpointer:
             _log.warning("failed to record lease checkpoints", why=str(error))
 
 
-TICK_SECONDS = 0.1
-PAUSE_SECONDS = 1.0
-"""After a longer pause of the loop, all leases are extended by its length."""
-
-
-class PauseDetector:
-    """The clock of the lessor. It detects pauses of the loop: a suspended process, or an overloaded machine.
-
-    During a pause no keep-alive could be answered, so no lease may expire because of it. Everything that handles leases
-    must get the time from here: after a pause, keep-alives, the expiry scan and this class's `tick` run in any order.
-
-    Attributes:
-        extend_leases: Called with the length of each pause in seconds, before `now` returns the time after it.
-    """
-
-    def __init__(self, clock: Callable[[], float], metrics: Metrics) -> None:
-        self.extend_leases: Callable[[float], None] = lambda seconds: None
-        self._clock = clock
-        self._metrics = metrics
-        self._last: float | None = None
-
-    def start(self) -> None:
-        """Start to detect pauses. Earlier ones did no harm, because the server had no clients yet."""
-        self._last = self._clock()
-
-    def tick(self) -> None:
-        """Measure the lag of the loop. Call this every `TICK_SECONDS`."""
-        if self._last is not None:
-            late = self._clock() - self._last - TICK_SECONDS
-            self._metrics.loop_lag_seconds.observe(max(0.0, late))
-        self.now()
-
-    def now(self) -> float:
-        """The time. If the loop stood still since the last call, leases are extended first."""
-        now, last = self._clock(), self._last
-        if last is None:
-            return now
-        self._last = now
-        pause = now - last - TICK_SECONDS
-        if pause > PAUSE_SECONDS:
-            self._metrics.pauses += 1
-            _log.warning("the server was paused; extending all leases", seconds=round(pause, 3))
-            self.extend_leases(pause)
-        return now
-
-
-# --- TTLs of the v2 API
-
-
 class V2Expiry:
     """Deletes expired v2 keys through the log, one batch at a time.
 
@@ -271,222 +170,3 @@ class V2Expiry:
             self.scan()
         else:
             _log.warning("failed to delete expired v2 keys", why=str(pending.error))
-
-
-# --- Automatic compaction: ``--auto-compaction-mode`` and ``--auto-compaction-retention``
-#
-# Source: etcd server/etcdserver/api/v3compactor/periodic.go, revision.go.
-
-_HOUR_S = 3600.0
-_REVISION_CHECK_S = 300.0
-
-
-class CompactionPolicy(Protocol):
-    """Decides which revision to compact to. It has no clock and does no I/O.
-
-    Attributes:
-        interval_s: Seconds between calls of `target`.
-    """
-
-    interval_s: float
-
-    def target(self, now: float, revision: int) -> int:
-        """The revision to compact to now; 0 for none."""
-        ...
-
-    def completed(self, now: float) -> None:
-        """The compaction to the last target is done."""
-        ...
-
-
-class PeriodicPolicy:
-    """Keeps the history of a period. It compacts after the first full period, and then at least hourly."""
-
-    def __init__(self, period_s: float, now: float, revision: int) -> None:
-        """The first period starts at `now`, with `revision`."""
-        self.interval_s = min(period_s, _HOUR_S) / 10
-        self._period_s = period_s
-        self._wait_s = period_s
-        self._seen: deque[int] = deque([revision], maxlen=int(period_s / self.interval_s) + 1)
-        self._last = now
-
-    def target(self, now: float, revision: int) -> int:
-        """The revision of one period ago, if a compaction is due."""
-        target = self._seen[0] if now - self._last >= self._wait_s else 0
-        self._seen.append(revision)
-        return target
-
-    def completed(self, now: float) -> None:
-        """Start the next interval, which may be shorter than the first."""
-        self._last = now
-        self._wait_s = min(self._period_s, _HOUR_S)
-
-
-class RevisionPolicy:
-    """Keeps a number of revisions."""
-
-    interval_s = _REVISION_CHECK_S
-
-    def __init__(self, keep: int) -> None:
-        self._keep = keep
-        self._target = self._compacted = 0
-
-    def target(self, now: float, revision: int) -> int:
-        """The revision `keep` before the current one, unless it was compacted already."""
-        self._target = revision - self._keep
-        return self._target if self._target > max(self._compacted, 0) else 0
-
-    def completed(self, now: float) -> None:
-        """Remember the compacted revision."""
-        self._compacted = self._target
-
-
-def make_compaction_policy(mode: str, retention: float, now: float, revision: int) -> CompactionPolicy | None:
-    """The policy for a mode and a retention in seconds or revisions; None if all history is kept."""
-    if retention <= 0:
-        return None
-    return PeriodicPolicy(retention, now, revision) if mode == "periodic" else RevisionPolicy(int(retention))
-
-
-class AutoCompactor:
-    """Proposes the compactions that a policy asks for."""
-
-    def __init__(
-        self,
-        policy: CompactionPolicy,
-        revision: Callable[[], int],
-        propose: Callable[..., Pending[Any]],
-        now: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._policy = policy
-        self._revision = revision
-        self._propose = propose
-        self._now = now
-
-    def check(self) -> None:
-        """Compact if it is due. Call this every `interval_s` of the policy."""
-        target = self._policy.target(self._now(), self._revision())
-        if not target:
-            return
-        try:
-            pending = self._propose(compaction=CompactionRequest(revision=target))
-        except Refused as refused:
-            _log.warning("failed auto compaction", revision=target, error=refused.status.text)
-            return
-        pending.on_done(lambda done: self._answered(target, done.error))
-
-    def _answered(self, target: int, error: BaseException | None) -> None:
-        if error is None or (isinstance(error, Refused) and error.status == COMPACTED):
-            self._policy.completed(self._now())
-            _log.info("completed auto compaction", revision=target)
-        else:
-            _log.warning("failed auto compaction", revision=target, error=str(error))
-
-
-class CompactionRunner:
-    """Deletes the revisions dropped by compactions. What is left at shutdown is deleted after the next start."""
-
-    def __init__(
-        self,
-        scheduler: Scheduler,
-        state: StateMachine,
-        seal: Callable[[], None],
-        fatal: Callable[[BaseException], None],
-    ) -> None:
-        """`seal` is called after each step, when the store is consistent."""
-        self._scheduler = scheduler
-        self._state = state
-        self._seal = seal
-        self._fatal = fatal
-        self._job: Job[None] | None = None
-
-    def check(self) -> None:
-        """Start if a compaction is pending. Called after each slice of applied entries."""
-        if (self._job is None or self._job.done) and self._state.compaction_pending:
-            self._job = self._scheduler.start_background(self._steps(), self._fatal)
-
-    def finished(self, revision: int) -> Pending[None]:
-        """A pending that is done when everything dropped by a compaction at `revision` is deleted.
-
-        It fails with STOPPED if the server stops before.
-        """
-        self.check()
-        return self._scheduler.start(self._wait_for(revision))
-
-    def _wait_for(self, revision: int) -> Steps[None]:
-        while self._state.scrubbed_revision < revision:
-            yield WAIT
-
-    def _steps(self) -> Steps[None]:
-        _log.info("started compaction", revision=self._state.compact_revision)
-        for units in self._state.compaction_steps():
-            self._seal()
-            yield units
-        self._seal()
-        _log.info("finished scheduled compaction", revision=self._state.scrubbed_revision)
-
-
-# --- Slow watchers and garbage collection
-
-
-class WatcherCatchUp:
-    """Sends missed events to watchers that lag behind."""
-
-    def __init__(self, scheduler: Scheduler, hub: WatchHub, fatal: Callable[[BaseException], None]) -> None:
-        self._scheduler = scheduler
-        self._hub = hub
-        self._fatal = fatal
-        self._job: Job[None] | None = None
-        hub.on_work = self.check
-
-    def check(self) -> None:
-        """Start if a watcher lags behind."""
-        if self._hub.lagging and (self._job is None or self._job.done):
-            self._job = self._scheduler.start_background(self._hub.catch_up(), self._fatal)
-
-
-GC_CHECK_SECONDS = 1.0
-GC_MAX_INTERVAL = 3600.0
-"""A server that is never idle still collects this often, in seconds. Otherwise cyclic garbage would grow forever."""
-
-# Collecting 20,000 young objects takes less than a millisecond. The third number prevents automatic full collections.
-_THRESHOLDS = (20_000, 50, 1_000_000)
-
-
-class IdleGarbageCollector:
-    """Runs full garbage collections while the server is idle.
-
-    A full collection visits every tracked object and blocks the server meanwhile: a tenth of a second for each few
-    hundred thousand keys. Young objects are collected as usual.
-    """
-
-    def __init__(
-        self,
-        calls: Callable[[], int],
-        *,
-        collect: Callable[[], object] = gc.collect,
-        counts: Callable[[], tuple[int, int, int]] = gc.get_count,
-        now: Callable[[], float] = time.monotonic,
-    ) -> None:
-        """`calls` returns the number of calls that the server has received so far."""
-        self._calls = calls
-        self._collect = collect
-        self._counts = counts
-        self._now = now
-        self._last_calls = calls()
-        self._last = now()
-
-    def check(self) -> None:
-        """Collect if there was no call since the last check. Call this every `GC_CHECK_SECONDS`."""
-        calls, now = self._calls(), self._now()
-        idle, self._last_calls = calls == self._last_calls, calls
-        if (idle and self._counts()[2]) or now - self._last > GC_MAX_INTERVAL:
-            self._collect()
-            self._last = now
-
-
-def freeze_startup_objects() -> None:
-    """Exclude the objects made by the start from later collections; leave full ones to `IdleGarbageCollector`."""
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(*_THRESHOLDS)

@@ -15,14 +15,15 @@ from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 
 from coord._wire.statuses import STOPPED, Refused
-from coord.server.consensus import ConfState, SnapshotMetadata
-from coord.server.logs import logger
-from coord.server.member.housekeeping import Periodic
-from coord.server.member.journal import Journal, WorkerThread
-from coord.server.member.metrics import Metrics
-from coord.server.member.pending import Pending
-from coord.server.storage.backend import FlushJob
-from coord.server.storage.files import BackendFull
+from coord.server.member.log_writer import LogWriter
+from coord.server.raft.consensus import ConfState, SnapshotMetadata
+from coord.server.runtime.logs import logger
+from coord.server.runtime.metrics import Metrics
+from coord.server.runtime.pending import Pending
+from coord.server.runtime.timers import Periodic
+from coord.server.runtime.workers import WorkerThread
+from coord.server.storage.errors import BackendFull
+from coord.server.storage.flush import FlushJob
 
 _log = logger(__name__)
 
@@ -61,7 +62,7 @@ class Flusher:
         loop: asyncio.AbstractEventLoop,
         backend: FlushingBackend,
         worker: WorkerThread,
-        journal: Journal,
+        log_writer: LogWriter,
         metrics: Metrics,
         *,
         snapshot_count: int,
@@ -78,7 +79,7 @@ class Flusher:
             loop: The event loop.
             backend: The backend to flush.
             worker: Runs the flushes.
-            journal: The log.
+            log_writer: The log.
             metrics: Counts flushes and snapshots.
             snapshot_count: Entries after which a snapshot mark is written.
             snapshot_bytes: Bytes of entries after which a snapshot mark is written.
@@ -91,7 +92,7 @@ class Flusher:
         self._loop = loop
         self._backend = backend
         self._worker = worker
-        self._journal = journal
+        self._log_writer = log_writer
         self._metrics = metrics
         self._snapshot_count = snapshot_count
         self._snapshot_bytes = snapshot_bytes
@@ -116,7 +117,7 @@ class Flusher:
     @property
     def lagging(self) -> bool:
         """True if the log must not grow until the running flush has ended."""
-        return self._running and self._journal.bytes_since_snapshot > MAX_LOG_BYTES
+        return self._running and self._log_writer.bytes_since_snapshot > MAX_LOG_BYTES
 
     def start(self) -> None:
         self._timer.start()
@@ -205,11 +206,11 @@ class Flusher:
         if index == self._last_snapshot:
             return
         many_entries = index - self._last_snapshot >= self._snapshot_count
-        if many_entries or self._journal.bytes_since_snapshot > self._snapshot_bytes:
+        if many_entries or self._log_writer.bytes_since_snapshot > self._snapshot_bytes:
             self._last_snapshot = index
             self._metrics.snapshots += 1
             mark = SnapshotMetadata(index, term, self._membership())
-            self._journal.record_snapshot(mark)
+            self._log_writer.record_snapshot(mark)
             self._on_snapshot(mark)
 
     def snapshot_installed(self, index: int) -> None:

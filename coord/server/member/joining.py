@@ -13,14 +13,15 @@ from typing import Final
 import grpc
 
 from coord._wire.rpc_pb2 import Member
-from coord.server.logs import logger
-from coord.server.member.boot import BootRefused, RunningCluster, initial_identity
-from coord.server.member.commands import Identity
-from coord.server.peer_pb2 import MembersRequest, MembersResponse
-from coord.server.peers.links import MEMBERS, Dialer
-from coord.server.runtime.environment import Environment
-from coord.server.settings.config import ServerConfig
-from coord.server.transport.listeners import Certificates
+from coord.server.config.server_config import ServerConfig
+from coord.server.member.bootstrap import BootRefused, RunningCluster, initial_identity
+from coord.server.member.environment import Environment
+from coord.server.peers.dialer import Dialer
+from coord.server.peers.identity import MemberIdentity
+from coord.server.peers.peer_pb2 import MembersRequest, MembersResponse
+from coord.server.peers.protocol import MEMBERS
+from coord.server.runtime.logs import logger
+from coord.server.transport.certificates import Certificates
 
 _log = logger(__name__)
 
@@ -91,7 +92,7 @@ def _joining(config: ServerConfig, found: MembersResponse) -> RunningCluster:
     for member in found.members:
         if own & set(member.peerURLs):
             _check_new(member)
-            joining = RunningCluster(Identity(found.cluster_id, member.ID), list(found.members))
+            joining = RunningCluster(MemberIdentity(found.cluster_id, member.ID), list(found.members))
             _compare(config.members(), joining)
             return joining
     raise BootRefused(

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Container, Sequence
 from typing import Final
 
-from coord.server.raft.core import Kind, Message
+from coord.server.raft.messages import Kind, Message
 
 DELAY_SECONDS: Final = 0.002
 

@@ -11,24 +11,25 @@ import time
 from typing import Final
 
 from coord._wire.statuses import Refused
-from coord.server.member.member import Member
-from coord.server.peer_pb2 import MembersRequest
-from coord.server.peers.links import MEMBERS
+from coord.server.member.network import Network
+from coord.server.member.replica import Replica
+from coord.server.peers.peer_pb2 import MembersRequest
+from coord.server.peers.protocol import MEMBERS
 
 _INTERVAL_SECONDS: Final = 2.0
 _TIMEOUT_SECONDS: Final = 5.0
 
 
-async def probe_peers(member: Member) -> None:
+async def probe_peers(replica: Replica, network: Network) -> None:
     """Probe all connected members until cancelled."""
     while True:
-        others = [each.ID for each in member.state.members.list() if member.identity.member_id != each.ID]
-        await asyncio.gather(*(_probe(member, other) for other in others if member.network.connected(other)))
+        others = [each.ID for each in replica.state.members.list() if replica.identity.member_id != each.ID]
+        await asyncio.gather(*(_probe(replica, network, other) for other in others if network.connected(other)))
         await asyncio.sleep(_INTERVAL_SECONDS)
 
 
-async def _probe(member: Member, other: int) -> None:
+async def _probe(replica: Replica, network: Network, other: int) -> None:
     start = time.monotonic()
     with contextlib.suppress(Refused):  # an unreachable member has other metrics, and is logged by its connection
-        await member.network.ask(other, MEMBERS, MembersRequest(), _TIMEOUT_SECONDS)
-        member.metrics.round_trip_seconds[other].observe(time.monotonic() - start)
+        await network.ask(other, MEMBERS, MembersRequest(), _TIMEOUT_SECONDS)
+        replica.metrics.round_trip_seconds[other].observe(time.monotonic() - start)

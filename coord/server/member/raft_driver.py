@@ -12,14 +12,15 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
 from coord.server.member import commands
 from coord.server.raft import membership, receiving, unknown_senders
-from coord.server.raft.core import Message, Settings
+from coord.server.raft.configuration import ChangeKind, ConfChange
+from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
 from coord.server.raft.log import ChangeRefused, MemoryStorage
+from coord.server.raft.messages import Message
 from coord.server.raft.node import RaftNode
-from coord.server.raft.tracker import ChangeKind, ConfChange
-from coord.server.storage.wal import Recovered
+from coord.server.raft.settings import Settings
+from coord.server.storage.wal.recovery import Recovered
 
 MESSAGE_BYTES: Final = 512 * 1024
 UNCOMMITTED_BYTES: Final = 128 << 20
@@ -43,7 +44,7 @@ _KINDS: Final = {
 
 
 class RaftDriver(RaftNode):
-    """One member's Raft node; implements `coord.server.consensus.Consensus`."""
+    """One member's Raft node; implements `coord.server.raft.consensus.Consensus`."""
 
     def __init__(self, settings: Settings, log: MemoryStorage, catch_up: int) -> None:
         """`catch_up` is the number of entries kept before a snapshot for slow followers."""

@@ -20,13 +20,12 @@ from typing import Any, Final, TypeAlias
 from coord._wire.methods import Method
 from coord._wire.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest
 from coord._wire.statuses import TIMED_OUT, Refused
-from coord.server.consensus import NORMAL
 from coord.server.member import commands
-from coord.server.member.pending import Pending
 from coord.server.member.replica import Replica
-from coord.server.peer_pb2 import RenewRequest, RenewResponse
-from coord.server.peers.links import LEASE_RENEW
-from coord.server.transport.grpc_server import pending_for
+from coord.server.peers.peer_pb2 import RenewRequest, RenewResponse
+from coord.server.peers.protocol import LEASE_RENEW
+from coord.server.raft.consensus import NORMAL
+from coord.server.runtime.pending import Pending, pending_for
 
 RETRY: Final = -1
 RETRY_SECONDS: Final = 0.05

@@ -12,42 +12,38 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import takewhile
-from types import GeneratorType
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 from coord._wire import statuses
-from coord._wire.statuses import NO_LEADER, NOT_LEADER, Refused
-from coord.server.consensus import CONF_CHANGE, NORMAL, Consensus, Entry, ReadState, Ready
-from coord.server.entry_pb2 import Envelope, MembershipChange
-from coord.server.logs import logger
-from coord.server.machine.apply import StateMachine
-from coord.server.machine.auth import Caller
+from coord._wire.statuses import NO_LEADER, Refused
 from coord.server.member import commands, proposals
-from coord.server.member.commands import Identity, RequestIds
-from coord.server.member.housekeeping import Periodic
-from coord.server.member.journal import Journal
-from coord.server.member.metrics import Metrics
-from coord.server.member.pending import Chained, Pending
-from coord.server.member.proposals import (
-    Admission,
-    ForwardedProposals,
-    GroupCommit,
-    Limits,
-    PendingRequests,
-    Proposal,
-    ProposalTracker,
-)
-from coord.server.runtime.environment import Environment
+from coord.server.member.admission import Admission
+from coord.server.member.applier import EntryApplier, Outcome
+from coord.server.member.commands import RequestIds
+from coord.server.member.environment import Environment
+from coord.server.member.group_commit import GroupCommit
+from coord.server.member.log_writer import LogWriter
+from coord.server.member.proposals import ForwardedProposals, Limits, PendingRequests, Proposal, ProposalTracker
+from coord.server.member.reads import ReadIndexQueue
+from coord.server.peers.identity import MemberIdentity
+from coord.server.raft.consensus import CONF_CHANGE, NORMAL, Consensus, Entry, Ready
+from coord.server.runtime.logs import logger
+from coord.server.runtime.metrics import Metrics
+from coord.server.runtime.pending import Chained, Pending
 from coord.server.runtime.scheduler import APPLY, Scheduler
 from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps
-
-T = TypeVar("T")
+from coord.server.runtime.timers import Periodic
+from coord.server.state.auth import Caller
+from coord.server.state.entry_pb2 import Envelope, MembershipChange
+from coord.server.state.machine import StateMachine
 
 _log = logger(__name__)
+
+T = TypeVar("T")
 
 _SWEEP_SECONDS = 0.25
 
@@ -84,10 +80,10 @@ class Replica:
 
     def __init__(
         self,
-        identity: Identity,
+        identity: MemberIdentity,
         consensus: Consensus,
         state: StateMachine,
-        journal: Journal,
+        log_writer: LogWriter,
         *,
         loop: asyncio.AbstractEventLoop,
         environment: Environment | None = None,
@@ -107,7 +103,7 @@ class Replica:
         self.on_leader_ready: Callable[[], None] = lambda: None
         self.on_role_change: list[Callable[[], None]] = []
         self.send: Callable[[Sequence[Any]], None] = lambda messages: None
-        self.admission = Admission(journal, self.limits)
+        self.admission = Admission(log_writer, self.limits)
         self.check_versions: Callable[[dict[str, Any]], Pending[None] | None] = lambda body: None
         self.on_failure: list[Callable[[], None]] = [self.scheduler.stop]
         self.compaction_finished: Callable[[int], Pending[None]] = _already_finished
@@ -115,7 +111,7 @@ class Replica:
         self.applied, self._applied_term = applied
         self._loop = loop
         self._consensus = consensus
-        self._journal = journal
+        self._log_writer = log_writer
         self._seal = seal or (lambda index, term: None)
         self._on_fatal = on_fatal
         self._ids = RequestIds(identity.member_id, int(self.environment.wall_time() * 1000))
@@ -364,7 +360,7 @@ class Replica:
                 self.send(ready.messages)
             if ready.entries or ready.hard_state is not None:
                 self._writing, self._write_began = True, self._loop.time()
-                if self._journal.persist(ready, lambda ready=ready: self._persisted(ready)):  # type: ignore[misc]  # mypy cannot infer a default's type
+                if self._log_writer.persist(ready, lambda ready=ready: self._persisted(ready)):  # type: ignore[misc]  # mypy cannot infer a default's type
                     self._writing = False
             self._handle_ready(ready)
             if not self._writing:
@@ -381,10 +377,10 @@ class Replica:
     def _submit_queue(self) -> None:
         """Pass the queued proposals to consensus, which makes one batch of them."""
         self._group_commit.reset()
-        room = min(self._journal.batch_bytes, proposals.IN_FLIGHT_BYTES - self._proposals.size)
+        room = min(self._log_writer.batch_bytes, proposals.IN_FLIGHT_BYTES - self._proposals.size)
         if not self._queue or room <= 0 or self.backlogged:
             return
-        if self._journal.low_space:
+        if self._log_writer.low_space:
             self._pending.fail(self.admission.no_longer_accepted(self._queue), Refused(statuses.NO_SPACE))
         self._queue = self._proposals.submit(
             self._queue, self._pending, self._loop.time(), room if self._queued_bytes > room else 0
@@ -476,7 +472,7 @@ class Replica:
     def propose_forwarded(self, message: Any) -> None:
         """Propose what another member forwarded to this one."""
         if self._failure is None:
-            if self._journal.low_space:
+            if self._log_writer.low_space:
                 refused = set(self.admission.no_longer_accepted((e.index, e.kind, e.data) for e in message.entries))
                 message = replace(message, entries=[each for each in message.entries if each.index not in refused])
             self._forwarded.take(message)
@@ -669,9 +665,6 @@ def _already_finished(_: int) -> Pending[None]:
     return pending
 
 
-# --- Reads that only the leader may answer
-
-
 def answer_as_leader(replica: Replica, answer: Callable[[], T]) -> T | Pending[T]:
     """Answer after it is confirmed that this member still leads: at once if possible, otherwise with a pending.
 
@@ -688,145 +681,3 @@ def answer_as_leader(replica: Replica, answer: Callable[[], T]) -> T | Pending[T
 
     barrier = replica.read_barrier()
     return confirmed() if barrier is None else barrier.map(lambda _: confirmed())
-
-
-# --- Parts of the replica
-
-READ_RETRY_SECONDS = 0.5
-
-
-class ReadIndexQueue:
-    """Linearizable reads that wait: first for a read index from the leader, then until that index is applied.
-
-    All waiting reads share one request to the leader. Reads that arrive later share the next one, because a read must
-    not use the answer to a request that was sent before it. A request may be lost, so it is repeated.
-
-    Source: etcd server/etcdserver/v3_server.go linearizableReadLoop.
-    """
-
-    def __init__(self, consensus: Consensus, new_token: Callable[[], int]) -> None:
-        """`new_token` returns a number that was never used before."""
-        self._consensus = consensus
-        self._new_token = new_token
-        self._next: list[int] = []  # reads that wait for the next request to the leader
-        self._asked: list[int] = []  # reads that wait for the answer to the current request
-        self._token = b""  # of the current request
-        self._asked_at = 0.0
-        self._without_index: set[int] = set()  # reads that need only the confirmation of the leader
-        self._confirmed: deque[tuple[int, list[int]]] = deque()  # read index, and the reads that wait for it
-
-    def __bool__(self) -> bool:
-        return bool(self._confirmed)
-
-    def add(self, request_id: int, now: float, *, applied: bool = True) -> bool:
-        """Add a read; without `applied` its index is 0. True if consensus has a message to send."""
-        index = self._consensus.local_read_index()
-        if index >= 0:
-            self._confirmed.append((index, [request_id]))
-            return False
-        self._next.append(request_id)
-        if not applied:
-            self._without_index.add(request_id)
-        return self._ask(now)
-
-    def _ask(self, now: float) -> bool:
-        if self._token or not self._next:
-            return False
-        token = self._new_token().to_bytes(8, "big")
-        if not self._consensus.read_index(token):
-            return False
-        self._token, self._asked_at = token, now
-        self._asked, self._next = self._next, []
-        return True
-
-    def receive(self, states: list[ReadState], now: float) -> bool:
-        """Handle answers of the leader. True if consensus has a message to send for the next reads."""
-        for state in states:
-            if state.token == self._token:
-                if self._without_index:
-                    self._confirmed.appendleft((0, [each for each in self._asked if each in self._without_index]))
-                    asked, self._asked = self._asked, [each for each in self._asked if each not in self._without_index]
-                    self._without_index.difference_update(asked)
-                if self._asked:
-                    self._confirmed.append((state.index, self._asked))
-                self._asked, self._token = [], b""
-        return self._ask(now)
-
-    def retry(self, now: float, *, now_due: bool = False) -> bool:
-        """Repeat a request that got no answer for a while, or at once if `now_due`.
-
-        Returns:
-            True if consensus has a message to send.
-        """
-        if self._token and (now_due or now - self._asked_at >= READ_RETRY_SECONDS):
-            self._next, self._asked, self._token = self._asked + self._next, [], b""
-        return self._ask(now)
-
-    def remove(self, expired: Collection[int]) -> None:
-        """Drop reads that timed out. Otherwise a partitioned member would accumulate them."""
-        self._without_index.difference_update(expired)
-        self._next = [request_id for request_id in self._next if request_id not in expired]
-        self._asked = [request_id for request_id in self._asked if request_id not in expired]
-
-    def is_ready(self, applied: int) -> bool:
-        """Return whether `pop_ready` would return a read."""
-        return bool(self._confirmed) and self._confirmed[0][0] <= applied
-
-    def pop_ready(self, applied: int) -> list[int]:
-        """Remove and return the reads whose read index is applied."""
-        ready: list[int] = []
-        while self._confirmed and self._confirmed[0][0] <= applied:
-            ready += self._confirmed.popleft()[1]
-        return ready
-
-
-Outcome: TypeAlias = tuple[Envelope | None, Any, Refused | None]
-"""The request, the state machine's result, and its refusal. The request is None for an entry without one."""
-
-_NO_REQUEST: Final[Outcome] = (None, None, None)
-
-
-class EntryApplier:
-    """Applies one committed entry after the other to the state machine, and membership changes to consensus as well.
-
-    Attributes:
-        on_members_changed: Called when the membership has changed.
-    """
-
-    def __init__(self, state: StateMachine, consensus: Consensus, pending: Container[int]) -> None:
-        """`pending` contains the ids of requests that wait for a result. Others need not read for their answer."""
-        self.on_members_changed: Callable[[], None] = lambda: None
-        self._state = state
-        self._consensus = consensus
-        self._pending = pending
-
-    def begin(self, entry: Entry) -> Outcome | Steps[Outcome]:
-        """Apply an entry, or return the steps that do so."""
-        changes_members = entry.kind == CONF_CHANGE
-        data = self._consensus.change_context(entry.data) if changes_members else entry.data
-        if not data:
-            if changes_members:
-                self._consensus.apply_change(entry.data)
-            return _NO_REQUEST
-        envelope = commands.decode(data)
-        result: Any = None
-        failure: Refused | None = None
-        try:
-            if envelope.only_in_term and envelope.only_in_term != entry.term:
-                raise Refused(NOT_LEADER)
-            result = self._state.begin(envelope, answered=envelope.request_id in self._pending)
-            if isinstance(result, GeneratorType):
-                return _outcome_steps(envelope, result)
-            if changes_members:
-                self._consensus.apply_change(entry.data)
-                self.on_members_changed()
-        except Refused as refused:
-            failure = refused
-        return envelope, result, failure
-
-
-def _outcome_steps(envelope: Envelope, steps: Steps[Any]) -> Steps[Outcome]:
-    try:
-        return envelope, (yield from steps), None
-    except Refused as refused:
-        return envelope, None, refused

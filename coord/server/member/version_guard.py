@@ -7,10 +7,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from coord._wire.statuses import FAILED_PRECONDITION, Refused, Status
-from coord.server.machine.members import Members
 from coord.server.member.commands import KIND_VERSIONS
-from coord.server.member.pending import Pending
-from coord.server.transport.grpc_server import pending_for
+from coord.server.runtime.pending import Pending, pending_for
+from coord.server.state.members import Members
 
 CONNECT_SECONDS: Final = 3.0
 """How long a command waits for members whose version is unknown. Members serve before all of them are connected."""

@@ -15,10 +15,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from coord._wire.statuses import RESOURCE_EXHAUSTED, Refused, Status
-from coord.server.settings.config import parse_url
+from coord.server.config.urls import parse_url
 from coord.server.transport import addresses
+from coord.server.transport.certificates import CertificateError, Certificates
 from coord.server.transport.http1 import Exchange
-from coord.server.transport.listeners import CertificateError, Certificates
 
 UPGRADE: Final = "coord-raft"
 

@@ -22,11 +22,13 @@ import grpc
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import AUTH_NOT_ENABLED
 from coord.errors import CoordError
-from coord.server.logs import logger
-from coord.server.member.commands import member_id
-from coord.server.peers.links import Dialer
-from coord.server.settings.config import Discovery, ServerConfig, parse_members, parse_url
-from coord.server.transport.listeners import Certificates
+from coord.server.config.discovery import Discovery
+from coord.server.config.server_config import ServerConfig
+from coord.server.config.urls import parse_members, parse_url
+from coord.server.peers.dialer import Dialer
+from coord.server.peers.identity import member_id
+from coord.server.runtime.logs import logger
+from coord.server.transport.certificates import Certificates
 
 _log = logger(__name__)
 

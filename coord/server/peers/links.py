@@ -18,109 +18,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final
-from urllib.parse import quote, unquote
+from urllib.parse import quote
 
 import grpc
-from google.protobuf.message import DecodeError
 
-from coord._wire import rpc_pb2, statuses
-from coord._wire.methods import Kind as CallKind
+from coord._wire import statuses
 from coord._wire.methods import Method
 from coord._wire.statuses import Refused, Status
-from coord.server import peer_pb2
-from coord.server.consensus import ConfState, Entry, SnapshotMetadata
-from coord.server.logs import logger
-from coord.server.member.commands import Identity
-from coord.server.peer_pb2 import Conf, Mark, StateRequest, StateResponse
-from coord.server.peer_pb2 import Message as Wire
-from coord.server.peers.connections import OutgoingConnection, Rejected, frame
-from coord.server.raft.core import Kind, Message
-from coord.server.settings.config import parse_url
-from coord.server.transport.listeners import Certificates
-from coord.server.transport.tunnel import TlsChannel
+from coord.server.peers.codec import encode_message
+from coord.server.peers.connections import OutgoingConnection, Rejected
+from coord.server.peers.dialer import Dialer
+from coord.server.peers.identity import MemberIdentity
+from coord.server.peers.peer_pb2 import StateRequest, StateResponse
+from coord.server.peers.protocol import BULK_PATH, DATA_VERSION_KEY, REMOVED, STATE, URGENT_PATH, URLS_KEY, handshake
+from coord.server.raft.messages import Kind, Message
+from coord.server.runtime.logs import logger
 from coord.server.version import DATA_VERSION
 
 _log = logger(__name__)
-
-_SERVICE: Final = "/coord.peer.Peer"
-
-URGENT_PATH, BULK_PATH = "/raft/urgent", "/raft/bulk"
-
-OLD_MESSAGES: Final = Method(f"{_SERVICE}/Messages", peer_pb2.MembersRequest, None, CallKind.BIDI)
-"""How protocol version 1 sent Raft messages. It is served only to tell such members why they are refused."""
-LEASE_RENEW: Final = Method(f"{_SERVICE}/RenewLeases", peer_pb2.RenewRequest, peer_pb2.RenewResponse, CallKind.UNARY)
-LEASE_TIME_TO_LIVE: Final = Method(
-    f"{_SERVICE}/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest, rpc_pb2.LeaseTimeToLiveResponse, CallKind.UNARY
-)
-STATE: Final = Method(f"{_SERVICE}/State", peer_pb2.StateRequest, peer_pb2.StateResponse, CallKind.SERVER_STREAM)
-MEMBERS: Final = Method(f"{_SERVICE}/Members", peer_pb2.MembersRequest, peer_pb2.MembersResponse, CallKind.UNARY)
-HASH: Final = Method(f"{_SERVICE}/Hash", peer_pb2.HashRequest, rpc_pb2.HashKVResponse, CallKind.UNARY)
-PROMOTE: Final = Method(
-    f"{_SERVICE}/Promote", rpc_pb2.MemberPromoteRequest, rpc_pb2.MemberPromoteResponse, CallKind.UNARY
-)
-
-PROTOCOL_VERSION: Final = "2"
-"""Members with different versions refuse each other."""
-
-REMOVED: Final = Status(statuses.FAILED_PRECONDITION, "the member was removed from the cluster")
-"""Returned to a removed member, which may not know it yet and then stops."""
-
-CLUSTER_KEY, SENDER_KEY, _RECIPIENT_KEY, VERSION_KEY = (
-    "coord-cluster-id",
-    "coord-member-from",
-    "coord-member-to",
-    "coord-peer-version",
-)
-
-
-_DATA_VERSION_KEY, _URLS_KEY = "coord-data-version", "coord-peer-urls"
-_MAX_URLS: Final = 8
-
-
-def handshake(sender: Identity, recipient: int) -> tuple[tuple[str, str], ...]:
-    """Return the metadata with which a member identifies itself and names the member that it expects to reach."""
-    return (
-        (CLUSTER_KEY, f"{sender.cluster_id:x}"),
-        (SENDER_KEY, f"{sender.member_id:x}"),
-        (_RECIPIENT_KEY, f"{recipient:x}"),
-        (VERSION_KEY, PROTOCOL_VERSION),
-    )
-
-
-@dataclass(frozen=True, slots=True)
-class Introduction:
-    """What a sender says about itself in the metadata of a call.
-
-    Attributes:
-        member: its id.
-        version: its `DATA_VERSION`.
-        urls: its peer URLs; see `coord.server.peers.senders`.
-    """
-
-    member: int
-    version: int
-    urls: tuple[str, ...]
-
-    @classmethod
-    def parse(cls, metadata: Mapping[str, str | bytes]) -> Introduction:
-        """Read the metadata.
-
-        Raises:
-            Refused: The id or the version is not a number.
-        """
-        urls = []
-        for word in str(metadata.get(_URLS_KEY, "")).split()[:_MAX_URLS]:
-            with suppress(ValueError):  # one bad URL in the membership must not lock a member out
-                parse_url(url := unquote(word))
-                urls.append(url)
-        try:
-            return cls(int(metadata.get(SENDER_KEY, ""), 16), int(metadata.get(_DATA_VERSION_KEY, 1)), tuple(urls))
-        except ValueError:
-            raise Refused(Status(statuses.INVALID_ARGUMENT, f"invalid {SENDER_KEY} or {_DATA_VERSION_KEY}")) from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +64,7 @@ class Peers:
         own_urls: the addresses of this member, which `set_members` tells the others.
     """
 
-    def __init__(self, identity: Identity, dialer: Dialer, events: PeerEvents) -> None:
+    def __init__(self, identity: MemberIdentity, dialer: Dialer, events: PeerEvents) -> None:
         """Start without members; `set_members` connects to them."""
         self.own_urls: Sequence[str] = ()
         self._identity = identity
@@ -165,7 +82,7 @@ class Peers:
             task = asyncio.ensure_future(self._peers.pop(member).stop())
             self._stopping.add(task)
             task.add_done_callback(self._stopping.discard)
-        about = (_DATA_VERSION_KEY, str(DATA_VERSION)), (_URLS_KEY, " ".join(map(quote, self.own_urls)))
+        about = (DATA_VERSION_KEY, str(DATA_VERSION)), (URLS_KEY, " ".join(map(quote, self.own_urls)))
         for member, urls in wanted.items():
             metadata = (*handshake(self._identity, member), *about)
             if member in self._peers:
@@ -345,123 +262,3 @@ class Peer:
         if reason not in self._logged and len(self._logged) < _MAX_REASONS:
             self._logged.add(reason)
             _log.warning("a member cannot be reached", member=f"{self.member:x}", urls=self.urls, error=reason)
-
-
-_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.max_receive_message_length", -1),
-    ("grpc.max_send_message_length", -1),
-    ("grpc.enable_http_proxy", 0),
-    # Pings detect a member that disappeared without closing its connections; TCP would need minutes.
-    ("grpc.keepalive_time_ms", 1000),
-    ("grpc.keepalive_timeout_ms", 1000),
-    ("grpc.http2.ping_timeout_ms", 1000),  # used by newer versions of gRPC
-    ("grpc.keepalive_permit_without_calls", 1),
-    ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    # Also the time limit of one attempt: with half a second, five members on one busy machine never connected.
-    ("grpc.min_reconnect_backoff_ms", 2000),
-    ("grpc.max_reconnect_backoff_ms", 500),
-    # A restarted container has a new address. By default, the others would find it up to 30 seconds later.
-    ("grpc.dns_min_time_between_resolutions_ms", 1000),
-)
-
-
-class Dialer:
-    """Opens gRPC channels to other members.
-
-    Attributes:
-        certificates: for URLs with TLS.
-    """
-
-    def __init__(self, certificates: Certificates, options: tuple[tuple[str, Any], ...] = _OPTIONS) -> None:
-        """Load the certificates once, to report unusable files early.
-
-        Raises:
-            CertificateError: A file cannot be used.
-        """
-        certificates.client_context()
-        self.certificates = certificates
-        self._options = options
-        self._problems: dict[str, str] = {}  # the last one of each URL
-
-    def open(self, url: str) -> Any:
-        """Open a channel to a member, with TLS and the current certificates if the URL is https."""
-        parsed = parse_url(url)
-        if not parsed.secure:
-            return grpc.aio.insecure_channel(parsed.grpc_address, options=self._options)
-        return TlsChannel(parsed, self.certificates, self._options, partial(self._report, url))
-
-    def _report(self, url: str, problem: str) -> None:
-        if problem and problem != self._problems.get(url):
-            _log.warning("cannot connect", url=url, error=problem)
-        self._problems[url] = problem
-
-
-def encode_message(message: Message) -> bytes:
-    """Return the frame for a message."""
-    wire = Wire()
-    wire.kind, wire.to, wire.sender, wire.term = message.kind, message.to, message.sender, message.term
-    wire.log_term, wire.index, wire.commit = message.log_term, message.index, message.commit
-    if message.reject:
-        wire.reject = True
-    if message.hint:
-        wire.hint = message.hint
-    if message.context:
-        wire.context = message.context
-    for entry in message.entries:
-        wire.entries.add(term=entry.term, index=entry.index, kind=entry.kind, data=entry.data)
-    if message.snapshot is not None:
-        mark = message.snapshot
-        wire.snapshot.CopyFrom(Mark(index=mark.index, term=mark.term, conf=_conf(mark.conf)))
-    return frame(wire.SerializeToString())
-
-
-def _conf(conf: ConfState) -> Conf:
-    return Conf(
-        voters=conf.voters,
-        learners=conf.learners,
-    )
-
-
-_KINDS: Final = {kind.value: kind for kind in Kind}
-
-
-def decode_message(payload: bytes) -> Message:
-    """Decode the payload of a frame.
-
-    Raises:
-        Refused: It is malformed, or this version does not know its kind.
-    """
-    try:
-        wire = Wire.FromString(payload)
-    except DecodeError:
-        raise Refused(Status(statuses.INVALID_ARGUMENT, "malformed message")) from None
-    if wire.kind not in _KINDS:
-        raise Refused(Status(statuses.INVALID_ARGUMENT, f"message of unknown kind {wire.kind}"))
-    return Message(
-        _KINDS[wire.kind],
-        wire.to,
-        wire.sender,
-        wire.term,
-        wire.log_term,
-        wire.index,
-        wire.commit,
-        wire.reject,
-        wire.hint,
-        [Entry(each.term, each.index, each.kind, each.data) for each in wire.entries],
-        _mark(wire.snapshot) if wire.HasField("snapshot") else None,
-        wire.context,
-    )
-
-
-def _mark(wire: Mark) -> SnapshotMetadata:
-    conf = wire.conf
-    return SnapshotMetadata(
-        wire.index,
-        wire.term,
-        ConfState(
-            tuple(conf.voters),
-            tuple(conf.learners),
-        ),
-    )

@@ -12,10 +12,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from coord.server.machine.members import Members
-from coord.server.peers.links import REACHABLE_SECONDS, Introduction, PeerEvents, Peers
-from coord.server.raft.core import RESPONSES, Message
-from coord.server.settings.config import parse_url
+from coord.server.config.urls import parse_url
+from coord.server.peers.links import REACHABLE_SECONDS, PeerEvents, Peers
+from coord.server.peers.protocol import Introduction
+from coord.server.raft.messages import RESPONSES, Message
+from coord.server.state.members import Members
 
 MAX_RETURN_ROUTES: Final = 8
 """Senders that are dialed at their own addresses at the same time. The oldest one gives way."""

@@ -15,16 +15,19 @@ from typing import Any
 
 from coord._wire import methods, statuses
 from coord._wire.methods import METHODS, Kind, Method
-from coord.server.http2 import KeepalivePolicy
-from coord.server.logs import logger
+from coord.server.config.server_config import GRPC_OVERHEAD_BYTES
+from coord.server.config.urls import Url
 from coord.server.proxy.cache import ReadCache
 from coord.server.proxy.members import VIA_KEY, Members, Metadata, refuse_loop
 from coord.server.proxy.namespace import add_prefix, remove_prefix
 from coord.server.proxy.watches import Watches
-from coord.server.settings.config import GRPC_OVERHEAD_BYTES, Url
-from coord.server.transport.grpc_server import GrpcServer, pending_for
-from coord.server.transport.handler_table import Context, Health, Row, Stream, Table
-from coord.server.transport.listeners import Certificates
+from coord.server.runtime.logs import logger
+from coord.server.runtime.pending import pending_for
+from coord.server.transport.certificates import Certificates
+from coord.server.transport.grpc_server import GrpcServer
+from coord.server.transport.handler_table import CallStream, Context, Row, Table
+from coord.server.transport.health import Health
+from coord.server.transport.http2.keepalive import KeepalivePolicy
 from coord.server.transport.web import Access, Page, PageMaker, Query, web_handler
 
 _log = logger(__name__)
@@ -120,10 +123,10 @@ class GrpcProxy:
                 member.clientURLs[:] = [str(self._advertised)]
         return bytes(response.SerializeToString())
 
-    async def _watch(self, ctx: Context, stream: Stream) -> None:
+    async def _watch(self, ctx: Context, stream: CallStream) -> None:
         await self._watches.serve(stream, _caller(ctx))
 
-    async def _stream(self, method: Method, ctx: Context, stream: Stream) -> None:
+    async def _stream(self, method: Method, ctx: Context, stream: CallStream) -> None:
         async with aclosing(self._open_stream(method, stream.receive, _caller(ctx))) as responses:
             async for response in responses:
                 await stream.send(response)

@@ -18,11 +18,11 @@ import grpc
 from coord._wire import methods, rpc_pb2, statuses
 from coord._wire.methods import Method
 from coord._wire.statuses import Refused, Status
-from coord.server.logs import logger
-from coord.server.peers.links import Dialer
-from coord.server.settings.config import Url, parse_url
+from coord.server.config.urls import Url, parse_url
+from coord.server.peers.dialer import Dialer
+from coord.server.runtime.logs import logger
 from coord.server.transport import addresses
-from coord.server.transport.listeners import Certificates
+from coord.server.transport.certificates import Certificates
 
 _log = logger(__name__)
 

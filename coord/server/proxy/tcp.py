@@ -7,9 +7,9 @@ import contextlib
 import socket
 from asyncio import StreamReader, StreamWriter
 
-from coord.server.logs import logger
+from coord.server.config.urls import Url
 from coord.server.proxy.members import Member, Members
-from coord.server.settings.config import Url
+from coord.server.runtime.logs import logger
 from coord.server.transport import addresses, listeners
 
 _log = logger(__name__)

@@ -21,22 +21,24 @@ from typing import Final
 import grpc
 import httpx2
 
-from coord.server.http2 import KeepalivePolicy
-from coord.server.logs import logger
-from coord.server.peer_pb2 import MembersResponse
+from coord.server.api.v2.cluster import HttpError
+from coord.server.api.v2.keys import FORM_GROWTH, JSON, to_json
+from coord.server.config.server_config import ServerConfig
+from coord.server.config.urls import parse_members, parse_url
+from coord.server.member.joining import request_members
+from coord.server.peers.dialer import Dialer
 from coord.server.peers.discovery import DiscoveryError, NotYet, find_founders, keep_trying
-from coord.server.peers.joining import request_members
-from coord.server.peers.links import Dialer
-from coord.server.settings.config import ServerConfig, parse_members, parse_url
-from coord.server.storage.files import RealFiles, make_directories
+from coord.server.peers.peer_pb2 import MembersResponse
+from coord.server.runtime.logs import logger
+from coord.server.storage.data_dir import make_directories
+from coord.server.storage.files import RealFiles
+from coord.server.transport.certificates import Certificates
 from coord.server.transport.grpc_server import GrpcServer
 from coord.server.transport.handler_table import Table
 from coord.server.transport.http1 import BodyTooLarge, Exchange
-from coord.server.transport.listeners import Certificates
+from coord.server.transport.http2.keepalive import KeepalivePolicy
 from coord.server.transport.self_signed import add_certificates
 from coord.server.transport.web import Access, not_found
-from coord.server.v2.cluster import HttpError
-from coord.server.v2.keys import FORM_GROWTH, JSON, to_json
 
 _log = logger(__name__)
 

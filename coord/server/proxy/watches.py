@@ -21,9 +21,9 @@ from typing import Any
 from coord._wire import statuses
 from coord._wire.rpc_pb2 import ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse
 from coord._wire.statuses import Refused, Status
-from coord.server.mvcc.watchers import INVALID_ID
 from coord.server.proxy.members import MEMBER_LOST, Metadata
-from coord.server.transport.handler_table import Stream
+from coord.server.transport.handler_table import CallStream
+from coord.server.watch.stream import INVALID_ID
 
 OpenStream = Callable[[Callable[[], Awaitable[Any]], Metadata], AsyncGenerator[WatchResponse, None]]
 """Opens a watch stream to a member; see `coord.server.proxy.members.Members.stream`."""
@@ -46,7 +46,7 @@ class Watches:
         self.open_stream = open_stream
         self.shared: dict[Hashable, _Feed] = {}
 
-    async def serve(self, stream: Stream, caller: Metadata) -> None:
+    async def serve(self, stream: CallStream, caller: Metadata) -> None:
         """Serve the stream of one client until it disconnects.
 
         Raises:
@@ -67,7 +67,7 @@ class _Watcher:
 class _Session:
     """The stream of one client: a task reads requests, and `run` sends the queued responses."""
 
-    def __init__(self, watches: Watches, stream: Stream, caller: Metadata) -> None:
+    def __init__(self, watches: Watches, stream: CallStream, caller: Metadata) -> None:
         self._watches = watches
         self._stream = stream
         self._caller = caller

@@ -6,11 +6,12 @@ Source: the Raft paper §5.2 and §5.4.1; thesis §3.10 (leadership transfer), �
 
 from __future__ import annotations
 
-from coord.server.consensus import Role
 from coord.server.raft import replication
-from coord.server.raft.core import TRANSFER, Core, Kind, Message
+from coord.server.raft.consensus import Role
+from coord.server.raft.core import Core
+from coord.server.raft.messages import TRANSFER, Kind, Message
+from coord.server.raft.quorum import VoteResult
 from coord.server.raft.roles import become_candidate, become_follower, become_leader, become_pre_candidate
-from coord.server.raft.tracker import VoteResult
 
 
 def start_campaign(core: Core, *, pre_vote: bool, context: bytes = b"") -> None:

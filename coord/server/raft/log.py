@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from coord.server.consensus import NORMAL, ConfState, Entry, HardState, SnapshotMetadata
-from coord.server.invariant import invariant
+from coord.server.raft.consensus import NORMAL, ConfState, Entry, HardState, SnapshotMetadata
+from coord.server.runtime.invariant import invariant
 
 
 class RaftError(Exception):

@@ -8,11 +8,11 @@ Source: thesis §4; etcd-io/raft raft.go and confchange.
 
 from __future__ import annotations
 
-from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, Role
 from coord.server.raft import reading, replication, roles
+from coord.server.raft.configuration import ConfChange, Config
+from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, Role
 from coord.server.raft.core import Core
 from coord.server.raft.log import ChangeRefused
-from coord.server.raft.tracker import ConfChange, Config
 
 
 def propose(core: Core, data: bytes) -> bool:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, HardState, Ready, Role, SoftState
-from coord.server.invariant import invariant
 from coord.server.raft import election, membership, reading, receiving, replication, roles
-from coord.server.raft.core import Core, Kind, Message, ReadRequest, Settings
+from coord.server.raft.configuration import ConfChange
+from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, HardState, Ready, Role, SoftState
+from coord.server.raft.core import Core
 from coord.server.raft.log import Storage
-from coord.server.raft.tracker import ConfChange, ProgressState
+from coord.server.raft.messages import Kind, Message
+from coord.server.raft.pending_reads import ReadRequest
+from coord.server.raft.progress import ProgressState
+from coord.server.raft.settings import Settings
+from coord.server.runtime.invariant import invariant
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +47,7 @@ class Status:
 
 
 class RaftNode:
-    """The consensus core of one member. `coord.server.consensus` describes how to process its `Ready` batches.
+    """The consensus core of one member. `coord.server.raft.consensus` describes how to process its `Ready` batches.
 
     It reads `storage` but never writes it: the caller does so before `advance`. Messages are created when the next
     `Ready` is built, so that several proposals and responses share them. So pass in everything that is available before

@@ -8,8 +8,10 @@ Source: thesis §6.4; etcd-io/raft read_only.go.
 
 from __future__ import annotations
 
-from coord.server.consensus import ReadState, Role
-from coord.server.raft.core import Core, Kind, Message, ReadRequest
+from coord.server.raft.consensus import ReadState, Role
+from coord.server.raft.core import Core
+from coord.server.raft.messages import Kind, Message
+from coord.server.raft.pending_reads import ReadRequest
 
 
 def read(core: Core, request: ReadRequest) -> bool:

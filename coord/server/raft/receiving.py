@@ -9,12 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from coord.server.consensus import CONF_CHANGE, Role, SnapshotMetadata
-from coord.server.invariant import invariant
 from coord.server.raft import election, membership, reading, replication
-from coord.server.raft.core import FORWARDED, RESPONSES, Core, Kind, Message, ReadRequest
+from coord.server.raft.configuration import Config
+from coord.server.raft.consensus import CONF_CHANGE, Role, SnapshotMetadata
+from coord.server.raft.core import Core
+from coord.server.raft.messages import FORWARDED, RESPONSES, Kind, Message
+from coord.server.raft.pending_reads import ReadRequest
+from coord.server.raft.progress import Progress, ProgressState
 from coord.server.raft.roles import become_follower
-from coord.server.raft.tracker import Config, Progress, ProgressState
+from coord.server.runtime.invariant import invariant
 
 _FROM_LEADER = frozenset((Kind.APP, Kind.HEARTBEAT, Kind.SNAP))
 

@@ -5,11 +5,12 @@ Source: the Raft paper §5.3 and §5.4; etcd-io/raft raft.go, tracker/progress.g
 
 from __future__ import annotations
 
-from coord.server.consensus import Entry
-from coord.server.invariant import invariant
-from coord.server.raft.core import Core, Kind
+from coord.server.raft.consensus import Entry
+from coord.server.raft.core import Core
 from coord.server.raft.log import RaftError, SnapshotUnavailable
-from coord.server.raft.tracker import Progress, ProgressState
+from coord.server.raft.messages import Kind
+from coord.server.raft.progress import Progress, ProgressState
+from coord.server.runtime.invariant import invariant
 
 
 def append(core: Core, kind: int, data: bytes) -> bool:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from coord.server.consensus import NORMAL, Role
-from coord.server.invariant import invariant
 from coord.server.raft import replication
+from coord.server.raft.consensus import NORMAL, Role
 from coord.server.raft.core import Core
-from coord.server.raft.tracker import ProgressState
+from coord.server.raft.progress import ProgressState
+from coord.server.runtime.invariant import invariant
 
 
 def become_follower(core: Core, term: int, leader: int) -> None:

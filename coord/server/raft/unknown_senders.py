@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from coord.server.raft.core import Core, Kind, Message
+from coord.server.raft.configuration import Config
+from coord.server.raft.core import Core
 from coord.server.raft.log import ChangeRefused
-from coord.server.raft.tracker import Config
+from coord.server.raft.messages import Kind, Message
 
 _LEADERLESS_TIMEOUTS: Final = 3
 """Election timeouts without a leader after which unknown senders are heard. An ordinary election needs fewer."""

@@ -20,8 +20,8 @@ from typing import Any
 from coord._core.shutdown import ExitStage, at_exit
 from coord._system import event_loops, local_sockets
 from coord.errors import ForkedError, LocalServerError
+from coord.server.config.server_config import ServerConfig
 from coord.server.server import Server
-from coord.server.settings.config import ServerConfig
 from coord.server.transport.handler_table import Table
 
 _START_SECONDS = 60.0

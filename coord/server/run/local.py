@@ -1,4 +1,4 @@
-"""The local server that all processes of a user share: ``python -m coord.server.local DIRECTORY``.
+"""The local server that all processes of a user share: ``python -m coord.server.run.local DIRECTORY``.
 
 `coord._client.local_server` starts it and documents the protocol between them.
 The server holds a lock on ``data.lock`` until it exits,
@@ -17,9 +17,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from coord._system.files import try_lock, unlock
-from coord.server.process import serve
+from coord.server.config.server_config import ServerConfig
+from coord.server.run.process import serve
 from coord.server.server import Server
-from coord.server.settings.config import ServerConfig
 from coord.server.version import coord_version
 
 IDLE_SECONDS = 300.0

@@ -55,7 +55,7 @@ class TrialMember:
         return self.directory.with_suffix(".log")
 
 
-class TrialCluster:
+class LocalCluster:
     """Members that are started and stopped together; a context manager.
 
     Their processes end with this one. The data stays in the directory and is used by the next start.
@@ -163,7 +163,7 @@ class TrialCluster:
                 process.kill()
                 process.wait()
 
-    def __enter__(self) -> TrialCluster:
+    def __enter__(self) -> LocalCluster:
         try:
             self.start()
         except BaseException:

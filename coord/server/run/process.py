@@ -15,16 +15,12 @@ from typing import Any
 
 from coord._system import event_loops, local_sockets, processes
 from coord.errors import CoordError
-from coord.server import logs
-from coord.server.member.housekeeping import (
-    GC_CHECK_SECONDS,
-    IdleGarbageCollector,
-    Periodic,
-    freeze_startup_objects,
-)
+from coord.server.config.server_config import ServerConfig
 from coord.server.peers.discovery import ClusterFull
+from coord.server.run.garbage_collection import GC_CHECK_SECONDS, IdleGarbageCollector, freeze_startup_objects
+from coord.server.runtime import logs
+from coord.server.runtime.timers import Periodic
 from coord.server.server import Server, StartError
-from coord.server.settings.config import ServerConfig
 
 _log = logs.logger(__name__)
 
@@ -133,7 +129,7 @@ async def _run_server(server: Server, stopping: asyncio.Event) -> int:
 
 async def _run_proxy(config: ServerConfig, stopping: asyncio.Event) -> int:
     """Forward requests of the v2 API until the process should stop; returns the exit code."""
-    from coord.server.v2.proxy import run_proxy  # members do not need its HTTP client
+    from coord.server.proxy.v2 import run_proxy  # members do not need its HTTP client
 
     try:
         await _first(run_proxy(config, lambda: _notify_ready(config)), stopping.wait())

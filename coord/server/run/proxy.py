@@ -15,14 +15,17 @@ from pathlib import Path
 from coord._system import event_loops
 from coord._system.processes import raise_file_limit
 from coord.errors import CoordError
-from coord.server import logs
-from coord.server.process import notify_systemd
+from coord.server.config.durations import parse_duration
+from coord.server.config.security import Security, TlsLimits
+from coord.server.config.server_config import ServerConfig
+from coord.server.config.urls import Url, parse_url
 from coord.server.proxy.grpc_proxy import GrpcProxy
 from coord.server.proxy.members import Members
 from coord.server.proxy.tcp import TcpGateway
-from coord.server.settings.config import Security, ServerConfig, TlsLimits, Url, parse_duration, parse_url
+from coord.server.run.process import notify_systemd
+from coord.server.runtime import logs
 from coord.server.transport import addresses
-from coord.server.transport.listeners import CertificateError, Certificates
+from coord.server.transport.certificates import CertificateError, Certificates
 
 _log = logs.logger(__name__)
 

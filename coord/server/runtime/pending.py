@@ -7,10 +7,10 @@ applying the entries. A `Pending` calls its listeners directly, so the replica c
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
-from coord.server.invariant import invariant
+from coord.server.runtime.invariant import invariant
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -133,3 +133,40 @@ class Chained(Pending[Any]):
             self.fail(second.error)
         else:
             self.resolve(second.result())
+
+
+class _TaskResult(Pending[Any]):
+    """The result of a coroutine, which runs as a task."""
+
+    __slots__ = ("_cancellable", "_task")
+
+    def __init__(self, work: Coroutine[Any, Any, Any], cancellable: bool) -> None:
+        super().__init__()
+        self._cancellable = cancellable
+        self._task = asyncio.ensure_future(work)
+        self._task.add_done_callback(self._task_done)
+
+    def cancel(self) -> None:
+        if self._cancellable:
+            self._task.cancel()
+
+    def _task_done(self, task: asyncio.Task[Any]) -> None:
+        if task.cancelled():
+            self.fail(asyncio.CancelledError())
+        elif (error := task.exception()) is not None:
+            self.fail(error)
+        else:
+            self.resolve(task.result())
+
+
+def pending_for(work: Coroutine[Any, Any, Any], *, cancellable: bool = False) -> Pending[Any]:
+    """Run a coroutine as a task and return a pending for its result. For calls that wait for other members.
+
+    The task goes on when the client gives up, unless it is `cancellable`.
+    """
+    return _TaskResult(work, cancellable)
+
+
+def after(first: Pending[Any] | None, start: Callable[[], Any]) -> Any:
+    """Call `start` when `first` is done and return a pending for its result; call it at once if `first` is None."""
+    return start() if first is None else Chained(first, start)

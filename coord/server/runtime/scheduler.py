@@ -13,7 +13,7 @@ from inspect import GEN_RUNNING, getgeneratorstate
 from typing import Any, Final, TypeVar
 
 from coord._wire.statuses import STOPPED, Refused
-from coord.server.member.pending import Pending
+from coord.server.runtime.pending import Pending
 from coord.server.runtime.steps import STEP, WAIT, Steps
 
 T = TypeVar("T")

@@ -14,20 +14,24 @@ import os
 import shutil
 import threading
 import time
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
 from datetime import UTC, datetime
 from hashlib import file_digest
 from pathlib import Path
 from typing import Final
 
 from coord._system.files import open_private
-from coord.server.logs import logger
-from coord.server.member.boot import warn_if_accessible
-from coord.server.member.journal import run_in_thread
-from coord.server.member.member import Member
-from coord.server.member.snapshots import check_records, open_snapshot, tree_parts
+from coord.server.config.server_config import ServerConfig
+from coord.server.member.bootstrap import warn_if_accessible
+from coord.server.runtime.logs import logger
+from coord.server.runtime.workers import run_in_thread
+from coord.server.snapshot.backup_file import check_records, open_backup, tree_parts
 from coord.server.storage import bbolt
-from coord.server.storage.backend import MemoryBackend, SnapshotReader
-from coord.server.storage.files import RealFiles, make_directories
+from coord.server.storage.data_dir import make_directories
+from coord.server.storage.files import RealFiles
+from coord.server.storage.memory_backend import MemoryBackend
+from coord.server.storage.reading import DatabaseReader
 
 _log = logger(__name__)
 
@@ -45,12 +49,17 @@ class Backups:
         failures: Number of failed attempts.
     """
 
-    def __init__(self, member: Member) -> None:
+    def __init__(
+        self,
+        config: ServerConfig,
+        member_id: int,
+        open_state: Callable[[], AbstractAsyncContextManager[DatabaseReader | MemoryBackend]],
+    ) -> None:
         self.failures = 0
-        self._member = member
-        self._config = member.config
-        self._directory = Path(member.config.backup_dir)
-        self._prefix = f"{member.identity.member_id:x}-"  # members may share a directory
+        self._open_state = open_state
+        self._config = config
+        self._directory = Path(config.backup_dir)
+        self._prefix = f"{member_id:x}-"  # members may share a directory
         self._partial = self._directory / f"{self._prefix}backup.part"
         self._last_success = -math.inf
         self._stopping = threading.Event()
@@ -92,7 +101,7 @@ class Backups:
     async def _back_up(self) -> None:
         path = self._directory / f"{self._prefix}{datetime.now(UTC):%Y%m%dT%H%M%S.%f}Z.db"
         try:
-            async with self._member.open_state() as state:
+            async with self._open_state() as state:
                 await run_in_thread(self._write, state)
             await run_in_thread(self._publish, path)
         finally:
@@ -103,7 +112,7 @@ class Backups:
 
     # These methods run in a thread.
 
-    def _write(self, state: SnapshotReader | MemoryBackend) -> None:
+    def _write(self, state: DatabaseReader | MemoryBackend) -> None:
         make_directories(RealFiles(), self._directory)
         warn_if_accessible(self._directory)
         self._remove_partial()  # left by a crash
@@ -127,7 +136,7 @@ class Backups:
             os.fsync(file.fileno())
 
     def _publish(self, path: Path) -> None:
-        with open_snapshot(self._partial) as database:
+        with open_backup(self._partial) as database:
             check_records(database, self._check_stopping)
         self._partial.rename(path)
         RealFiles().sync_directory(self._directory)

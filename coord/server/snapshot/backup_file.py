@@ -1,10 +1,4 @@
-"""Snapshots in the format of etcd: creates them, reads them, and creates a data directory from one.
-
-Keys, leases, alarms, users and roles have the same records here and in etcd, so they are copied. Only the records about
-the members and about the database itself differ. The keys of the v2 API have a bucket that etcd ignores.
-
-Source: etcd etcdutl/snapshot/v3_snapshot.go, server/storage/schema.
-"""
+"""Writes, reads and validates backup files, which have the format of ``etcdctl snapshot save``."""
 
 from __future__ import annotations
 
@@ -23,41 +17,31 @@ from google.protobuf.message import DecodeError
 from coord._wire.mvcc_pb2 import KeyValue
 from coord._wire.rpc_pb2 import Member
 from coord.errors import CoordError
-from coord.server.machine.apply import StateMachine
-from coord.server.machine.members import conf_state_of, decode_members
-from coord.server.member.boot import create_with_data
-from coord.server.mvcc.store import (
-    FINISHED_COMPACTION,
-    SCHEDULED_COMPACTION,
-    extend_crc32c,
-    is_tombstone,
-    main_revision,
-    record_key,
-    revision_key,
-)
-from coord.server.settings.config import ServerConfig
+from coord.server.mvcc.hash import extend_crc32c
+from coord.server.mvcc.records import is_tombstone, main_revision, record_key
+from coord.server.mvcc.store import FINISHED_COMPACTION, SCHEDULED_COMPACTION
+from coord.server.state.machine import StateMachine
+from coord.server.state.members import conf_state_of, decode_members
 from coord.server.storage import bbolt
-from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, Bucket, LmdbBackend, MemoryBackend, SnapshotReader
+from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, Bucket
+from coord.server.storage.memory_backend import MemoryBackend
+from coord.server.storage.reading import DatabaseReader
 from coord.server.version import STORAGE_VERSION
 
 PART_BYTES: Final = 1 << 18
 """Size of the parts in which a file is made. Each takes a few milliseconds."""
 
-_COPIED: Final = (Bucket.ALARM, Bucket.AUTH, Bucket.AUTH_ROLES, Bucket.AUTH_USERS, Bucket.KEY, Bucket.LEASE, Bucket.V2)
-_COMPACTIONS: Final = (FINISHED_COMPACTION, SCHEDULED_COMPACTION)
-_FLUSH_BYTES: Final = 16 << 20
+COPIED: Final = (Bucket.ALARM, Bucket.AUTH, Bucket.AUTH_ROLES, Bucket.AUTH_USERS, Bucket.KEY, Bucket.LEASE, Bucket.V2)
+COMPACTIONS: Final = (FINISHED_COMPACTION, SCHEDULED_COMPACTION)
 _KEY_BYTES_MAX: Final = 511  # LMDB's limit
 _REVISION_KEY: Final = re.compile(rb"[\0-\x7f].{7}_[\0-\x7f].{7}t?", re.DOTALL)
 
 
-class SnapshotRefused(CoordError):
+class BackupRefused(CoordError):
     """A snapshot cannot be restored. The message says why."""
 
 
-# --- Creating
-
-
-def tree_parts(state: SnapshotReader | MemoryBackend) -> Iterator[bytes]:
+def tree_parts(state: DatabaseReader | MemoryBackend) -> Iterator[bytes]:
     """Yield the file that contains `state`, except its first pages; see `bbolt.first_pages`. Reads the disk."""
     pages: list[bytes] = []
     size = 0
@@ -70,7 +54,7 @@ def tree_parts(state: SnapshotReader | MemoryBackend) -> Iterator[bytes]:
     yield b"".join(pages)
 
 
-def _buckets(state: SnapshotReader | MemoryBackend) -> list[tuple[bytes, Iterable[bbolt.Pair]]]:
+def _buckets(state: DatabaseReader | MemoryBackend) -> list[tuple[bytes, Iterable[bbolt.Pair]]]:
     """Return the buckets of etcd's database in order."""
     members = decode_members(state.scan(Bucket.MEMBERS))
     conf = conf_state_of(members)
@@ -80,9 +64,9 @@ def _buckets(state: SnapshotReader | MemoryBackend) -> list[tuple[bytes, Iterabl
         b"storageVersion": STORAGE_VERSION.encode(),
         APPLIED_INDEX: index.to_bytes(8, "big"),
         APPLIED_TERM: term.to_bytes(8, "big"),
-        **{name: stored for name in _COMPACTIONS if (stored := state.get(Bucket.META, name))},
+        **{name: stored for name in COMPACTIONS if (stored := state.get(Bucket.META, name))},
     }
-    found: dict[bytes, Iterable[bbolt.Pair]] = {each.value.encode(): state.scan(each) for each in _COPIED}
+    found: dict[bytes, Iterable[bbolt.Pair]] = {each.value.encode(): state.scan(each) for each in COPIED}
     found[b"cluster"] = [(b"clusterVersion", STORAGE_VERSION.encode())]
     found[b"members"] = sorted((f"{member.ID:x}".encode(), _member_document(member)) for member in members)
     found[b"members_removed"] = ()
@@ -97,15 +81,12 @@ def _member_document(member: Member) -> bytes:
     return json.dumps({**document, "clientURLs": list(member.clientURLs)}).encode()
 
 
-# --- Reading
-
-
 @contextmanager
-def open_snapshot(path: Path, *, check_hash: bool = True) -> Iterator[bbolt.Database]:
+def open_backup(path: Path, *, check_hash: bool = True) -> Iterator[bbolt.Database]:
     """Open a file that was saved with ``snapshot save``. Without `check_hash` also a copy of etcd's database.
 
     Raises:
-        SnapshotRefused: If it is no snapshot, its SHA-256 is wrong or missing, or what the block reads is damaged.
+        BackupRefused: If it is no snapshot, its SHA-256 is wrong or missing, or what the block reads is damaged.
         OSError: If it cannot be read.
     """
     with path.open("rb") as file:
@@ -115,18 +96,18 @@ def open_snapshot(path: Path, *, check_hash: bool = True) -> Iterator[bbolt.Data
         try:
             yield bbolt.Database(data)
         except bbolt.DamagedFile as error:
-            raise SnapshotRefused(str(error)) from error
+            raise BackupRefused(str(error)) from error
 
 
 def _check_hash(data: bbolt.FileBytes) -> None:
     length = len(data) - sha256().digest_size
     if length % 512:  # pages are multiples of it
-        raise SnapshotRefused("snapshot missing hash but --skip-hash-check=false")
+        raise BackupRefused("snapshot missing hash but --skip-hash-check=false")
     found = sha256()
     for at in range(0, length, PART_BYTES):
         found.update(data[at : min(at + PART_BYTES, length)])
     if found.digest() != data[length:]:
-        raise SnapshotRefused(f"expected sha256 {data[length:].hex()}, got {found.hexdigest()}")
+        raise BackupRefused(f"expected sha256 {data[length:].hex()}, got {found.hexdigest()}")
 
 
 def check_records(database: bbolt.Database, on_record: Callable[[], None] = lambda: None) -> None:
@@ -137,7 +118,7 @@ def check_records(database: bbolt.Database, on_record: Callable[[], None] = lamb
     """
     if not {b"key", b"meta"} <= set(database.buckets):
         raise bbolt.DamagedFile("this is not a snapshot of etcd")
-    copied = {bucket.value.encode(): bucket for bucket in _COPIED}
+    copied = {bucket.value.encode(): bucket for bucket in COPIED}
     rest = MemoryBackend()  # everything but the keys, which may not fit into memory
     for name in database.buckets:
         for key, value in database.scan(name):
@@ -155,7 +136,7 @@ def check_records(database: bbolt.Database, on_record: Callable[[], None] = lamb
 def _is_valid_record(bucket: bytes, key: bytes, value: bytes) -> bool:
     if bucket == b"key":
         return _is_valid_change(key, value)
-    if bucket == b"meta" and key in _COMPACTIONS:
+    if bucket == b"meta" and key in COMPACTIONS:
         return _REVISION_KEY.fullmatch(value) is not None
     return len(key) <= _KEY_BYTES_MAX
 
@@ -178,7 +159,7 @@ def _is_valid_change(revision: bytes, record: bytes) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotStatus:
+class BackupStatus:
     """What a snapshot contains.
 
     Attributes:
@@ -196,7 +177,7 @@ class SnapshotStatus:
     version: str
 
 
-def read_status(database: bbolt.Database) -> SnapshotStatus:
+def read_status(database: bbolt.Database) -> BackupStatus:
     """Read a whole snapshot and summarise it.
 
     Raises:
@@ -213,51 +194,4 @@ def read_status(database: bbolt.Database) -> SnapshotStatus:
                 revision = main_revision(key)
                 (keys.discard if is_tombstone(key) else keys.add)(record_key(value))
     version = dict(database.scan(b"meta")).get(b"storageVersion", b"").decode(errors="replace")
-    return SnapshotStatus(crc, revision, len(keys), database.size, version)
-
-
-# --- Restoring
-
-
-def restore(path: Path, config: ServerConfig, *, check_hash: bool = True, bump_revision: int = 0) -> None:
-    """Create the data directory of a founding member of a new cluster, with the contents of a snapshot.
-
-    Args:
-        path: The snapshot.
-        config: Names the directory, this member and the members of the new cluster.
-        check_hash: See `open_snapshot`.
-        bump_revision: Raise the revision by this number, and compact everything before. Otherwise clients that have
-            seen later revisions than those of the snapshot would miss changes.
-
-    Raises:
-        SnapshotRefused: If the directory is not empty, or the snapshot is damaged. Nothing was written then.
-        ConfigError: If the members are not valid.
-        BootRefused, OSError: If the directory cannot be written.
-    """
-    directory = Path(config.directory)
-    if directory.exists() and any(directory.iterdir()):
-        raise SnapshotRefused(f'data-dir "{directory}" not empty or could not be read')
-    if config.wal_dir and Path(config.wal_dir).exists():
-        raise SnapshotRefused(f'wal-dir "{config.wal_dir}" exists')
-    config.validate()
-    with open_snapshot(path, check_hash=check_hash) as database:
-        check_records(database)
-        create_with_data(config, lambda backend: _copy(database, backend, bump_revision))
-
-
-def _copy(database: bbolt.Database, backend: LmdbBackend, bump_revision: int) -> None:
-    revision = 0
-    for bucket in _COPIED:
-        for key, value in database.scan(bucket.value.encode()):
-            backend.put(bucket, key, value)
-            if backend.pending_bytes > _FLUSH_BYTES:
-                backend.seal(0, 0)
-                backend.flush()
-            if bucket is Bucket.KEY:
-                revision = main_revision(key)
-    for name, value in database.scan(b"meta"):
-        if name in _COMPACTIONS:
-            backend.put(Bucket.META, name, value)
-            revision = max(revision, main_revision(value))
-    if bump_revision:
-        backend.put(Bucket.META, SCHEDULED_COMPACTION, revision_key(revision + bump_revision, 0))
+    return BackupStatus(crc, revision, len(keys), database.size, version)

@@ -9,24 +9,23 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from coord._wire.statuses import STOPPED, Refused
-from coord.server.consensus import SnapshotMetadata
-from coord.server.logs import logger
-from coord.server.machine.apply import StateMachine
-from coord.server.machine.members import conf_state_of
 from coord.server.member.flusher import Flusher
-from coord.server.member.journal import run_in_thread
 from coord.server.member.replica import Replica
-from coord.server.raft.core import Message
+from coord.server.raft.consensus import SnapshotMetadata
+from coord.server.raft.messages import Message
+from coord.server.runtime.logs import logger
+from coord.server.runtime.workers import run_in_thread
 from coord.server.snapshot.receive import IncomingSnapshot
-from coord.server.storage.backend import LmdbBackend
-from coord.server.storage.files import DataDir, Files
+from coord.server.state.machine import StateMachine
+from coord.server.state.members import conf_state_of
+from coord.server.storage.data_dir import DataDir
+from coord.server.storage.lmdb_backend import LmdbBackend
 
 _log = logger(__name__)
 
@@ -74,18 +73,3 @@ async def install(
             replica.fatal(error)
             raise Refused(STOPPED) from error
     _log.info("installed the received snapshot", index=mark.index, term=mark.term)
-
-
-def finish_installation(files: Files, directory: DataDir, backend: LmdbBackend, mark: SnapshotMetadata) -> None:
-    """At startup, replace the database if the log starts after a received snapshot that was not installed.
-
-    Raises:
-        StorageError: If the snapshot cannot be read.
-        OSError: If the directory cannot be changed.
-    """
-    if backend.applied[0] < mark.index and files.names(directory.incoming):
-        with contextlib.closing(LmdbBackend.open(files, directory.incoming)) as incoming:
-            position = incoming.applied
-        if position == (mark.index, mark.term):
-            files.replace_database(directory.incoming, directory.db)
-            backend.reopen(files, directory.db)

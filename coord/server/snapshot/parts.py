@@ -13,8 +13,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from coord.server.peer_pb2 import StateResponse
-from coord.server.storage.backend import Bucket, SnapshotReader
+from coord.server.peers.peer_pb2 import StateResponse
+from coord.server.storage.backend import Bucket
+from coord.server.storage.reading import DatabaseReader
 
 PART_BYTES: Final = 1 << 20
 
@@ -41,7 +42,7 @@ class Position:
     key: bytes = b""
 
 
-def state_parts(reader: SnapshotReader, after: Position) -> Iterator[tuple[StateResponse, Position]]:
+def state_parts(reader: DatabaseReader, after: Position) -> Iterator[tuple[StateResponse, Position]]:
     """Yield the parts after a position, each with its own end. Reads the disk."""
     position = after
     for number in range(after.bucket, len(_BUCKETS)):
@@ -54,7 +55,7 @@ def state_parts(reader: SnapshotReader, after: Position) -> Iterator[tuple[State
     yield last, _numbered(last, position, len(_BUCKETS), b"")
 
 
-def _bucket_parts(reader: SnapshotReader, bucket: Bucket, start: bytes) -> Iterator[StateResponse]:
+def _bucket_parts(reader: DatabaseReader, bucket: Bucket, start: bytes) -> Iterator[StateResponse]:
     part, size = StateResponse(bucket=bucket.value), 0
     for key, value in reader.scan(bucket, start):
         part.keys.append(key)

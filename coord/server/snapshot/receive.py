@@ -9,13 +9,16 @@ from pathlib import Path
 from typing import Final
 
 from coord._wire.statuses import Refused
-from coord.server.logs import logger
-from coord.server.member.journal import run_in_thread
-from coord.server.peer_pb2 import StateRequest, StateResponse
-from coord.server.raft.core import Message
+from coord.server.peers.identity import IDENTITY
+from coord.server.peers.peer_pb2 import StateRequest, StateResponse
+from coord.server.raft.messages import Message
+from coord.server.runtime.logs import logger
+from coord.server.runtime.workers import run_in_thread
 from coord.server.snapshot.parts import checksum
-from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY, Bucket, LmdbBackend
-from coord.server.storage.files import Files, StorageError
+from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY, Bucket
+from coord.server.storage.errors import StorageError
+from coord.server.storage.files import Files
+from coord.server.storage.lmdb_backend import LmdbBackend
 
 _log = logger(__name__)
 
@@ -102,9 +105,6 @@ class SnapshotReceiver:
             _log.info("received the snapshot", member=sender, received=incoming.amount)
         return complete
 
-
-IDENTITY: Final = b"coordIdentity"
-"""Key in the META bucket: the identity of the member that owns the database."""
 
 _RECEIVED: Final = b"coordReceived"
 """Key in the META bucket: the progress of a transfer (bytes, parts, their checksum, and the name of the snapshot)."""

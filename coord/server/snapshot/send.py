@@ -9,13 +9,13 @@ from typing import Final
 
 from coord._wire import statuses
 from coord._wire.statuses import Refused, Status
-from coord.server.logs import logger
-from coord.server.member.journal import run_in_thread
 from coord.server.member.network import Network
-from coord.server.peer_pb2 import StateRequest
+from coord.server.peers.peer_pb2 import StateRequest
+from coord.server.runtime.logs import logger
+from coord.server.runtime.workers import run_in_thread
 from coord.server.snapshot.parts import RESUME_SECONDS, Position, state_parts
-from coord.server.storage.backend import SnapshotReader
-from coord.server.transport.handler_table import Context, Stream
+from coord.server.storage.reading import DatabaseReader
+from coord.server.transport.handler_table import CallStream, Context
 
 _log = logger(__name__)
 
@@ -32,7 +32,7 @@ class SnapshotSender:
     """
 
     def __init__(
-        self, network: Network, reader: Callable[[int], Awaitable[SnapshotReader]], size: Callable[[], int]
+        self, network: Network, reader: Callable[[int], Awaitable[DatabaseReader]], size: Callable[[], int]
     ) -> None:
         """`reader` opens the durable state for a member, `size` returns its approximate size in bytes."""
         self._network = network
@@ -42,7 +42,7 @@ class SnapshotSender:
         self._calls: dict[int, _Call] = {}
         self._stopped = False
 
-    async def send(self, member: int, request: StateRequest, ctx: Context, stream: Stream) -> None:
+    async def send(self, member: int, request: StateRequest, ctx: Context, stream: CallStream) -> None:
         """Send the parts that `member` does not have yet.
 
         Raises:
@@ -83,7 +83,7 @@ class SnapshotSender:
         _log.info("sending the state to another member", member=f"{member:x}", index=transfer.reader.applied[0])
         return transfer, transfer.ends[0]
 
-    async def _send_parts(self, transfer: _Transfer, position: Position, stream: Stream) -> None:
+    async def _send_parts(self, transfer: _Transfer, position: Position, stream: CallStream) -> None:
         parts = state_parts(transfer.reader, position)
         while (found := await run_in_thread(next, parts, None)) is not None:
             part, end = found
@@ -131,7 +131,7 @@ class _Transfer:
         expiry: closes it some time after the transfer broke.
     """
 
-    def __init__(self, reader: SnapshotReader, total: int) -> None:
+    def __init__(self, reader: DatabaseReader, total: int) -> None:
         self.snapshot = secrets.token_bytes(8)
         self.reader = reader
         self.total = total

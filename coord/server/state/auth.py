@@ -19,9 +19,9 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire import statuses
 from coord._wire.auth_pb2 import Permission, Role, User, UserAddOptions
 from coord._wire.statuses import Refused
-from coord.server.entry_pb2 import Envelope, Login
-from coord.server.machine.lessor import Lessor
-from coord.server.machine.ranges import OPEN_END, bounds
+from coord.server.state.entry_pb2 import Envelope, Login
+from coord.server.state.lessor import Lessor
+from coord.server.state.ranges import OPEN_END, bounds
 from coord.server.storage.backend import Backend, Bucket
 
 ROOT: Final = "root"

@@ -19,8 +19,8 @@ from typing import Any, Final
 from sortedcontainers import SortedList, SortedSet
 
 from coord._wire.statuses import LEASE_EXISTS, LEASE_NOT_FOUND, LEASE_TTL_TOO_LARGE, Refused
-from coord.server.invariant import invariant
-from coord.server.mvcc.store import read_varint, varint
+from coord.server.mvcc.records import read_varint, varint
+from coord.server.runtime.invariant import invariant
 from coord.server.runtime.steps import Steps
 from coord.server.storage.backend import Backend, Bucket
 

@@ -9,27 +9,29 @@ Source: etcd server/etcdserver/apply/apply.go.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from types import GeneratorType
-from typing import Any, Final
+from typing import Any
 
 from coord._wire import rpc_pb2 as pb
-from coord._wire.rpc_pb2 import HashKVResponse
-from coord._wire.statuses import COMPACTED, CORRUPT, FUTURE_REVISION, NO_SPACE, Refused, Status
-from coord.server.entry_pb2 import Envelope, Login
-from coord.server.invariant import invariant
-from coord.server.machine import ranges
-from coord.server.machine.auth import AuthStore, Logins
-from coord.server.machine.lessor import Lessor
-from coord.server.machine.members import Members
-from coord.server.machine.txn import RESPONSE_TOO_LARGE, Transaction, Writer, txn_cost
-from coord.server.mvcc.store import Store, compact_steps, hash_steps, is_compaction_pending, varint
-from coord.server.mvcc.watchers import WatchHub
+from coord._wire.statuses import Refused
+from coord.server.mvcc.compaction import compact_steps, is_compaction_pending
+from coord.server.mvcc.hash import hash_steps
+from coord.server.mvcc.records import varint
+from coord.server.mvcc.store import Store
+from coord.server.runtime.invariant import invariant
 from coord.server.runtime.steps import Steps, finish
-from coord.server.storage.backend import Backend, Bucket
-from coord.server.v2.store import V2Store, v2_cost
+from coord.server.state import ranges
+from coord.server.state.alarms import Alarms
+from coord.server.state.auth import AuthStore, Logins
+from coord.server.state.entry_pb2 import Envelope, Login
+from coord.server.state.lessor import Lessor
+from coord.server.state.members import Members
+from coord.server.state.txn import RESPONSE_TOO_LARGE, Transaction, Writer, drop_reads
+from coord.server.state.v2.store import V2Store
+from coord.server.storage.backend import Backend
+from coord.server.watch.hub import WatchHub
 
 Response = Any  # one of the response messages of rpc.proto
 Handler = Callable[[Any], Response]
@@ -367,179 +369,3 @@ def _with_header(response: Response | None, header: bytes) -> Response:
 def _unknown(kind: object) -> Response:
     """Stop at an entry that this version does not know. To skip it would make this member's state differ."""
     invariant(False, "a log entry has an unknown kind", kind=kind)
-
-
-# --- Alarms
-
-_REFUSED_IF_CORRUPT: Final = frozenset(
-    ("put", "delete_range", "txn", "compaction", "lease_grant", "lease_revoke", "v2")
-)
-
-
-class Alarms:
-    """The active alarms. Commands in the log activate and deactivate them.
-
-    Source: etcd server/etcdserver/api/v3alarm/alarms.go, server/etcdserver/apply/apply.go (applierV3Capped,
-    applierV3Corrupt).
-    """
-
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
-        self._active: dict[tuple[int, int], bytes] = {}  # (type, member id) -> stored record
-
-    def load(self) -> None:
-        """Load the alarms from the backend."""
-        self._active = {}
-        for stored, _ in self._backend.scan(Bucket.ALARM):
-            member = pb.AlarmMember.FromString(stored)
-            self._active[member.alarm, member.memberID] = stored
-
-    def apply(self, request: pb.AlarmRequest) -> list[pb.AlarmMember]:
-        """List, activate or deactivate alarms. Returns the alarms for the response."""
-        match request.action:
-            case pb.AlarmRequest.GET:
-                return self.get(request.alarm)
-            case pb.AlarmRequest.ACTIVATE:
-                return self._activate(request.alarm, request.memberID)
-            case pb.AlarmRequest.DEACTIVATE:
-                return self._deactivate(request.alarm, request.memberID)
-            case _:
-                return []
-
-    def get(self, alarm: int = pb.NONE) -> list[pb.AlarmMember]:
-        """Return the alarms of one type, or all.
-
-        They are sorted, because the order in memory differs after a restart and all members must respond alike.
-        """
-        return [
-            pb.AlarmMember(memberID=member, alarm=kind)  # type: ignore[arg-type]  # stubs want the enum, wire has ints
-            for kind, member in sorted(self._active)
-            if alarm in (pb.NONE, kind)
-        ]
-
-    def __bool__(self) -> bool:
-        return bool(self._active)
-
-    def is_set(self, alarm: int) -> bool:
-        """Return whether any member has this alarm."""
-        return any(kind == alarm for kind, _ in self._active)
-
-    def check(self, kind: str, envelope: Envelope) -> None:
-        """Check that no alarm forbids a command.
-
-        Raises:
-            Refused: CORRUPT, or NO_SPACE if the command could add data. A put in a branch that is not taken counts.
-        """
-        if kind in _REFUSED_IF_CORRUPT and self.is_set(pb.CORRUPT):
-            raise Refused(CORRUPT)
-        adds = kind in ("put", "lease_grant") or (kind == "txn" and txn_cost(envelope.txn) > 0)
-        adds = adds or (kind == "v2" and v2_cost(envelope.v2) > 0)
-        if adds and self.is_set(pb.NOSPACE):
-            raise Refused(NO_SPACE)
-
-    def _activate(self, kind: int, member_id: int) -> list[pb.AlarmMember]:
-        if kind == pb.NONE:
-            return []
-        member = pb.AlarmMember(memberID=member_id, alarm=kind)  # type: ignore[arg-type]  # the wire has ints
-        if (kind, member_id) not in self._active:
-            stored = member.SerializeToString(deterministic=True)
-            self._active[kind, member_id] = stored
-            self._backend.put(Bucket.ALARM, stored, b"")
-        return [member]
-
-    def _deactivate(self, kind: int, member_id: int) -> list[pb.AlarmMember]:
-        stored = self._active.pop((kind, member_id), None)
-        if stored is None:
-            return []
-        self._backend.delete(Bucket.ALARM, stored)
-        return [pb.AlarmMember.FromString(stored)]
-
-
-# --- Commands whose response nobody needs
-
-
-def drop_reads(envelope: Envelope) -> None:
-    """Remove the reads from a command whose response is not needed. Its effects and refusals stay the same.
-
-    Every member applies a command, and again when it replays its log, but at most one client waits for the response. A
-    transaction of 1 KB that read 2 GB once crashed all members at the same time, and then each of them on every start.
-
-    Source: etcd server/etcdserver/server.go removeNeedlessRangeReqs. etcd removes the reads completely, together with
-    the check of their revision. So the member whose client waits can refuse a transaction that the others apply.
-    """
-    _drop_reads(envelope, str(envelope.WhichOneof("body")))
-
-
-def _drop_reads(message: Any, field: str) -> None:
-    """Remove the reads from one field of an envelope or of a transaction's operation."""
-    match field.removeprefix("request_"):
-        case "put" | "delete_range":
-            getattr(message, field).prev_kv = False
-        case "range":
-            # The revision must stay, because it decides whether the transaction is refused.
-            message.request_range.range_end = b""
-            message.request_range.count_only = True
-        case "txn":
-            request = getattr(message, field)
-            for operation in (*request.success, *request.failure):
-                _drop_reads(operation, str(operation.WhichOneof("request")))
-        case _:
-            pass
-
-
-# --- Corruption check
-
-UNKNOWN_MEMBER: Final = 0
-"""Result of `find_corrupt_members` if members differ but no majority agrees."""
-
-
-def comparable_hashes(
-    own: HashKVResponse, answers: Mapping[int, HashKVResponse | Status], revision: int, compacted: int
-) -> dict[int, int | None]:
-    """Select the hashes that can be compared. Members with a different history are included with None.
-
-    Each member responds after it has applied everything that this member had applied when it asked. Afterwards this
-    member looks at its own revision again. So a member that lacks the revision or a compaction, or is ahead of this
-    member, has a different history. etcd only considers it slow, and did not find members with different revisions
-    (#13766).
-
-    Source: etcd server/etcdserver/corrupt.go.
-
-    Args:
-        own: Hash of this member.
-        answers: Responses of the others for the same revision, or the reason why there is none.
-        revision: Revision of this member after all responses.
-        compacted: Compacted revision of this member after all responses.
-    """
-    found: dict[int, int | None] = {own.header.member_id: own.hash}
-    for member, answer in answers.items():
-        if isinstance(answer, Status):
-            if answer == FUTURE_REVISION or (answer == COMPACTED and compacted <= own.hash_revision):
-                found[member] = None
-        elif answer.header.revision > revision or not own.compact_revision <= answer.compact_revision <= compacted:
-            found[member] = None
-        elif answer.compact_revision == own.compact_revision:
-            found[member] = answer.hash
-    return found
-
-
-def find_corrupt_members(found: Mapping[int, int | None], members: int) -> list[int]:
-    """Return the members whose hash differs from that of a majority.
-
-    The majority decides, as in etcd 3.6 (#14828). Earlier versions blamed the members that differed from the leader,
-    even if the leader was the corrupt one (#14849).
-
-    Args:
-        found: Result of `comparable_hashes`.
-        members: Number of all members.
-
-    Returns:
-        Member ids, or `UNKNOWN_MEMBER` if the hashes differ and no majority agrees.
-    """
-    counted = Counter(found.values())
-    if len(counted) <= 1:
-        return []
-    [(most, count)] = counted.most_common(1)
-    if count <= members // 2:
-        return [UNKNOWN_MEMBER]
-    return sorted(member for member, content in found.items() if content != most)

@@ -17,8 +17,8 @@ from coord._wire.statuses import (
     PEER_URLS_EXIST,
     Refused,
 )
-from coord.server.consensus import ConfState
-from coord.server.entry_pb2 import MemberAttributes, MembershipChange
+from coord.server.raft.consensus import ConfState
+from coord.server.state.entry_pb2 import MemberAttributes, MembershipChange
 from coord.server.storage.backend import Backend, Bucket
 
 _REMOVED: Final = b"removed/"

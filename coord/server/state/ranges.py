@@ -16,14 +16,8 @@ from typing import Any, Final, TypeAlias
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import UNIMPLEMENTED, Refused, Status
-from coord.server.mvcc.store import (
-    REVISION_KEY_LEN,
-    Record,
-    Store,
-    decode_record,
-    varint,
-    without_value,
-)
+from coord.server.mvcc.records import REVISION_KEY_LEN, Record, decode_record, varint, without_value
+from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import UNIT_BYTES
 
 SLICE: Final = 500

@@ -9,33 +9,58 @@ Source: etcd server/etcdserver/txn/txn.go.
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import (
     COMPACTED,
-    DUPLICATE_KEY,
     FUTURE_REVISION,
-    INVALID_SORT_OPTION,
     KEY_NOT_FOUND,
-    KEY_NOT_PROVIDED,
-    LEASE_PROVIDED,
-    TOO_MANY_OPS,
     UNKNOWN,
-    VALUE_PROVIDED,
     Refused,
     Status,
 )
-from coord.server.machine import ranges
-from coord.server.machine.lessor import Lessor
-from coord.server.machine.ranges import bounds
-from coord.server.mvcc.store import REVISION_KEY_LEN, Store, record_lease, record_value, varint
+from coord.server.mvcc.records import REVISION_KEY_LEN, record_lease, record_value, varint
+from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import UNIT_BYTES, Steps, sorted_steps
+from coord.server.state import ranges
+from coord.server.state.entry_pb2 import Envelope
+from coord.server.state.lessor import Lessor
+from coord.server.state.ranges import bounds
+
+
+def drop_reads(envelope: Envelope) -> None:
+    """Remove the reads from a command whose response is not needed. Its effects and refusals stay the same.
+
+    Every member applies a command, and again when it replays its log, but at most one client waits for the response. A
+    transaction of 1 KB that read 2 GB once crashed all members at the same time, and then each of them on every start.
+
+    Source: etcd server/etcdserver/server.go removeNeedlessRangeReqs. etcd removes the reads completely, together with
+    the check of their revision. So the member whose client waits can refuse a transaction that the others apply.
+    """
+    _drop_reads(envelope, str(envelope.WhichOneof("body")))
+
+
+def _drop_reads(message: Any, field: str) -> None:
+    """Remove the reads from one field of an envelope or of a transaction's operation."""
+    match field.removeprefix("request_"):
+        case "put" | "delete_range":
+            getattr(message, field).prev_kv = False
+        case "range":
+            # The revision must stay, because it decides whether the transaction is refused.
+            message.request_range.range_end = b""
+            message.request_range.count_only = True
+        case "txn":
+            request = getattr(message, field)
+            for operation in (*request.success, *request.failure):
+                _drop_reads(operation, str(operation.WhichOneof("request")))
+        case _:
+            pass
+
 
 Compare = pb.Compare
 
@@ -314,214 +339,3 @@ class Writer:
             yield len(keys) + self.delete(keys)
         self._lessor.forget(lease_id)
         return pb.LeaseRevokeResponse()
-
-
-# --- Checks of requests
-#
-# These checks need only the request. Their order is that of etcd and part of the API: if a request has several errors,
-# clients see the first one. The quota is checked before, and authentication after these checks.
-#
-# Source: etcd server/etcdserver/api/v3rpc/key.go.
-
-MAX_TXN_DEPTH: Final = 32
-"""Maximum nesting of transactions. protobuf reads messages up to 100 levels deep, but also writes deeper ones. Without
-this limit, a log entry with 49 nested transactions could be written but not read, and the server could not start."""
-
-_SORT_ORDERS: Final = frozenset(pb.RangeRequest.SortOrder.values())
-_SORT_TARGETS: Final = frozenset(pb.RangeRequest.SortTarget.values())
-
-
-def check_range(request: pb.RangeRequest) -> None:
-    """Check a Range request.
-
-    Raises:
-        Refused: If the key is missing, or the sort order or target is unknown.
-    """
-    if not request.key:
-        raise Refused(KEY_NOT_PROVIDED)
-    if request.sort_order not in _SORT_ORDERS or request.sort_target not in _SORT_TARGETS:
-        raise Refused(INVALID_SORT_OPTION)
-
-
-def check_put(request: pb.PutRequest) -> None:
-    """Check a Put request.
-
-    Raises:
-        Refused: If the key is missing, or a value or lease is given although the existing one is to be kept.
-    """
-    if not request.key:
-        raise Refused(KEY_NOT_PROVIDED)
-    if request.ignore_value and request.value:
-        raise Refused(VALUE_PROVIDED)
-    if request.ignore_lease and request.lease:
-        raise Refused(LEASE_PROVIDED)
-
-
-def check_delete(request: pb.DeleteRangeRequest) -> None:
-    """Check a DeleteRange request.
-
-    Raises:
-        Refused: If the key is missing.
-    """
-    if not request.key:
-        raise Refused(KEY_NOT_PROVIDED)
-
-
-def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
-    """Check a Txn request: first the operations, then whether a key is written twice.
-
-    Raises:
-        Refused: If there are too many operations, an operation is invalid or empty, or a key is written twice.
-    """
-    if _check_operations(request, max_ops):
-        _check_duplicates(request.success)
-        _check_duplicates(request.failure)
-
-
-def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MAX_TXN_DEPTH) -> bool:
-    """Check all operations. Returns whether a key may be written twice, because a branch has several writes."""
-    longest = max(len(request.compare), len(request.success), len(request.failure))
-    if longest > max_ops or not depth_left:
-        raise Refused(TOO_MANY_OPS)
-    for compare in request.compare:
-        if not compare.key:
-            raise Refused(KEY_NOT_PROVIDED)
-    several_writes = False
-    for branch in (request.success, request.failure):
-        writes = 0
-        for operation in branch:
-            match operation.WhichOneof("request"):
-                case "request_range":
-                    check_range(operation.request_range)
-                case "request_put":
-                    check_put(operation.request_put)
-                    writes += 1
-                case "request_delete_range":
-                    check_delete(operation.request_delete_range)
-                    writes += 1
-                case "request_txn":
-                    _check_operations(operation.request_txn, max_ops - longest, depth_left - 1)
-                    several_writes = True
-                case _:
-                    raise Refused(KEY_NOT_FOUND)
-        several_writes = several_writes or writes > 1
-    return several_writes
-
-
-def _check_duplicates(operations: Sequence[pb.RequestOp]) -> tuple[set[bytes], _Intervals]:
-    r"""Refuse a branch that writes a key twice. Returns the keys that it puts and the ranges that it deletes.
-
-    Two peculiarities of etcd are kept, because clients can see them. In a delete, the open end "\0" is compared like a
-    key, so the range is empty here. And deletes of a nested transaction conflict only with later operations.
-    """
-    deletes = _Intervals()
-    for operation in operations:
-        if operation.WhichOneof("request") == "request_delete_range":
-            request = operation.request_delete_range
-            deletes.add(request.key, request.range_end or request.key + b"\0")
-    puts: set[bytes] = set()
-    for operation in operations:
-        if operation.WhichOneof("request") == "request_txn":
-            _check_nested(operation.request_txn, puts, deletes)
-    for operation in operations:
-        if operation.WhichOneof("request") == "request_put":
-            _add_puts((operation.request_put.key,), puts, puts, deletes)
-    return puts, deletes
-
-
-def _check_nested(request: pb.TxnRequest, puts: set[bytes], deletes: _Intervals) -> None:
-    success_puts, success_deletes = _check_duplicates(request.success)
-    failure_puts, failure_deletes = _check_duplicates(request.failure)
-    before = set(puts)  # only one branch is executed, so the two cannot conflict with each other
-    _add_puts(success_puts, puts, puts, deletes)
-    _add_puts(failure_puts, before, puts, deletes)
-    deletes.update(success_deletes)
-    deletes.update(failure_deletes)
-
-
-def _add_puts(keys: Iterable[bytes], conflicting: set[bytes], puts: set[bytes], deletes: _Intervals) -> None:
-    """Add `keys` to `puts`. Refuse the request if one of them is in `conflicting` or `deletes`."""
-    for key in keys:
-        if key in conflicting or key in deletes:
-            raise Refused(DUPLICATE_KEY)
-        puts.add(key)
-
-
-class _Intervals:
-    """A union of half-open key ranges. Overlapping ranges are merged, so that a lookup is one bisection.
-
-    A plain list would be too slow: a nested transaction of 1.5 MB can contain 70,000 operations.
-    """
-
-    def __init__(self) -> None:
-        self.starts: list[bytes] = []
-        self.ends: list[bytes] = []
-
-    def add(self, start: bytes, end: bytes) -> None:
-        if end <= start:
-            return
-        first = bisect_right(self.ends, start)
-        if first and self.ends[first - 1] == start:
-            first -= 1
-        last = bisect_right(self.starts, end)
-        if first < last:
-            start = min(start, self.starts[first])
-            end = max(end, self.ends[last - 1])
-        self.starts[first:last] = [start]
-        self.ends[first:last] = [end]
-
-    def __contains__(self, key: bytes) -> bool:
-        at = bisect_right(self.starts, key) - 1
-        return at >= 0 and key < self.ends[at]
-
-    def update(self, other: _Intervals) -> None:
-        for start, end in zip(other.starts, other.ends, strict=True):
-            self.add(start, end)
-
-
-def is_readonly(request: pb.TxnRequest) -> bool:
-    """Return whether no branch can write, so that no log entry is needed. A nested transaction counts as a write."""
-    return all(
-        operation.WhichOneof("request") == "request_range"
-        for branch in (request.success, request.failure)
-        for operation in branch
-    )
-
-
-def is_serializable(request: pb.TxnRequest) -> bool:
-    """Return whether a read-only transaction may be answered from local state. Without operations it may."""
-    return all(
-        operation.request_range.serializable for branch in (request.success, request.failure) for operation in branch
-    )
-
-
-# --- Quota. Source: etcd server/storage/quota.go
-
-PUT_OVERHEAD: Final = 256
-"""Bytes that the quota counts for a put in addition to key and value."""
-
-LEASE_OVERHEAD: Final = 64
-"""Bytes that the quota counts for a lease."""
-
-
-def put_cost(request: pb.PutRequest) -> int:
-    """Return the bytes that the quota counts for a put."""
-    return PUT_OVERHEAD + len(request.key) + len(request.value)
-
-
-def txn_cost(request: pb.TxnRequest) -> int:
-    """Return the bytes that the quota counts for a transaction: those of its larger branch, executed or not."""
-    return max(_branch_cost(request.success), _branch_cost(request.failure))
-
-
-def _branch_cost(operations: Sequence[pb.RequestOp]) -> int:
-    cost = 0
-    for operation in operations:
-        match operation.WhichOneof("request"):
-            case "request_put":
-                cost += put_cost(operation.request_put)
-            case "request_txn":
-                cost += txn_cost(operation.request_txn)
-            case _:
-                pass
-    return cost

@@ -16,7 +16,7 @@ from itertools import chain
 from typing import Final
 
 from coord._system.files import read_at
-from coord.server.storage.files import StorageError
+from coord.server.storage.errors import StorageError
 
 Pair = tuple[bytes, bytes]
 

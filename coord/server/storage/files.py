@@ -23,70 +23,6 @@ SECTOR = 512
 """The smallest unit that a disk writes atomically. After a crash, each sector is either old or new."""
 
 
-# --- Errors
-
-
-class StorageError(Exception):
-    """Base class of storage errors.
-
-    ::
-
-        StorageError
-        ├── WalFailed           a write or sync of the log failed; the process must end
-        ├── WalCorrupted        the log is damaged in a way that a crash cannot explain
-        ├── UnsupportedFormat   the files were written by a version that this one cannot read
-        ├── BackendFailed       a flush failed and must not be repeated; the process must end
-        ├── BackendFull         a flush found no space; it may be repeated
-        └── DataDirLocked       another process uses the data directory
-
-    These are not part of the public errors. The server turns them into an exit message or an alarm.
-    """
-
-
-class WalFailed(StorageError):
-    """A write or sync of the log failed.
-
-    It is never repeated: after a failed fdatasync, the kernel may drop the dirty pages and report success for the next
-    one, although the data is lost.
-    """
-
-
-class WalCorrupted(StorageError):
-    """The log is damaged in a way that a crash cannot explain.
-
-    Attributes:
-        path: The damaged file.
-        offset: The position in bytes at which reading stopped.
-    """
-
-    def __init__(self, path: Path, offset: int, why: str) -> None:
-        self.path = path
-        self.offset = offset
-        super().__init__(
-            f"{path}: {why} at byte {offset}. Acknowledged writes may be missing, so the log is not repaired. "
-            f"Keep a copy of the data directory, then restore from a snapshot or replace this member."
-        )
-
-
-class UnsupportedFormat(StorageError):
-    """The files have a format that this version cannot read."""
-
-
-class BackendFailed(StorageError):
-    """A flush failed for a reason that repeating it cannot fix."""
-
-
-class BackendFull(StorageError):
-    """A flush found no space. Its data is still in memory and in the log, and it may be repeated."""
-
-
-class DataDirLocked(StorageError):
-    """Another process uses the data directory."""
-
-
-# --- Interface
-
-
 class OpenFile(Protocol):
     """A file opened for appending."""
 
@@ -184,9 +120,6 @@ class Files(Protocol):
     def remove_database(self, directory: Path) -> None:
         """Remove the directory of a closed database, if it exists."""
         ...
-
-
-# --- Implementation
 
 
 class RealFile:
@@ -315,95 +248,3 @@ def _write_group(descriptor: int, group: list[bytes], position: int) -> int:
         while done < total:
             done += system.write_at(descriptor, [rest[done:]], position + done)
     return total
-
-
-# --- Data directory
-
-LOCK_NAME = "data.lock"
-LOG_LOCK_NAME = "wal.lock"
-
-
-class DataDirLock:
-    """Exclusive use of a data directory, until released or until the process ends in any way."""
-
-    def __init__(self, files: Files, root: Path, name: str = LOCK_NAME) -> None:
-        """Lock the directory.
-
-        Raises:
-            DataDirLocked: If another process uses it.
-        """
-        path = root / name
-        lock = files.lock(path)
-        if lock is None:
-            raise DataDirLocked(
-                f"{root} is in use by another server{_describe_owner(path)}; each needs a directory of its own"
-            )
-        self._lock: FileLock = lock
-
-    def release(self) -> None:
-        """Allow other processes to use the directory."""
-        self._lock.release()
-
-
-class DataDir:
-    """An opened and locked data directory.
-
-    Attributes:
-        root: The data directory.
-        member: The directory `member` in it, as in etcd.
-        wal: The directory of the log.
-        db: The directory of the backend.
-        incoming: The directory of a backend that is being received from another member.
-    """
-
-    def __init__(self, files: Files, root: Path) -> None:
-        """Create missing directories durably and lock the data directory.
-
-        Raises:
-            DataDirLocked: If another process uses it.
-            OSError: If it cannot be created or accessed.
-        """
-        self.root = root
-        self.member = root / "member"
-        self.wal = self.member / "wal"
-        self.db = self.member / "db"
-        self.incoming = self.member / "db.incoming"
-        self._files = files
-        make_directories(files, root)
-        self._locks = [DataDirLock(files, root)]
-        for directory in (self.member, self.wal, self.db):
-            files.mkdir(directory)
-            files.sync_directory(directory.parent)
-
-    def lock_log(self, path: Path) -> None:
-        """Also lock the directory of a log outside the data directory. Two servers that write to one log destroy it.
-
-        Raises:
-            DataDirLocked: If another process uses it.
-        """
-        self._locks.append(DataDirLock(self._files, path, LOG_LOCK_NAME))
-
-    def close(self) -> None:
-        """Release the locks."""
-        while self._locks:
-            self._locks.pop().release()
-
-
-def make_directories(files: Files, directory: Path) -> None:
-    """Create `directory` and its missing parents, so that they survive a power failure.
-
-    Raises:
-        OSError: If a directory cannot be created.
-    """
-    missing = [one for one in (directory, *directory.parents) if not one.exists()]
-    for one in reversed(missing):
-        system.make_private_directory(one)
-        files.sync_directory(one.parent)
-
-
-def _describe_owner(path: Path) -> str:
-    try:
-        number = path.read_text().strip()
-    except OSError:
-        return ""
-    return f" (process {number})" if number.isdigit() else ""

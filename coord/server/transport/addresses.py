@@ -11,8 +11,8 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Any
 
 from coord._system import local_sockets
-from coord.server.settings.config import Url
-from coord.server.transport.listeners import parse_ip
+from coord.server.config.urls import Url
+from coord.server.transport.certificates import parse_ip
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 

@@ -10,29 +10,23 @@ from __future__ import annotations
 
 import asyncio
 import codecs
-import json
-import math
-import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import replace
-from decimal import Decimal
 from functools import partial
 from time import perf_counter
 from typing import Any, TypeVar
 
-from google.protobuf import json_format
-from google.protobuf.descriptor import Descriptor, FieldDescriptor
-
 from coord._wire import methods, statuses
 from coord._wire.methods import Kind, Method
 from coord._wire.statuses import Refused, Status
-from coord.server.member.pending import Pending
+from coord.server.runtime.pending import Pending
 from coord.server.transport import listeners
-from coord.server.transport.grpc_server import DEADLINE_EXCEEDED, RequestHeaders
+from coord.server.transport.grpc_calls import DEADLINE_EXCEEDED
+from coord.server.transport.grpc_headers import RequestHeaders
 from coord.server.transport.handler_table import ClientDisconnected, Context, Row, Rule, Table
 from coord.server.transport.http1 import BodyTooLarge, Exchange
+from coord.server.transport.json_codec import dump_json, error_json, next_message, parse_first, to_json
 
 T = TypeVar("T")
 
@@ -119,9 +113,6 @@ _MEDIUM_BYTES = 1 << 16
 _LOGIN_BYTES = 1 << 12
 """Enough for the longest name and password, even if every character is escaped."""
 
-_VALUES_MAX = 20_000
-"""JSON values in a request. A megabyte of ``{},{},…`` took ten seconds to convert."""
-
 _STREAM_REQUEST_BYTES = 1 << 16
 """Size of one request of a stream, such as the creation of a watcher."""
 
@@ -148,7 +139,7 @@ class Gateway:
         except Refused as refused:
             code, text = refused.status
             extra = [("WWW-Authenticate", text)] if code == statuses.UNAUTHENTICATED else []
-            await exchange.respond(_HTTP_STATUS.get(code, 500), _dump(_error(refused.status)), [_JSON, *extra])
+            await exchange.respond(_HTTP_STATUS.get(code, 500), dump_json(error_json(refused.status)), [_JSON, *extra])
 
     async def _call(self, exchange: Exchange) -> None:
         method = URLS.get(exchange.path)
@@ -179,7 +170,7 @@ class Gateway:
             raise Refused(_too_large(2 * limit, limit)) from None
         if len(text) > (_LOGIN_BYTES if method is methods.AUTHENTICATE else _INLINE_BYTES):
             await self._require_user(row, call)
-        request = await self.convert(len(text), _parse_first, method.request, text)
+        request = await self.convert(len(text), parse_first, method.request, text)
         if len(request) > limit:
             raise Refused(_too_large(len(request), limit))
         return request
@@ -243,7 +234,7 @@ class Gateway:
         """Convert a response of a handler: a message, its encoding, or the parts of its encoding."""
         raw = b"".join(response) if isinstance(response, list) else response
         raw = raw if isinstance(raw, bytes) else raw.SerializeToString()
-        return await self.convert(len(raw), _to_json, method.response, raw, wrap)
+        return await self.convert(len(raw), to_json, method.response, raw, wrap)
 
     async def convert(self, size: int, work: Callable[..., T], *arguments: Any) -> T:
         """Run the conversion of a message of `size` bytes, in a thread if it may take long."""
@@ -300,7 +291,7 @@ class HttpCall:
 
 
 class _JsonStream:
-    """Implements `coord.server.transport.handler_table.Stream`."""
+    """Implements `coord.server.transport.handler_table.CallStream`."""
 
     def __init__(
         self, gateway: Gateway, exchange: Exchange, method: Method, require_user: Callable[[], Awaitable[None]]
@@ -343,7 +334,7 @@ class _JsonStream:
         if len(text) - position > _INLINE_BYTES and self._require_user is not None:
             await self._require_user()
             self._require_user = None
-        return await self._gateway.convert(len(text) - position, _next_message, self._method.request, text, position)
+        return await self._gateway.convert(len(text) - position, next_message, self._method.request, text, position)
 
     async def send(self, message: Any) -> None:
         """Send a message or its encoding. Waits while the client has much to read.
@@ -365,12 +356,12 @@ class _JsonStream:
             status = 200 if error is None else _HTTP_STATUS.get(error.code, 500)
             await self._exchange.start(status, [_JSON])
         if error is not None:
-            await self._exchange.send(_dump({"error": _error(error)}) + b"\n")
+            await self._exchange.send(dump_json({"error": error_json(error)}) + b"\n")
         await self._exchange.end()
 
 
 class _SingleAnswer:
-    """Implements `coord.server.transport.handler_table.Stream` for a call that the server handles like a stream.
+    """Implements `coord.server.transport.handler_table.CallStream` for a call that the server handles like a stream.
 
     Such calls, like that for a lock, have one request and one response, and may wait for long.
     """
@@ -397,104 +388,3 @@ class _SingleAnswer:
         """
         if error is not None:
             raise Refused(error)
-
-
-# --- JSON
-
-
-def _dump(value: Any) -> bytes:
-    # Errors may quote half of a surrogate pair, which has no UTF-8 but an escape sequence.
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
-
-
-def _error(status: Status) -> dict[str, Any]:
-    return {"code": status.code, "message": status.text}
-
-
-def _to_json(kind: Any, raw: bytes, wrap: bool) -> bytes:
-    value = json_format.MessageToDict(kind.FromString(raw), preserving_proto_field_name=True)
-    return _dump({"result": value} if wrap else value)
-
-
-_SPACE = re.compile(r"[ \t\r\n]*")
-_FRACTION_OR_EXPONENT = re.compile("[.eE]")
-_INTEGER_DIGITS_MAX = 20
-_INTEGER_TYPES = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
-
-
-def _exact_number(text: str) -> int | float:
-    """Parse an integer such as ``7.5e18`` without rounding it to 53 bits. Returns NaN for any other text."""
-    with suppress(ArithmeticError):
-        number = Decimal(text)
-        if number.is_finite() and number.adjusted() < _INTEGER_DIGITS_MAX and number == int(number):
-            return int(number)
-    return math.nan
-
-
-def _next_value(text: str, position: int) -> tuple[Any, int] | None:
-    """Return the JSON value at a position and the position after it, None if it is incomplete or invalid."""
-    begin = _SPACE.match(text, position).end()  # type: ignore[union-attr]  # it matches everywhere
-    try:
-        return json.JSONDecoder(parse_float=_exact_number).raw_decode(text, begin) if begin < len(text) else None
-    except (ValueError, RecursionError):
-        return None
-
-
-def _next_message(kind: Any, text: str, position: int) -> tuple[Any, int] | None:
-    """Like `_next_value`, with the value as a message."""
-    found = _next_value(text, position)
-    return found and (_to_message(kind, found[0]), found[1])
-
-
-def _parse_first(kind: Any, body: bytes) -> bytes:
-    """Return the first JSON value of a body in protobuf's encoding. What follows it is ignored, as in etcd."""
-    if body.count(b",") + body.count(b"{") > _VALUES_MAX:
-        raise Refused(Status(statuses.RESOURCE_EXHAUSTED, f"the request has more than {_VALUES_MAX} JSON values"))
-    text = body.decode("utf-8", "replace")
-    found = _next_value(text, 0)
-    if found is None and text.strip():
-        raise Refused(Status(statuses.INVALID_ARGUMENT, "the body is not valid JSON"))
-    return bytes(_to_message(kind, found[0] if found else {}).SerializeToString())
-
-
-def _to_message(kind: Any, value: Any) -> Any:
-    """Convert a JSON value to a message.
-
-    Raises:
-        Refused: It does not fit the message.
-    """
-    try:
-        _check(kind.DESCRIPTOR, value)
-        return json_format.ParseDict(value, kind(), ignore_unknown_fields=True)
-    except (json_format.ParseError, RecursionError, SystemError) as error:  # the last one for a name like "\ud800"
-        raise Refused(Status(statuses.INVALID_ARGUMENT, str(error))) from None
-
-
-_BASE64 = re.compile(r"[\w+/-]*={0,2}", re.ASCII)
-
-
-def _is_base64(text: str) -> bool:
-    """Whether a string is base64, with or without padding, for URLs or not."""
-    text = text.replace("\r", "").replace("\n", "")  # the command `base64` breaks long lines
-    return _BASE64.fullmatch(text) is not None and (len(text) % 4 == 0 or not text.endswith("="))
-
-
-def _check(descriptor: Descriptor, value: Any) -> None:
-    """Refuse what Python's protobuf accepts by mistake: messages that are no objects, and strings that are no base64.
-
-    It skips characters that do not belong to base64: ``{"key": "key 1"}`` would write another key. It also rounds
-    integers such as ``"7.5e18"`` to a float, which would name another lease; they are replaced by their exact value.
-    """
-    if not isinstance(value, dict):
-        raise json_format.ParseError(f"{descriptor.name} must be a JSON object")
-    for field in descriptor.fields:
-        for name in {field.name, field.json_name} & value.keys():
-            if field.type in _INTEGER_TYPES and isinstance(text := value[name], str):
-                value[name] = _exact_number(text) if _FRACTION_OR_EXPONENT.search(text) else text
-            for each in value[name] if isinstance(value[name], list) else [value[name]]:
-                if field.message_type is not None and each is not None:
-                    _check(field.message_type, each)
-                elif isinstance(each, float):  # no request has such a field
-                    raise json_format.ParseError(f"invalid value for field {name}: not a 64-bit integer")
-                elif field.type == FieldDescriptor.TYPE_BYTES and isinstance(each, str) and not _is_base64(each):
-                    raise json_format.ParseError(f"invalid value for bytes field {name}: {json.dumps(each)}")

@@ -19,12 +19,12 @@ from typing import Any, Protocol
 
 from google.protobuf.message import DecodeError
 
-from coord._wire import rpc_pb2, statuses
+from coord._wire import statuses
 from coord._wire.methods import METHODS, Kind, Method
 from coord._wire.statuses import Refused, Status
-from coord.server.logs import logger
-from coord.server.member.metrics import Histogram
-from coord.server.member.pending import Chained, Pending
+from coord.server.runtime.logs import logger
+from coord.server.runtime.metrics import Histogram
+from coord.server.runtime.pending import Chained, Pending
 
 _log = logger(__name__)
 
@@ -362,7 +362,7 @@ class ClientDisconnected(Exception):
     """The client cancelled the call or disconnected while a message was sent to it."""
 
 
-class Stream(Protocol):
+class CallStream(Protocol):
     """The messages of one stream, in both directions."""
 
     async def receive(self) -> Any:
@@ -381,60 +381,3 @@ class Stream(Protocol):
             Refused: The client has too much to read on its other streams.
         """
         ...
-
-
-# Messages of the health service, encoded. Its request has one string in field 1, like AuthUserGetRequest.
-_SERVING = b"\x08\x01"
-_NOT_SERVING = b"\x08\x02"
-_SERVICE_UNKNOWN = b"\x08\x03"
-_REQUEST = rpc_pb2.AuthUserGetRequest
-_CHECK = Method("/grpc.health.v1.Health/Check", _REQUEST, None, Kind.UNARY)
-_WATCH = Method("/grpc.health.v1.Health/Watch", _REQUEST, None, Kind.SERVER_STREAM)
-
-
-class Health:
-    """The service ``grpc.health.v1.Health``, which load balancers and probes use.
-
-    It reports the state of the whole server under the empty service name, as etcd does. A stopping server reports "not
-    serving" before it refuses calls, so that load balancers can send them elsewhere.
-
-    Source: grpc/health/v1/health.proto, grpc-go health/server.go.
-    """
-
-    def __init__(self) -> None:
-        self._serving = False
-        self._changed = asyncio.Event()
-
-    @property
-    def serving(self) -> bool:
-        """The server accepts calls."""
-        return self._serving
-
-    def set_serving(self, serving: bool) -> None:
-        """Change the state and notify all watchers."""
-        if serving != self._serving:
-            self._serving = serving
-            changed, self._changed = self._changed, asyncio.Event()
-            changed.set()
-
-    def rows(self) -> list[Row]:
-        """Rows of the handler table."""
-        return [
-            Row(_CHECK, self._check, needs_leader=False, always_served=True),
-            Row(_WATCH, self._watch, needs_leader=False, always_served=True),
-        ]
-
-    def _check(self, ctx: Context, request: Any) -> bytes:
-        if request.name:
-            raise Refused(Status(statuses.NOT_FOUND, "unknown service"))
-        return self._state()
-
-    async def _watch(self, ctx: Context, stream: Stream) -> None:
-        request = await stream.receive()
-        while True:
-            changed = self._changed
-            await stream.send(_SERVICE_UNKNOWN if request.name else self._state())
-            await changed.wait()
-
-    def _state(self) -> bytes:
-        return _SERVING if self._serving else _NOT_SERVING

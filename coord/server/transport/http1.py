@@ -15,7 +15,7 @@ from urllib.parse import parse_qs, unquote
 
 import h11
 
-from coord.server.logs import logger
+from coord.server.runtime.logs import logger
 
 _log = logger(__name__)
 

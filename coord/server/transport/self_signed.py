@@ -18,10 +18,12 @@ from pathlib import Path
 from typing import Any
 
 from coord._system.files import open_private
-from coord.server.logs import logger
-from coord.server.settings.config import ServerConfig, parse_url
-from coord.server.storage.files import RealFiles, make_directories
-from coord.server.transport.listeners import CertificateError
+from coord.server.config.server_config import ServerConfig
+from coord.server.config.urls import parse_url
+from coord.server.runtime.logs import logger
+from coord.server.storage.data_dir import make_directories
+from coord.server.storage.files import RealFiles
+from coord.server.transport.certificates import CertificateError
 
 _log = logger(__name__)
 

@@ -17,9 +17,10 @@ import grpc
 
 from coord._system import local_sockets
 from coord._system.peers import peer_pid
-from coord.server.settings.config import Url
+from coord.server.config.urls import Url
 from coord.server.transport import addresses
-from coord.server.transport.listeners import Certificates, readable
+from coord.server.transport.certificates import Certificates
+from coord.server.transport.listeners import readable
 
 _CONNECT_S = 5.0
 _ACCEPT_RETRY_S = 0.1

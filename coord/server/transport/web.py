@@ -14,10 +14,11 @@ import ipaddress
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from urllib.parse import urlsplit
 
-from coord.server.logs import logger
-from coord.server.settings.config import ServerConfig, parse_url
+from coord.server.config.server_config import ServerConfig
+from coord.server.config.urls import parse_url
+from coord.server.runtime.logs import logger
+from coord.server.transport.certificates import parse_ip
 from coord.server.transport.http1 import Exchange, Handler
-from coord.server.transport.listeners import parse_ip
 
 _log = logger(__name__)
 

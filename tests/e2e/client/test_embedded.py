@@ -15,9 +15,9 @@ import pytest
 
 from coord._wire import methods, rpc_pb2
 from coord.errors import ForkedError, LocalServerError, UsageError
-from coord.server.embedded import EmbeddedServer
-from coord.server.member.housekeeping import RevisionPolicy
-from coord.server.settings import config
+from coord.server.config import server_config as config
+from coord.server.member.compaction import RevisionPolicy
+from coord.server.run.embedded import EmbeddedServer
 from tests.support.faulty_files import failing
 from tests.support.servers import ROOT
 from tests.support.waiting import until
@@ -181,7 +181,7 @@ def test_wrong_settings_are_told_before_the_start() -> None:
 
 def test_it_says_nothing_in_a_program_that_did_not_ask() -> None:
     script = (
-        "from coord.server.embedded import EmbeddedServer\n"
+        "from coord.server.run.embedded import EmbeddedServer\n"
         "with EmbeddedServer(): pass\n"
         "import logging\n"
         "assert not logging.getLogger().handlers\n"
@@ -192,7 +192,7 @@ def test_it_says_nothing_in_a_program_that_did_not_ask() -> None:
 
 
 def test_a_program_that_forgets_to_stop_it_ends_all_the_same(tmp_path: Path) -> None:
-    script = "from coord.server.embedded import EmbeddedServer\ns = EmbeddedServer(); s.start()\nprint('end')"
+    script = "from coord.server.run.embedded import EmbeddedServer\ns = EmbeddedServer(); s.start()\nprint('end')"
     ended = run_python(script, TMPDIR=str(tmp_path))
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "end\n", "")
     assert list(tmp_path.iterdir()) == []

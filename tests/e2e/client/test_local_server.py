@@ -45,7 +45,7 @@ with coord.connect() as client, client.lock("held", ttl=10) as held:
 TAKE = """
 import sys, time
 from pathlib import Path
-from coord.server.local import LocalServerFiles
+from coord.server.run.local import LocalServerFiles
 assert LocalServerFiles(Path(sys.argv[1])).acquire()
 print("taken", flush=True)
 time.sleep(60)
@@ -88,7 +88,7 @@ def servers_of(server: LocalServer) -> list[int]:
             words = (entry / "cmdline").read_bytes().split(b"\0") if entry.name.isdigit() else []
         except OSError:
             continue
-        if b"coord.server.local" in words and os.fsencode(server.directory) in words and alive(int(entry.name)):
+        if b"coord.server.run.local" in words and os.fsencode(server.directory) in words and alive(int(entry.name)):
             found.append(int(entry.name))
     return found
 

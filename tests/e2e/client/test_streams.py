@@ -23,7 +23,7 @@ from coord._core.backend import Backend, Session, Ticket
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, LeaseLost
 from coord.ops import Txn, missing, put
-from coord.server.embedded import EmbeddedServer
+from coord.server.run.embedded import EmbeddedServer
 from coord.testing.proxy import Proxy
 from tests.conftest import make_server
 from tests.support.backend_benches import no_threads_left

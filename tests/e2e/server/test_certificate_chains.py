@@ -18,8 +18,9 @@ import pytest
 import coord
 from coord._wire import frames
 from coord.errors import CertificateError, CoordError, PermissionDenied
+from coord.server.config.discovery import Discovery
+from coord.server.config.server_config import ServerConfig
 from coord.server.peers.discovery import find_founders
-from coord.server.settings.config import Discovery, ServerConfig
 from tests.conftest import make_server
 from tests.support.certificate_chains import ALLOWED_CN, Cert, Chains
 from tests.support.etcdctl import etcdctl

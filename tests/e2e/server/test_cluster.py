@@ -19,7 +19,7 @@ from coord import Client
 from coord._core.model import ClusterMember
 from coord._wire import methods, rpc_pb2
 from coord.errors import CoordError, RequestRefused, Unavailable
-from coord.server.trial_cluster import TrialCluster
+from coord.server.run.local_cluster import LocalCluster
 from coord.testing.proxy import Link, Proxy
 from tests.e2e.support import hanging_disk
 from tests.support.servers import Port, ServerProcess, leader_of, running_cluster
@@ -290,7 +290,7 @@ def test_a_leader_that_is_told_to_stop_hands_over() -> None:
 @pytest.mark.slow
 def test_a_member_that_cannot_start_says_why(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        cluster = TrialCluster(tmp_path, 1, port=taken.getsockname()[1])
+        cluster = LocalCluster(tmp_path, 1, port=taken.getsockname()[1])
         with pytest.raises(Unavailable, match="address already in use"):
             cluster.__enter__()
 
@@ -307,7 +307,7 @@ def test_a_leader_that_is_removed_hands_over_first() -> None:
 
 
 @pytest.mark.slow
-def test_tests_can_have_a_cluster(coord_cluster: TrialCluster) -> None:
+def test_tests_can_have_a_cluster(coord_cluster: LocalCluster) -> None:
     with coord.connect(coord_cluster.url, timeout=20) as client:
         with client.lock("trial"):
             coord_cluster.signal(coord_cluster.members[0], signal.SIGKILL)

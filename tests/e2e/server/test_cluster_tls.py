@@ -15,8 +15,8 @@ import pytest
 from coord import Client
 from coord._client.tls import Tls
 from coord.errors import CoordError
-from coord.server.peer_pb2 import MembersRequest
-from coord.server.peers.links import MEMBERS
+from coord.server.peers.peer_pb2 import MembersRequest
+from coord.server.peers.protocol import MEMBERS
 from tests.support.authority import Authority
 from tests.support.certificate_chains import Cert
 from tests.support.etcdctl import Etcdctl, etcdctl

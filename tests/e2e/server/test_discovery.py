@@ -17,8 +17,8 @@ import pytest
 
 import coord
 from coord.server.__main__ import configure
+from coord.server.config.errors import ConfigError
 from coord.server.peers.discovery import find_founders
-from coord.server.settings.config import ConfigError
 from tests.support.servers import ETCD, ServerProcess, leader_of, running, running_cluster
 from tests.support.v2_client import Call, get, keys, run_coord
 from tests.support.waiting import PATIENCE, in_thread, until

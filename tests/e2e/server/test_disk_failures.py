@@ -20,7 +20,8 @@ SMALL_SEGMENTS = ["--segment-size", str(128 << 10)]
 
 FAILING_SERVER = """
 import sys
-from coord.server import __main__, server
+from coord.server import __main__
+from coord.server import server
 from tests.support.faulty_files import failing
 server.Environment = lambda: failing(sys.argv[1])
 sys.exit(__main__.run(sys.argv[2:]))

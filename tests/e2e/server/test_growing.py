@@ -11,7 +11,7 @@ import pytest
 
 from coord import Client
 from coord.errors import CoordError, RequestRefused
-from coord.server.embedded import EmbeddedServer
+from coord.server.run.embedded import EmbeddedServer
 from tests.e2e.support.actors import coord
 from tests.e2e.support.registers import Recorder, is_linearizable
 from tests.support.etcdctl import Etcdctl, etcdctl

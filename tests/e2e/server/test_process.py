@@ -20,7 +20,7 @@ import pytest
 
 from coord._client.local_server import LocalServer
 from coord._wire import methods, rpc_pb2
-from coord.server.trial_cluster import TrialCluster
+from coord.server.run.local_cluster import LocalCluster
 from tests.support.servers import ROOT, Port, ServerFailed, ServerProcess
 from tests.support.waiting import until
 
@@ -223,7 +223,7 @@ def test_systemd_hears_nothing_of_a_server_that_its_service_started(
     monkeypatch.setenv("NOTIFY_SOCKET", f"{tmp_path}/notify")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"{tmp_path}/notify")
-        with TrialCluster(tmp_path / "cluster", 1):
+        with LocalCluster(tmp_path / "cluster", 1):
             pass
         local = LocalServer(tmp_path / "local")
         local.ensure(SECONDS)

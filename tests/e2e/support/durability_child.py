@@ -22,13 +22,14 @@ from unittest import mock
 
 from coord._wire.rpc_pb2 import CompactionRequest, LeaseGrantRequest, RangeRequest, RangeResponse
 from coord._wire.statuses import Refused
-from coord.server.machine.apply import StateMachine
-from coord.server.member.boot import BootRefused, LogSizes, end_process, open_member
+from coord.server.boot import end_process, open_member
+from coord.server.config.server_config import ServerConfig
+from coord.server.local_member import Member
+from coord.server.member.bootstrap import BootRefused, LogSizes
+from coord.server.member.environment import Environment
 from coord.server.member.flusher import Flusher
-from coord.server.member.member import Member
-from coord.server.member.pending import Pending
-from coord.server.runtime.environment import Environment
-from coord.server.settings.config import ServerConfig
+from coord.server.runtime.pending import Pending
+from coord.server.state.machine import StateMachine
 from coord.server.storage.backend import Backend, Bucket
 from coord.server.storage.files import Files, RealFiles
 from tests.e2e.support.durability_model import LEASE, request, step_of

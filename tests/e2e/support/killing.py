@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import Any
 
 from coord._wire.statuses import Refused
-from coord.server.machine.apply import StateMachine
 from coord.server.member import commands
-from coord.server.storage.backend import MemoryBackend
+from coord.server.state.machine import StateMachine
 from coord.server.storage.files import RealFiles
-from coord.server.storage.wal import LogReader, list_segments
+from coord.server.storage.memory_backend import MemoryBackend
+from coord.server.storage.wal.recovery import LogReader
+from coord.server.storage.wal.segments import list_segments
 from tests.e2e.support.durability_child import digest
 from tests.e2e.support.durability_model import Checker, Loss
 

@@ -12,9 +12,9 @@ import pytest
 from coord._wire import rpc_pb2
 from coord._wire.statuses import FUTURE_REVISION, TIMED_OUT, Refused
 from coord.server.api.cluster import ClusterApi
-from coord.server.member.pending import Pending
-from coord.server.settings.config import ServerConfig
-from tests.server.machine import Machine
+from coord.server.config.server_config import ServerConfig
+from coord.server.runtime.pending import Pending
+from tests.server.state.machine import Machine
 
 OWN, URLS = 1, ["http://127.0.0.1:1"]
 

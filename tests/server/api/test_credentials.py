@@ -16,13 +16,13 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import Refused
 from coord.server.api.auth import AuthApi, Authenticator
 from coord.server.api.concurrency import ConcurrencyApi
+from coord.server.api.credentials import JsonWebTokens, Passwords
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
-from coord.server.member.credentials import JsonWebTokens, Passwords
-from coord.server.member.pending import Pending
+from coord.server.runtime.pending import Pending
 from coord.server.transport.handler_table import Context, Identity
-from tests.server.test_handlers import Bench, run
-from tests.server.test_table import FakeCall, FakeStream
+from tests.server.api.test_handlers import Bench, run
+from tests.server.transport.test_handler_table import FakeCall, FakeStream
 
 RIGHT = bcrypt.hashpw(b"right", bcrypt.gensalt(4))
 

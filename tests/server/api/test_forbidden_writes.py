@@ -15,12 +15,11 @@ from coord.server.api.auth import Authenticator
 from coord.server.api.concurrency import ConcurrencyApi
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
-from coord.server.machine import txn
-from coord.server.member.pending import Pending
+from coord.server.runtime.pending import Pending
 from coord.server.transport.handler_table import Context
-from tests.server.test_credentials import enable_users
-from tests.server.test_handlers import Bench, run
-from tests.server.test_table import FakeCall, FakeStream
+from tests.server.api.test_credentials import enable_users
+from tests.server.api.test_handlers import Bench, run
+from tests.server.transport.test_handler_table import FakeCall, FakeStream
 
 PUT = {"request_put": {"key": b"k"}}
 LEADER = {"name": b"k", "key": b"k/7", "rev": 1, "lease": 7}
@@ -63,7 +62,7 @@ def test_forbidden_writes_are_refused_first(monkeypatch: pytest.MonkeyPatch, tok
         await prepare(bench)
         proposed, costly = bench.replica.metrics.proposed, Mock(return_value=False)
         bench.replica.admission.over_quota = costly  # it raises the alarm
-        monkeypatch.setattr(txn, "check_txn", costly)
+        monkeypatch.setattr("coord.server.state.validation.check_txn", costly)
         keyless: list[Any] = [] if token else [(methods.KV_TXN, {"success": [{"request_txn": {}}]})]
         for method, fields in (*WRITES, *keyless):
             with pytest.raises(Refused, match=text):

@@ -19,14 +19,14 @@ from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
 from coord.server.api.maintenance import MaintenanceApi
 from coord.server.api.watch import WatchApi
-from coord.server.invariant import InvariantBroken
-from coord.server.member.boot import open_member
-from coord.server.member.member import Member
-from coord.server.member.pending import Pending
-from coord.server.settings.config import ServerConfig
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
+from coord.server.local_member import Member
+from coord.server.runtime.invariant import InvariantBroken
+from coord.server.runtime.pending import Pending
 from coord.server.storage.backend import Bucket
 from coord.server.transport.handler_table import ANONYMOUS, Context, Table
-from tests.server.test_table import FakeCall
+from tests.server.transport.test_handler_table import FakeCall
 
 
 class Bench:

@@ -19,15 +19,31 @@ import pytest
 
 from coord._wire.rpc_pb2 import Member, PutRequest
 from coord.server import server as server_module
-from coord.server.entry_pb2 import Envelope, MembershipChange
+from coord.server.config import flags
 from coord.server.member import commands
-from coord.server.member.commands import Identity
-from coord.server.peer_pb2 import Message as Wire
-from coord.server.peers import connections, links
+from coord.server.peers import connections
+from coord.server.peers.codec import decode_message, encode_message
 from coord.server.peers.connections import frame
-from coord.server.raft.core import RESPONSES, Kind, Message
+from coord.server.peers.identity import MemberIdentity
+from coord.server.peers.peer_pb2 import Message as Wire
+from coord.server.peers.protocol import (
+    CLUSTER_KEY,
+    HASH,
+    LEASE_RENEW,
+    LEASE_TIME_TO_LIVE,
+    MEMBERS,
+    OLD_MESSAGES,
+    PROMOTE,
+    REMOVED,
+    SENDER_KEY,
+    STATE,
+    URGENT_PATH,
+    VERSION_KEY,
+    handshake,
+)
+from coord.server.raft.messages import RESPONSES, Kind, Message
 from coord.server.server import Server
-from coord.server.settings import flags
+from coord.server.state.entry_pb2 import Envelope, MembershipChange
 from coord.server.transport.grpc_server import GrpcServer
 from tests.support.authority import Authority
 from tests.support.servers import Port
@@ -53,8 +69,8 @@ class Target:
         self.id = self.member.identity.member_id
 
     def metadata(self, sender: int = STRANGER, url: str = "") -> dict[str, str]:
-        identity = Identity(self.member.identity.cluster_id, sender)
-        return {**dict(links.handshake(identity, self.id)), "coord-peer-urls": url}
+        identity = MemberIdentity(self.member.identity.cluster_id, sender)
+        return {**dict(handshake(identity, self.id)), "coord-peer-urls": url}
 
     @asynccontextmanager
     async def dial(
@@ -65,7 +81,7 @@ class Target:
         with closing(writer):
             headers = {"host": "peer", "connection": "upgrade", "upgrade": connections.UPGRADE, **metadata}
             lines = [
-                f"GET {links.URGENT_PATH} HTTP/1.1",
+                f"GET {URGENT_PATH} HTTP/1.1",
                 *(f"{name}: {value}" for name, value in headers.items()),
                 "",
                 "",
@@ -80,7 +96,7 @@ class Target:
         async def heartbeats() -> None:
             async with self.dial(metadata) as (_, writer, _):
                 while True:
-                    writer.write(links.encode_message(Message(Kind.HEARTBEAT, self.id, sender, TERM)))
+                    writer.write(encode_message(Message(Kind.HEARTBEAT, self.id, sender, TERM)))
                     await asyncio.sleep(0.01)
 
         task = asyncio.create_task(heartbeats())
@@ -140,7 +156,7 @@ class Listener:
             writer.write(b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
             while True:
                 size = int.from_bytes(await reader.readexactly(4))
-                self.kinds.add(links.decode_message(await reader.readexactly(size)).kind)
+                self.kinds.add(decode_message(await reader.readexactly(size)).kind)
 
 
 @asynccontextmanager
@@ -174,7 +190,7 @@ def test_a_supplied_address_gets_responses_and_nothing_else(tmp_path: Path, move
 def test_a_supplied_address_cannot_declare_this_member_removed(tmp_path: Path) -> None:
     async def check() -> None:
         async with target(tmp_path, alone=False) as it, listener() as supplied:
-            supplied.refusal = links.REMOVED.text
+            supplied.refusal = REMOVED.text
             async with it.leading(STRANGER, it.metadata(url=supplied.url)):
                 await until(lambda: supplied.calls > 4)
             assert not it.member.network.is_removed
@@ -185,10 +201,10 @@ def test_a_supplied_address_cannot_declare_this_member_removed(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("key", "value", "reason"),
     [
-        (links.SENDER_KEY, "5", "was removed"),
-        (links.CLUSTER_KEY, "1", "wrong coord-cluster-id"),
+        (SENDER_KEY, "5", "was removed"),
+        (CLUSTER_KEY, "1", "wrong coord-cluster-id"),
         ("coord-member-to", "1", "wrong coord-member-to"),
-        (links.VERSION_KEY, "1", "cannot form a cluster"),
+        (VERSION_KEY, "1", "cannot form a cluster"),
     ],
 )
 def test_a_refused_sender_is_told_why(tmp_path: Path, key: str, value: str, reason: str) -> None:
@@ -200,7 +216,7 @@ def test_a_refused_sender_is_told_why(tmp_path: Path, key: str, value: str, reas
             async with it.dial(metadata) as (reader, _, status):
                 assert status == 403
                 assert reason in (await reader.readline()).decode()
-            call = it.channel.unary_stream(links.OLD_MESSAGES.path)(b"", metadata=tuple(metadata.items()))
+            call = it.channel.unary_stream(OLD_MESSAGES.path)(b"", metadata=tuple(metadata.items()))
             assert reason in await call.details()
 
     asyncio.run(check())
@@ -213,7 +229,7 @@ def test_a_faulty_connection_is_closed(tmp_path: Path, monkeypatch: pytest.Monke
     async def check() -> None:
         async with target(tmp_path, alone=False) as it, it.dial(it.metadata(it.other)) as (reader, writer, status):
             assert status == 101
-            heartbeat = links.encode_message(Message(Kind.HEARTBEAT, it.id, it.other, TERM))
+            heartbeat = encode_message(Message(Kind.HEARTBEAT, it.id, it.other, TERM))
             if fault == "removed":
                 it.member.state.members.change(
                     MembershipChange(kind=MembershipChange.REMOVE, member=Member(ID=it.other))
@@ -227,7 +243,7 @@ def test_a_faulty_connection_is_closed(tmp_path: Path, monkeypatch: pytest.Monke
     asyncio.run(check())
 
 
-@pytest.mark.parametrize("method", [links.STATE, links.HASH, links.PROMOTE, links.LEASE_RENEW], ids=lambda m: m.path)
+@pytest.mark.parametrize("method", [STATE, HASH, PROMOTE, LEASE_RENEW], ids=lambda m: m.path)
 def test_only_members_may_call(tmp_path: Path, method: Any) -> None:
     async def check() -> None:
         async with target(tmp_path, alone=True) as it:
@@ -266,7 +282,7 @@ def test_an_open_peer_port_is_reported(
 
 # --- Fuzzing
 
-METHODS = [links.STATE, links.HASH, links.PROMOTE, links.LEASE_RENEW, links.LEASE_TIME_TO_LIVE, links.MEMBERS]
+METHODS = [STATE, HASH, PROMOTE, LEASE_RENEW, LEASE_TIME_TO_LIVE, MEMBERS]
 TEXTS = [
     "",
     "0",

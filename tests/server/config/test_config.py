@@ -6,7 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from coord.server.settings.config import ConfigError, Security, ServerConfig, Url, parse_url
+from coord.server.config.errors import ConfigError
+from coord.server.config.security import Security
+from coord.server.config.server_config import ServerConfig
+from coord.server.config.urls import Url, parse_url
 
 
 def refusal(**settings: object) -> str:

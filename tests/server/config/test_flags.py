@@ -7,9 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from coord.server.settings import flags
-from coord.server.settings.config import ConfigError, ServerConfig, parse_duration
-from coord.server.settings.flags import FLAGS, FlagError, Support
+from coord.server.config import flags
+from coord.server.config.durations import parse_duration
+from coord.server.config.environment import from_environment
+from coord.server.config.errors import ConfigError
+from coord.server.config.file import from_file
+from coord.server.config.flag_table import FLAGS, Support
+from coord.server.config.flags import FlagError
+from coord.server.config.server_config import ServerConfig
 
 
 def config_of(*argv: str) -> ServerConfig:
@@ -218,11 +223,11 @@ def test_the_help_names_every_flag_once() -> None:
 
 def test_environment_variables_may_have_the_experimental_prefix() -> None:
     name = "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL"
-    assert flags.from_environment({}, {name: "1s"})[0] == {"watch-progress-notify-interval": "1s"}
+    assert from_environment({}, {name: "1s"})[0] == {"watch-progress-notify-interval": "1s"}
 
 
 def test_an_unknown_variable_is_a_warning() -> None:
-    found, warnings = flags.from_environment({}, {"ETCD_NONSENSE": "1", "ETCDCTL_API": "3"})
+    found, warnings = from_environment({}, {"ETCD_NONSENSE": "1", "ETCDCTL_API": "3"})
     assert found == {}
     assert warnings == ['unrecognized environment variable "ETCD_NONSENSE=1"']
 
@@ -233,7 +238,7 @@ def test_an_unknown_variable_is_a_warning() -> None:
 def read(tmp_path: Path, text: str) -> dict[str, str]:
     path = tmp_path / "etcd.yml"
     path.write_text(text)
-    return flags.from_file(str(path))
+    return from_file(str(path))
 
 
 def test_a_file_uses_the_names_of_the_flags(tmp_path: Path) -> None:
@@ -283,12 +288,12 @@ def test_a_binary_file_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "binary"
     path.write_bytes(b"\x7fELF\xd0")
     with pytest.raises(ConfigError, match="cannot read --config-file"):
-        flags.from_file(str(path))
+        from_file(str(path))
 
 
 def test_a_missing_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot read --config-file"):
-        flags.from_file(str(tmp_path / "none"))
+        from_file(str(tmp_path / "none"))
 
 
 def test_a_bad_value_in_a_file_is_a_start_failure(tmp_path: Path) -> None:

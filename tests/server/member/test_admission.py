@@ -8,15 +8,15 @@ import pytest
 
 from coord._wire.rpc_pb2 import AlarmRequest, DeleteRangeRequest, LeaseRevokeRequest, RequestOp, TxnRequest
 from coord._wire.statuses import NO_SPACE, Refused
-from coord.server.entry_pb2 import Login
-from tests.server.test_replica import Bench, put, run
+from coord.server.state.entry_pb2 import Login
+from tests.server.member.test_replica import Bench, put, run
 
 
 def test_with_low_space_only_alarms_revocations_and_logins_of_root_are_accepted() -> None:
     async def check() -> None:
         bench = Bench()
         replica = await bench.start()
-        bench.journal.low_space = True
+        bench.log_writer.low_space = True
         bodies: list[dict[str, Any]] = [{"put": put(b"a")}, {"delete_range": DeleteRangeRequest(key=b"a")}]
         bodies.append({"login": Login(user="ann")})
         for body in bodies:
@@ -36,7 +36,7 @@ def test_deletions_are_accepted_while_the_segment_has_room() -> None:
     async def check() -> None:
         bench = Bench()
         replica = await bench.start()
-        bench.journal.low_space, bench.journal.room = True, 5 << 20
+        bench.log_writer.low_space, bench.log_writer.room = True, 5 << 20
         replica.propose(delete_range=DeleteRangeRequest(key=b"a"))
         replica.propose(txn=TxnRequest(success=[RequestOp(request_delete_range=DeleteRangeRequest(key=b"a"))]))
         with pytest.raises(Refused):

@@ -10,13 +10,13 @@ import pytest
 from coord._wire import rpc_pb2 as pb
 from coord._wire.auth_pb2 import Permission
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, PERMISSION_DENIED_STATUS, Status
-from coord.server.consensus import NORMAL, Consensus, Entry
-from coord.server.entry_pb2 import Envelope
 from coord.server.member import commands
-from coord.server.member.replica import EntryApplier
+from coord.server.member.applier import EntryApplier
+from coord.server.raft.consensus import NORMAL, Consensus, Entry
 from coord.server.runtime.steps import finish
-from tests.server.machine import TERM, Machine, exists, op_delete, op_put, op_range, op_txn
-from tests.server.test_replica import IDENTITY, Bench, run, turn
+from coord.server.state.entry_pb2 import Envelope
+from tests.server.member.test_replica import IDENTITY, Bench, run, turn
+from tests.server.state.machine import TERM, Machine, exists, op_delete, op_put, op_range, op_txn
 
 REQUEST = 5
 EVERYTHING = (b"\0", b"\0")
@@ -114,7 +114,7 @@ def test_a_replica_reads_only_for_its_own_pending_requests(monkeypatch: pytest.M
         assert read == [False, False], "after a restart, no request waits for the recovered entries"
         pending = replica.propose(put=pb.PutRequest(key=b"k", prev_kv=True))
         await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         await pending
         assert read == [False, False, True]
 

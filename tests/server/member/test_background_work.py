@@ -10,15 +10,17 @@ import pytest
 
 from coord._wire.rpc_pb2 import DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest
 from coord._wire.statuses import LEASE_NOT_FOUND, NOT_LEADER, STOPPED, TOO_MANY_REQUESTS, Refused
-from coord.server.machine.apply import StateMachine
-from coord.server.machine.lessor import Lessor
-from coord.server.member.housekeeping import MAX_REVOCATIONS, TICK_SECONDS, CompactionRunner, LeaseExpiry, PauseDetector
-from coord.server.member.metrics import Metrics
-from coord.server.member.pending import Pending
-from coord.server.member.proposals import NoSpaceAlarm, Quota, cost, max_cost
+from coord.server.member.admission import NoSpaceAlarm, Quota, cost, max_cost
+from coord.server.member.compaction import CompactionRunner
+from coord.server.member.expiry import MAX_REVOCATIONS, LeaseExpiry
+from coord.server.member.pause_detector import TICK_SECONDS, PauseDetector
+from coord.server.runtime.metrics import Metrics
+from coord.server.runtime.pending import Pending
 from coord.server.runtime.scheduler import Scheduler
 from coord.server.runtime.steps import finish
-from coord.server.storage.backend import MemoryBackend
+from coord.server.state.lessor import Lessor
+from coord.server.state.machine import StateMachine
+from coord.server.storage.memory_backend import MemoryBackend
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:

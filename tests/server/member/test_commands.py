@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from coord._wire.rpc_pb2 import PutRequest
-from coord.server.entry_pb2 import Envelope
 from coord.server.member import commands
+from coord.server.state.entry_pb2 import Envelope
 
 LIMIT = 1_572_864
 ID = 0x4DD8_1234_5678_9ABC

@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 
 from coord._wire.statuses import COMPACTED, NO_LEADER, NO_SPACE, Refused
-from coord.server.local import configuration
-from coord.server.member.housekeeping import AutoCompactor, PeriodicPolicy, RevisionPolicy, make_compaction_policy
-from coord.server.member.pending import Pending
-from coord.server.settings.config import ConfigError, ServerConfig
+from coord.server.config.errors import ConfigError
+from coord.server.config.server_config import ServerConfig
+from coord.server.member.compaction import AutoCompactor, PeriodicPolicy, RevisionPolicy, make_compaction_policy
+from coord.server.run.local import configuration
+from coord.server.runtime.pending import Pending
 
 
 class Server:

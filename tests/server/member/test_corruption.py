@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from coord._wire.rpc_pb2 import HashKVResponse, ResponseHeader
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, UNAVAILABLE, Status
-from coord.server.machine.apply import UNKNOWN_MEMBER, comparable_hashes, find_corrupt_members
+from coord.server.state.hash_comparison import UNKNOWN_MEMBER, comparable_hashes, find_corrupt_members
 
 GONE = Status(UNAVAILABLE, "nobody listens there")
 

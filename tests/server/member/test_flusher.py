@@ -10,14 +10,15 @@ import pytest
 
 from coord._wire.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from coord._wire.statuses import Refused
-from coord.server.consensus import ConfState, SnapshotMetadata
-from coord.server.member.boot import open_member
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
 from coord.server.member.flusher import MAX_PENDING_BYTES, Flusher, FlushingBackend
-from coord.server.member.journal import MemoryJournal, WorkerThread
-from coord.server.member.metrics import Metrics
-from coord.server.settings.config import ServerConfig
-from coord.server.storage.files import BackendFailed, BackendFull
-from tests.server.test_replica import run
+from coord.server.member.log_writer import MemoryLogWriter
+from coord.server.raft.consensus import ConfState, SnapshotMetadata
+from coord.server.runtime.metrics import Metrics
+from coord.server.runtime.workers import WorkerThread
+from coord.server.storage.errors import BackendFailed, BackendFull
+from tests.server.member.test_replica import run
 
 
 class FakeJob:
@@ -51,7 +52,7 @@ class FakeBackend:
         self.pending_bytes = 0
 
 
-class Marks(MemoryJournal):
+class Marks(MemoryLogWriter):
     def __init__(self) -> None:
         super().__init__(Metrics())
         self.marks: list[SnapshotMetadata] = []
@@ -64,7 +65,7 @@ class FlushBench:
     def __init__(self, snapshot_count: int = 10) -> None:
         loop = asyncio.get_running_loop()
         self.backend = FakeBackend()
-        self.journal = Marks()
+        self.log_writer = Marks()
         self.fatal: list[BaseException] = []
         self.full = 0
         self.told: list[SnapshotMetadata] = []
@@ -72,7 +73,7 @@ class FlushBench:
             loop,
             cast(FlushingBackend, self.backend),
             WorkerThread(loop, "test-flush"),
-            self.journal,
+            self.log_writer,
             Metrics(),
             snapshot_count=snapshot_count,
             snapshot_bytes=1000,
@@ -96,12 +97,12 @@ def test_a_snapshot_mark_has_the_flushed_position() -> None:
         bench = FlushBench()
         bench.backend.applied = (9, 2)
         await bench.flush()
-        assert bench.journal.marks == []
+        assert bench.log_writer.marks == []
         bench.backend.applied = (12, 2)
         bench.flusher.flush()
         bench.backend.applied = (15, 3)  # applied during the flush, so not part of it
         await bench.flusher._idle.wait()
-        assert bench.journal.marks == [SnapshotMetadata(12, 2, ConfState((7,)))]
+        assert bench.log_writer.marks == [SnapshotMetadata(12, 2, ConfState((7,)))]
         await bench.flusher.stop(healthy=False)
 
     run(check)
@@ -110,12 +111,12 @@ def test_a_snapshot_mark_has_the_flushed_position() -> None:
 def test_a_snapshot_mark_is_also_written_after_a_few_large_entries() -> None:
     async def check() -> None:
         bench = FlushBench()
-        bench.journal.bytes_since_snapshot = 1001
+        bench.log_writer.bytes_since_snapshot = 1001
         await bench.flush()
-        assert bench.journal.marks == []
+        assert bench.log_writer.marks == []
         bench.backend.applied = (3, 2)
         await bench.flush()
-        assert bench.journal.marks == [SnapshotMetadata(3, 2, ConfState((7,)))]
+        assert bench.log_writer.marks == [SnapshotMetadata(3, 2, ConfState((7,)))]
         await bench.flusher.stop(healthy=False)
 
     run(check)
@@ -143,9 +144,9 @@ def test_a_full_disk_is_reported_and_the_flush_repeated() -> None:
         bench.backend.errors = [BackendFull("no space"), BackendFull("no space")]
         await bench.flush()
         await bench.flush()
-        assert (bench.full, bench.fatal, bench.journal.marks) == (2, [], [])
+        assert (bench.full, bench.fatal, bench.log_writer.marks) == (2, [], [])
         await bench.flush()
-        assert bench.journal.marks == [SnapshotMetadata(20, 1, ConfState((7,)))]
+        assert bench.log_writer.marks == [SnapshotMetadata(20, 1, ConfState((7,)))]
         await bench.flusher.stop(healthy=True)
 
     run(check)
@@ -158,7 +159,7 @@ def test_any_other_flush_error_is_fatal() -> None:
         bench.backend.errors = [BackendFailed("input/output error")]
         await bench.flush()
         assert [str(error) for error in bench.fatal] == ["input/output error"]
-        assert bench.journal.marks == []
+        assert bench.log_writer.marks == []
         await bench.flusher.stop(healthy=False)
 
     run(check)

@@ -9,8 +9,8 @@ from typing import Any, cast
 
 import pytest
 
-from coord.server.member.proposals import DELAY_SECONDS, MAX_DELAYS, MIN_SIBLINGS, GroupCommit
-from tests.server.test_replica import IDENTITY, Bench, put, run, turn
+from coord.server.member.group_commit import DELAY_SECONDS, MAX_DELAYS, MIN_SIBLINGS, GroupCommit
+from tests.server.member.test_replica import IDENTITY, Bench, put, run, turn
 
 
 class Timer:
@@ -112,7 +112,7 @@ def test_no_second_delay_after_a_delay_that_ended_during_a_write() -> None:
 
 
 def test_a_replica_delays_a_write_until_enough_proposals_are_queued(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.server.member.proposals.DELAY_SECONDS", 3600.0)
+    monkeypatch.setattr("coord.server.member.group_commit.DELAY_SECONDS", 3600.0)
 
     async def check() -> None:
         bench = Bench()
@@ -121,24 +121,24 @@ def test_a_replica_delays_a_write_until_enough_proposals_are_queued(monkeypatch:
             replica.propose(put=put(b"%d" % n))
         await turn()
         early = replica.propose(put=put(b"arrived during the write"))
-        bench.journal.sync()
+        bench.log_writer.sync()
         for n in range(8):
             replica.propose(put=put(b"%d" % n))
         await turn(10)
-        assert [len(batch) for batch in bench.journal.batches] == [0, 1, 9]
+        assert [len(batch) for batch in bench.log_writer.batches] == [0, 1, 9]
         assert not early.done
         replica.propose(put=put(b"the tenth"))
         await turn()
-        assert [len(batch) for batch in bench.journal.batches] == [0, 1, 9, 10]
-        bench.journal.sync()
+        assert [len(batch) for batch in bench.log_writer.batches] == [0, 1, 9, 10]
+        bench.log_writer.sync()
         assert early.done
 
     run(check)
 
 
 def test_a_replica_delays_a_write_only_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.server.member.proposals.DELAY_SECONDS", 0.0)
-    monkeypatch.setattr("coord.server.member.proposals.MAX_DELAYS", 1)
+    monkeypatch.setattr("coord.server.member.group_commit.DELAY_SECONDS", 0.0)
+    monkeypatch.setattr("coord.server.member.group_commit.MAX_DELAYS", 1)
 
     async def check() -> None:
         bench = Bench()
@@ -146,11 +146,11 @@ def test_a_replica_delays_a_write_only_briefly(monkeypatch: pytest.MonkeyPatch) 
         for n in range(9):
             replica.propose(put=put(b"%d" % n))
         await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         alone = replica.propose(put=put(b"alone"))
         await turn(10)
-        assert [len(batch) for batch in bench.journal.batches] == [0, 1, 9, 1]
-        bench.journal.sync()
+        assert [len(batch) for batch in bench.log_writer.batches] == [0, 1, 9, 1]
+        bench.log_writer.sync()
         assert alone.result() == b"did alone"
 
     run(check)
@@ -172,7 +172,7 @@ def test_queued_proposals_wait_for_a_leader() -> None:
         bench.consensus._core.leader = IDENTITY.member_id
         replica.tick()
         await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert (first.result(), second.result()) == (b"did a", b"did b")
 
     run(check)

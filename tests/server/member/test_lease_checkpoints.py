@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 import pytest
 
-from coord.server.machine.lessor import CheckpointSchedule, Lease, Lessor
 from coord.server.runtime.steps import finish
-from coord.server.storage.backend import MemoryBackend
+from coord.server.state.lessor import CheckpointSchedule, Lease, Lessor
+from coord.server.storage.memory_backend import MemoryBackend
 
 INTERVAL, EXTEND = 300.0, 1.0
 SEEDS = 150

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from coord.server.consensus import NORMAL, Consensus
 from coord.server.member.proposals import MESSAGE_BYTES, ForwardedProposals, ProposalTracker, _ReceivedNumbers
-from coord.server.raft.core import Message
+from coord.server.raft.consensus import NORMAL, Consensus
+from coord.server.raft.messages import Message
 
 OWN, OTHER = 1, 2
 SESSION = 77

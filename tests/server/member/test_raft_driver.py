@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Role, SnapshotMetadata
 from coord.server.member.raft_driver import RaftDriver, make_raft_driver
-from coord.server.raft.core import Kind, Message
-from coord.server.storage.wal import Metadata, Recovered
+from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Role, SnapshotMetadata
+from coord.server.raft.messages import Kind, Message
+from coord.server.storage.wal.format import Metadata
+from coord.server.storage.wal.recovery import Recovered
 
 SINGLE, WITH_LEARNER = ConfState((7,)), ConfState((7,), (8,))
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import count
 from typing import Any, cast
 
-from coord.server.consensus import Consensus, ReadState
-from coord.server.member.replica import READ_RETRY_SECONDS, ReadIndexQueue
+from coord.server.member.reads import READ_RETRY_SECONDS, ReadIndexQueue
+from coord.server.raft.consensus import Consensus, ReadState
 
 
 class FakeConsensus:

@@ -13,11 +13,11 @@ import pytest
 
 from coord._wire.rpc_pb2 import Member
 from coord._wire.statuses import LEARNER_NOT_READY, NOT_ENOUGH_STARTED, TOO_MANY_LEARNERS, UNHEALTHY, Refused, Status
-from coord.server.entry_pb2 import MembershipChange
-from coord.server.member.boot import remove_other_members
-from coord.server.member.network import Reconfiguration
-from coord.server.member.pending import Pending
-from tests.server.machine import Machine
+from coord.server.member.force_new_cluster import remove_other_members
+from coord.server.member.reconfiguration import Reconfiguration
+from coord.server.runtime.pending import Pending
+from coord.server.state.entry_pb2 import MembershipChange
+from tests.server.state.machine import Machine
 
 NEW = Member(ID=9, peerURLs=["http://127.0.0.1:9"])
 NEW_LEARNER = Member(ID=9, peerURLs=["http://127.0.0.1:9"], isLearner=True)

@@ -17,21 +17,22 @@ from coord._wire.statuses import (
     Refused,
     Status,
 )
-from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
-from coord.server.entry_pb2 import Envelope, MembershipChange
-from coord.server.invariant import InvariantBroken
-from coord.server.machine.apply import StateMachine
 from coord.server.member import commands
-from coord.server.member.commands import Identity
-from coord.server.member.metrics import Metrics
-from coord.server.member.pending import Pending
 from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import make_raft_driver
 from coord.server.member.replica import Replica
+from coord.server.peers.identity import MemberIdentity
+from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, Ready, SnapshotMetadata
+from coord.server.runtime.invariant import InvariantBroken
+from coord.server.runtime.metrics import Metrics
+from coord.server.runtime.pending import Pending
 from coord.server.runtime.steps import STEP, Steps
-from coord.server.storage.wal import Metadata, Recovered
+from coord.server.state.entry_pb2 import Envelope, MembershipChange
+from coord.server.state.machine import StateMachine
+from coord.server.storage.wal.format import Metadata
+from coord.server.storage.wal.recovery import Recovered
 
-IDENTITY = Identity(0x11, 0x22)
+IDENTITY = MemberIdentity(0x11, 0x22)
 
 
 class Recorder:
@@ -59,7 +60,7 @@ class Recorder:
         return b"did " + key
 
 
-class HeldJournal:
+class HeldLogWriter:
     """A journal whose writes finish when the test calls `sync`."""
 
     def __init__(self) -> None:
@@ -91,11 +92,11 @@ class HeldJournal:
 
 
 class Bench:
-    """A replica of a single-member cluster, on a `HeldJournal`."""
+    """A replica of a single-member cluster, on a `HeldLogWriter`."""
 
     def __init__(self, limits: Limits | None = None, unapplied: Iterable[bytes] = (), budget: int = STEP) -> None:
         self.machine = Recorder()
-        self.journal = HeldJournal()
+        self.log_writer = HeldLogWriter()
         self.fatal: list[BaseException] = []
         self.sealed: list[int] = []
         log = [Entry(1, index, NORMAL, data) for index, data in enumerate((b"", *unapplied), start=1)]
@@ -108,7 +109,7 @@ class Bench:
             IDENTITY,
             self.consensus,
             cast(StateMachine, self.machine),
-            self.journal,
+            self.log_writer,
             applied=(1, 1),
             loop=asyncio.get_running_loop(),
             seal=lambda index, _: self.sealed.append(index),
@@ -123,7 +124,7 @@ class Bench:
         starting = asyncio.ensure_future(self.replica.start())
         for _ in ("the vote", "the entry that opens the term"):
             await turn()
-            self.journal.sync()
+            self.log_writer.sync()
         await starting
         await turn()
         return self.replica
@@ -167,7 +168,7 @@ def test_nothing_is_applied_or_answered_before_it_is_synced() -> None:
         await turn(10)
         assert not answer.done
         assert bench.machine.seen == []
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert answer.result() == b"did a"
 
     run(check)
@@ -179,7 +180,7 @@ def test_a_long_entry_is_neither_sealed_nor_counted_as_applied_before_its_end() 
         replica = await bench.start()
         answers = [replica.propose(put=put(key)) for key in (b"a", b"long", b"long")]
         await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert [answer.done for answer in answers] == [True, False, False]
         replica.seal()
         assert (replica.applied, bench.sealed) == (3, [2])
@@ -199,7 +200,7 @@ def test_a_membership_change_waits_its_turn_and_no_other_is_accepted_meanwhile()
         replica.propose(put=put(b"long"))
         changed = replica.propose_change(add_learner(7))
         await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert not changed.done
         assert not bench.consensus.propose(bench.consensus.encode_change("add learner", 8, b""), CONF_CHANGE)
         await changed
@@ -217,8 +218,8 @@ def test_the_next_write_starts_before_the_last_is_applied() -> None:
         await turn()
         replica.propose(put=put(b"b"))
         applied_at_write: list[int] = []
-        replica.after_apply.append(lambda: applied_at_write.append(len(bench.journal.batches)))
-        bench.journal.sync()
+        replica.after_apply.append(lambda: applied_at_write.append(len(bench.log_writer.batches)))
+        bench.log_writer.sync()
         assert applied_at_write == [4]
 
     run(check)
@@ -237,7 +238,7 @@ def test_heartbeats_are_sent_during_a_write(monkeypatch: pytest.MonkeyPatch) -> 
         assert sent == [["heartbeat"]]
         replica.tick()
         await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         replica.tick()
         await turn()
         assert sent == [["heartbeat"]], "without a write in progress, they are sent with the batches"
@@ -251,7 +252,7 @@ def test_an_error_in_the_state_machine_ends_the_replica() -> None:
         replica = await bench.start()
         before, broken, after = (replica.propose(put=put(key)) for key in (b"a", b"break", b"b"))
         await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert [str(error) for error in bench.fatal] == ["broken machine"]
         assert [status(pending) for pending in (before, broken, after)] == [STOPPED] * 3
         with pytest.raises(Refused):
@@ -268,7 +269,7 @@ def test_background_work_and_reads_stop_after_an_error_in_the_state_machine() ->
         replica.on_failure.append(lambda: stopped.append(len(bench.fatal)))
         replica.propose(put=put(b"break"))
         await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert stopped == [0], "background work is stopped before anything else"
         with pytest.raises(Refused):
             replica.read_barrier()
@@ -294,7 +295,7 @@ def test_a_request_that_timed_out_may_still_be_applied() -> None:
         with pytest.raises(Refused, match="request timed out"):
             await answer
         assert status(answer) == TIMED_OUT
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert bench.machine.seen == [b"a"]
         assert replica.pending_count == 0
 
@@ -313,7 +314,7 @@ def test_requests_are_refused_while_the_queue_is_full(monkeypatch: pytest.Monkey
                 replica.propose(put=put(b"a"))
             assert refused.value.status == TOO_MANY_REQUESTS
             await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert taken.done
         replica.propose(put=put(b"a"))
 
@@ -327,7 +328,7 @@ def test_unapplied_entries_are_limited_with_a_higher_limit_for_revocations() -> 
         for n in range(15):
             replica.propose(put=put(b"%d" % n))
         await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert replica.commit - replica.applied == 14
         with pytest.raises(Refused) as refused:
             replica.propose(put=put(b"a"))
@@ -343,7 +344,7 @@ def test_a_long_batch_is_applied_in_slices() -> None:
         replica = await bench.start()
         answers = [replica.propose(put=put(b"%d" % n)) for n in range(4)]
         await turn()
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert [answer.done for answer in answers] == [True, False, False, False]
         barrier = replica.read_barrier()
         assert barrier is not None
@@ -366,7 +367,7 @@ def test_a_read_before_the_first_entry_of_the_term_waits_for_it() -> None:
             await turn()
             with pytest.raises(InvariantBroken):
                 barrier.result()
-            bench.journal.sync()
+            bench.log_writer.sync()
         await starting
         await barrier
 
@@ -384,7 +385,7 @@ def test_a_stop_finishes_pending_requests_and_refuses_new_ones() -> None:
             replica.propose(put=put(b"b"))
         assert refused.value.status == STOPPED
         assert not stopping.done()
-        bench.journal.sync()
+        bench.log_writer.sync()
         await stopping
         assert answer.result() == b"did a"
 
@@ -412,7 +413,7 @@ def test_a_failed_write_ends_the_replica_and_acknowledges_nothing() -> None:
         replica.fatal(OSError(5, "a second one"))
         assert len(bench.fatal) == 1
         assert status(answer) == STOPPED
-        bench.journal.sync()
+        bench.log_writer.sync()
         assert bench.machine.seen == []
 
     run(check)

@@ -9,15 +9,15 @@ import pytest
 
 from coord._wire.rpc_pb2 import AuthRoleAddRequest
 from coord._wire.statuses import Refused
-from coord.server.entry_pb2 import Envelope
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
 from coord.server.member import version_guard
-from coord.server.member.boot import open_member
 from coord.server.member.commands import KIND_VERSIONS
-from coord.server.peers.links import Introduction
-from coord.server.settings.config import ServerConfig
+from coord.server.peers.protocol import Introduction
+from coord.server.state.entry_pb2 import Envelope
 from coord.server.storage.backend import FORMAT
 from coord.server.version import DATA_VERSION
-from tests.server.test_transfer_ends import added, run
+from tests.server.snapshot.test_interrupted_transfers import added, run
 
 LEARNER = 9
 
@@ -28,7 +28,7 @@ def test_every_kind_of_command_has_a_version() -> None:
 
 
 def test_a_member_gets_nothing_that_it_cannot_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coord.server.member.member.NOT_ADDED_RETRY_SECONDS", 0.0)
+    monkeypatch.setattr("coord.server.local_member.NOT_ADDED_RETRY_SECONDS", 0.0)
     role = AuthRoleAddRequest(name="reader")
 
     async def check() -> None:
@@ -44,9 +44,9 @@ def test_a_member_gets_nothing_that_it_cannot_read(tmp_path: Path, monkeypatch: 
         waiting = replica.propose(role_add=role)
         with senders.connected(Introduction(LEARNER, DATA_VERSION, ())):
             await waiting
-            (await member.snapshot_reader(LEARNER)).close()
+            (await member.database_reader(LEARNER)).close()
         with senders.connected(Introduction(LEARNER, 1, ())), pytest.raises(Refused, match="upgrade coord"):
-            await member.snapshot_reader(LEARNER)
+            await member.database_reader(LEARNER)
         await member.stop()
 
     run(check)

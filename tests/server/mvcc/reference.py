@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from coord.server.mvcc.store import Store, encode_record, encode_tombstone
-from coord.server.storage.backend import MemoryBackend
+from coord.server.mvcc.records import encode_record, encode_tombstone
+from coord.server.mvcc.store import Store
+from coord.server.storage.memory_backend import MemoryBackend
 
 
 class Value(NamedTuple):

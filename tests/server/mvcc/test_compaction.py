@@ -2,15 +2,11 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.mvcc.store import (
-    BATCH,
-    FINISHED_COMPACTION,
-    HISTORY_ITEM_LEN,
-    Store,
-    compact_steps,
-    is_compaction_pending,
-)
-from coord.server.storage.backend import Bucket, MemoryBackend
+from coord.server.mvcc.compaction import BATCH, compact_steps, is_compaction_pending
+from coord.server.mvcc.index import HISTORY_ITEM_LEN
+from coord.server.mvcc.store import FINISHED_COMPACTION, Store
+from coord.server.storage.backend import Bucket
+from coord.server.storage.memory_backend import MemoryBackend
 from tests.server.mvcc.reference import read, restored
 
 

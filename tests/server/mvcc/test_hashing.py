@@ -1,8 +1,11 @@
 from __future__ import annotations
 
-from coord.server.mvcc.store import Store, compact_steps, crc32c, hash_steps
+from coord.server.mvcc.compaction import compact_steps
+from coord.server.mvcc.hash import crc32c, hash_steps
+from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import finish
-from coord.server.storage.backend import Bucket, MemoryBackend
+from coord.server.storage.backend import Bucket
+from coord.server.storage.memory_backend import MemoryBackend
 
 
 def digest(store: Store, revision: int) -> int:

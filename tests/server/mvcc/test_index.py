@@ -2,8 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.invariant import InvariantBroken
-from coord.server.mvcc.store import TOMBSTONE, KeyIndex, revision_key
+from coord.server.mvcc.index import KeyIndex
+from coord.server.mvcc.records import TOMBSTONE, revision_key
+from coord.server.runtime.invariant import InvariantBroken
 
 
 def test_a_limit_never_splits_a_revision():

@@ -7,9 +7,11 @@ import random
 import pytest
 
 from coord._wire.statuses import Refused
-from coord.server.mvcc.store import Store, compact_steps, hash_steps, is_compaction_pending
+from coord.server.mvcc.compaction import compact_steps, is_compaction_pending
+from coord.server.mvcc.hash import hash_steps
+from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import finish
-from coord.server.storage.backend import MemoryBackend
+from coord.server.storage.memory_backend import MemoryBackend
 from tests.server.mvcc.reference import Reference, read, restored
 
 KEYS = [b"a", b"aa", b"ab", b"b", b"b\x00", b"c", b"d\xff", b"e"]
@@ -116,8 +118,9 @@ class Pair:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_random_histories(seed, monkeypatch):
-    monkeypatch.setattr("coord.server.mvcc.store.BATCH", 2)
-    monkeypatch.setattr("coord.server.mvcc.store.SLICE", 3)
+    monkeypatch.setattr("coord.server.mvcc.compaction.BATCH", 2)
+    for module in ("store", "hash"):
+        monkeypatch.setattr(f"coord.server.mvcc.{module}.SLICE", 3)
     pair = Pair(seed)
     for _ in range(150):
         pair.step()

@@ -6,7 +6,26 @@ from hypothesis import strategies as st
 
 from coord._wire.mvcc_pb2 import Event, KeyValue
 from coord._wire.rpc_pb2 import WatchResponse
-from coord.server.mvcc import store
+from coord.server.mvcc.records import (
+    REVISION_KEY_LEN,
+    TOMBSTONE,
+    Record,
+    decode_metadata,
+    decode_record,
+    encode_event,
+    encode_record,
+    encode_tombstone,
+    is_creation,
+    is_tombstone,
+    main_revision,
+    read_varint,
+    record_key,
+    record_value,
+    revision_key,
+    split_revision_key,
+    varint,
+    without_value,
+)
 
 numbers = st.one_of(
     st.integers(0, 300), st.integers(2**14 - 2, 2**14 + 2), st.integers(2**28 - 2, 2**28 + 2), st.integers(1, 2**63 - 1)
@@ -19,7 +38,7 @@ kvs = st.tuples(st.binary(min_size=1, max_size=300), numbers, numbers, numbers, 
 def test_a_record_is_the_protobuf_encoding(kv):
     key, create, mod, version, value, lease = kv
     message = KeyValue(key=key, create_revision=create, mod_revision=mod, version=version, value=value, lease=lease)
-    encoded = store.encode_record(key, create or 1, mod or 1, version or 1, value, lease)
+    encoded = encode_record(key, create or 1, mod or 1, version or 1, value, lease)
     message.create_revision, message.mod_revision, message.version = create or 1, mod or 1, version or 1
     assert encoded == message.SerializeToString()
 
@@ -30,14 +49,14 @@ def test_fields_are_read_back(kv):
     data = KeyValue(
         key=key, create_revision=create, mod_revision=mod, version=version, value=value, lease=lease
     ).SerializeToString()
-    assert store.decode_record(data) == store.Record(key, create, mod, version, value, lease)
-    assert store.record_key(data) == key
-    assert store.record_value(data) == value
-    assert store.decode_metadata(data) == (key, create, version, lease)
+    assert decode_record(data) == Record(key, create, mod, version, value, lease)
+    assert record_key(data) == key
+    assert record_value(data) == value
+    assert decode_metadata(data) == (key, create, version, lease)
     stripped = KeyValue(key=key, create_revision=create, mod_revision=mod, version=version, lease=lease)
-    assert store.without_value(data, lease=True) == stripped.SerializeToString()
+    assert without_value(data, lease=True) == stripped.SerializeToString()
     stripped.lease = 0
-    assert store.without_value(data, lease=False) == stripped.SerializeToString()
+    assert without_value(data, lease=False) == stripped.SerializeToString()
 
 
 @given(kvs, st.booleans(), st.one_of(st.none(), kvs))
@@ -45,39 +64,39 @@ def test_an_event_is_a_field_of_a_watch_response(kv, deleted, previous):
     key, _, mod, _, value, lease = kv
     mod = mod or 1
     if deleted:
-        record = store.encode_tombstone(key)
+        record = encode_tombstone(key)
         expected = Event(type=Event.DELETE, kv=KeyValue(key=key, mod_revision=mod))
     else:
-        record = store.encode_record(key, 1, mod, 1, value, lease)
+        record = encode_record(key, 1, mod, 1, value, lease)
         expected = Event(kv=KeyValue.FromString(record))
-    old = None if previous is None else store.encode_record(previous[0], 1, 1, 1, previous[4], previous[5])
+    old = None if previous is None else encode_record(previous[0], 1, 1, 1, previous[4], previous[5])
     if old is not None:
         expected.prev_kv.MergeFromString(old)
-    assert store.encode_event(record, mod, deleted, old) == WatchResponse(events=[expected]).SerializeToString()
+    assert encode_event(record, mod, deleted, old) == WatchResponse(events=[expected]).SerializeToString()
 
 
 @given(st.integers(-(2**63), 2**64 - 1))
 def test_varints_read_back(number):
-    assert store.read_varint(store.varint(number), 0)[0] == number & (2**64 - 1)
+    assert read_varint(varint(number), 0)[0] == number & (2**64 - 1)
 
 
 @pytest.mark.parametrize("pair", [(2, 0), (2, 1), (3, 0), (255, 3), (256, 0), (2**40, 2**20)])
 def test_revision_keys_sort_as_revisions(pair):
     main, sub = pair
-    key = store.revision_key(main, sub)
-    assert store.split_revision_key(key) == pair
-    assert store.main_revision(key) == main
-    assert len(key) == store.REVISION_KEY_LEN
-    assert not store.is_tombstone(key)
-    assert store.is_tombstone(key + store.TOMBSTONE)
-    assert store.revision_key(main, sub) < key + store.TOMBSTONE < store.revision_key(main, sub + 1)
-    assert store.revision_key(main, 2**60) < store.revision_key(main + 1, 0)
+    key = revision_key(main, sub)
+    assert split_revision_key(key) == pair
+    assert main_revision(key) == main
+    assert len(key) == REVISION_KEY_LEN
+    assert not is_tombstone(key)
+    assert is_tombstone(key + TOMBSTONE)
+    assert revision_key(main, sub) < key + TOMBSTONE < revision_key(main, sub + 1)
+    assert revision_key(main, 2**60) < revision_key(main + 1, 0)
 
 
 def test_a_record_made_by_its_creation_says_so():
-    assert store.is_creation(store.encode_record(b"k", 5, 5, 1, b"", 0))
-    assert not store.is_creation(store.encode_record(b"k", 5, 6, 2, b"", 0))
+    assert is_creation(encode_record(b"k", 5, 5, 1, b"", 0))
+    assert not is_creation(encode_record(b"k", 5, 6, 2, b"", 0))
 
 
 def test_the_empty_record_of_a_revision_bump_has_no_key():
-    assert store.record_key(b"") == b""
+    assert record_key(b"") == b""

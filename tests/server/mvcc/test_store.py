@@ -2,10 +2,12 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.invariant import InvariantBroken
-from coord.server.mvcc.store import Store, encode_record, encode_tombstone, revision_key
+from coord.server.mvcc.records import encode_record, encode_tombstone, revision_key
+from coord.server.mvcc.store import Store
+from coord.server.runtime.invariant import InvariantBroken
 from coord.server.runtime.steps import finish
-from coord.server.storage.backend import Bucket, MemoryBackend
+from coord.server.storage.backend import Bucket
+from coord.server.storage.memory_backend import MemoryBackend
 from tests.server.mvcc.reference import restored
 
 

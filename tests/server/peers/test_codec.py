@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord.server.consensus import ConfState, Entry, SnapshotMetadata
-from coord.server.peers import links
-from coord.server.raft.core import Kind, Message
+from coord.server.peers.codec import decode_message, encode_message
+from coord.server.raft.consensus import ConfState, Entry, SnapshotMetadata
+from coord.server.raft.messages import Kind, Message
 
 numbers = st.integers(0, 2**64 - 1)
 entries = st.builds(Entry, numbers, numbers, st.integers(0, 1), st.binary(max_size=20))
@@ -33,4 +33,4 @@ messages = st.builds(
 
 @given(messages)
 def test_a_message_is_decoded_as_it_was_encoded(sent: Message) -> None:
-    assert links.decode_message(links.encode_message(sent)[4:]) == sent
+    assert decode_message(encode_message(sent)[4:]) == sent

@@ -10,16 +10,18 @@ import pytest
 
 from coord._wire import statuses
 from coord._wire.statuses import Refused
-from coord.server.consensus import Entry
-from coord.server.member.commands import Identity
-from coord.server.peer_pb2 import HashRequest
+from coord.server.config.security import Security
 from coord.server.peers import connections
-from coord.server.peers.links import HASH, Dialer, PeerEvents, Peers
+from coord.server.peers.dialer import Dialer
+from coord.server.peers.identity import MemberIdentity
+from coord.server.peers.links import PeerEvents, Peers
+from coord.server.peers.peer_pb2 import HashRequest
+from coord.server.peers.protocol import HASH
 from coord.server.peers.senders import IGNORED_EVENTS
-from coord.server.raft.core import Kind, Message
-from coord.server.settings.config import Security
-from coord.server.transport.listeners import Certificates
-from tests.server.test_peer_port import listener, until
+from coord.server.raft.consensus import Entry
+from coord.server.raft.messages import Kind, Message
+from coord.server.transport.certificates import Certificates
+from tests.server.api.test_peer_port import listener, until
 
 
 def _ignore(*_: Any) -> None:
@@ -30,7 +32,7 @@ def test_a_call_to_a_member_that_is_removed_is_refused() -> None:
     """grpcio cancels the calls of a closed channel, which must not cancel their callers."""
 
     async def check(silent: socket.socket) -> None:
-        peers = Peers(Identity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
+        peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
         peers.set_members({3: [f"http://127.0.0.1:{silent.getsockname()[1]}"]})
         question = asyncio.ensure_future(peers.call(3, HASH, HashRequest(), 60))
         await asyncio.sleep(0)
@@ -50,7 +52,7 @@ def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monkeypatc
 
     async def check() -> None:
         events = PeerEvents(dropped.append, _ignore, _ignore, _ignore)
-        peers = Peers(Identity(1, 2), Dialer(Certificates(Security())), events)
+        peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), events)
         async with listener() as member:
             peers.set_members({3: [member.url]})
             await until(lambda: peers.connected(3) and peers._peers[3].bulk.connected_at is not None)
@@ -68,7 +70,7 @@ def test_a_silent_member_is_dialed_again_at_its_next_url(monkeypatch: pytest.Mon
     monkeypatch.setattr(connections, "PING_SECONDS", 0.01)
 
     async def check() -> None:
-        peers = Peers(Identity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
+        peers = Peers(MemberIdentity(1, 2), Dialer(Certificates(Security())), IGNORED_EVENTS)
         async with listener() as first, listener() as second:
             peers.set_members({3: [first.url, second.url]})
             await until(lambda: first.calls and second.calls)

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from coord.server.consensus import NORMAL, ConfState, Entry, SnapshotMetadata
+from coord.server.raft.consensus import NORMAL, ConfState, Entry, SnapshotMetadata
 from coord.server.raft.log import Compacted, Log, MemoryStorage, Unavailable
 
 

@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from coord.server.consensus import NORMAL, ConfState, Entry, SnapshotMetadata
-from coord.server.invariant import InvariantBroken
+from coord.server.raft.consensus import NORMAL, ConfState, Entry, SnapshotMetadata
 from coord.server.raft.log import Compacted, MemoryStorage, SnapshotOutOfDate, Unavailable, limit_size
+from coord.server.runtime.invariant import InvariantBroken
 
 CONF = ConfState((1, 2, 3))
 

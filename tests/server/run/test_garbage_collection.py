@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coord.server.member.housekeeping import GC_MAX_INTERVAL, IdleGarbageCollector
+from coord.server.run.garbage_collection import GC_MAX_INTERVAL, IdleGarbageCollector
 
 
 class Bench:

@@ -6,8 +6,8 @@ import time
 
 import pytest
 
+from coord.server.config.server_config import ServerConfig
 from coord.server.server import Server
-from coord.server.settings.config import ServerConfig
 
 
 def test_short_calls_between_two_checks_count_as_activity(monkeypatch: pytest.MonkeyPatch) -> None:

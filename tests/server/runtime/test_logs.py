@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.logs import configure, logger, release
+from coord.server.runtime.logs import configure, logger, release
 
 
 def test_programs_that_format_log_lines_get_readable_text(caplog: pytest.LogCaptureFixture) -> None:

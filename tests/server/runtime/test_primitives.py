@@ -8,8 +8,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from coord.server.member.housekeeping import Periodic
-from coord.server.member.journal import WorkerThread
+from coord.server.runtime.timers import Periodic
+from coord.server.runtime.workers import WorkerThread
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:

@@ -11,10 +11,9 @@ import pytest
 
 from coord._wire import statuses
 from coord._wire.statuses import Refused
-from coord.server.member.pending import Chained, Pending
+from coord.server.runtime.pending import Chained, Pending, after
 from coord.server.runtime.scheduler import APPLY, Scheduler
 from coord.server.runtime.steps import STEP, WAIT, Steps
-from coord.server.transport.grpc_server import after
 
 
 def on_loop(test: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[], None]:

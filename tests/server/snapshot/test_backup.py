@@ -15,10 +15,11 @@ from typing import Any
 import pytest
 
 import coord
-from coord.server.embedded import EmbeddedServer
-from coord.server.member import backups
-from coord.server.member.snapshots import restore, tree_parts
-from coord.server.settings.config import ServerConfig
+from coord.server.config.server_config import ServerConfig
+from coord.server.run.embedded import EmbeddedServer
+from coord.server.snapshot import backup as backups
+from coord.server.snapshot.backup_file import tree_parts
+from coord.server.snapshot.restore import restore
 from tests.support.servers import Port
 from tests.support.waiting import until
 

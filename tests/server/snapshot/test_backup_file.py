@@ -8,12 +8,15 @@ from pathlib import Path
 import pytest
 
 from coord._wire.auth_pb2 import User
-from coord.server.member.snapshots import SnapshotRefused, open_snapshot, read_status, restore, tree_parts
+from coord.server.config.server_config import ServerConfig
 from coord.server.mvcc.store import Store
-from coord.server.settings.config import ServerConfig
+from coord.server.snapshot.backup_file import BackupRefused, open_backup, read_status, tree_parts
+from coord.server.snapshot.restore import restore
 from coord.server.storage import bbolt
-from coord.server.storage.backend import Bucket, LmdbBackend, MemoryBackend
+from coord.server.storage.backend import Bucket
 from coord.server.storage.files import RealFiles
+from coord.server.storage.lmdb_backend import LmdbBackend
+from coord.server.storage.memory_backend import MemoryBackend
 
 
 def snapshot_of(backend: MemoryBackend) -> bytes:
@@ -39,7 +42,7 @@ def backend() -> MemoryBackend:
 def test_restored_records_are_the_same(backend: MemoryBackend, tmp_path: Path) -> None:
     file = tmp_path / "snapshot"
     file.write_bytes(snapshot_of(backend))
-    with open_snapshot(file) as database:
+    with open_backup(file) as database:
         status = read_status(database)
     assert (status.revision, status.keys, status.size) == (9002, 8999, file.stat().st_size - 32)
     restore(file, ServerConfig(data_dir=str(tmp_path / "data")))
@@ -58,12 +61,12 @@ def test_what_is_damaged_or_in_the_way_is_refused(tmp_path: Path) -> None:
         (b"", "not a snapshot of etcd"),
     ):
         file.write_bytes(data)
-        with pytest.raises(SnapshotRefused, match=message):
+        with pytest.raises(BackupRefused, match=message):
             restore(file, config)
     assert not (tmp_path / "data").exists()
     file.write_bytes(saved[:-32])
     restore(file, config, check_hash=False)
-    with pytest.raises(SnapshotRefused, match="not empty"):
+    with pytest.raises(BackupRefused, match="not empty"):
         restore(file, config, check_hash=False)
 
 

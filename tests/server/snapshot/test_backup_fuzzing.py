@@ -1,6 +1,6 @@
 """Damaged and hostile snapshots are refused without a trace, or give a data directory that a server can use.
 
-``COORD_FUZZ_INPUTS=100000 pytest -s tests/server/test_snapshot_fuzzing.py`` tries more inputs.
+``COORD_FUZZ_INPUTS=100000 pytest -s tests/server/snapshot/test_backup_fuzzing.py`` tries more inputs.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ import pytest
 
 import coord
 from coord._wire.rpc_pb2 import RangeRequest, RangeResponse
-from coord.server.embedded import EmbeddedServer
-from coord.server.machine.apply import StateMachine
-from coord.server.member.snapshots import SnapshotRefused, open_snapshot, read_status, restore
-from coord.server.settings.config import ServerConfig
-from coord.server.storage.backend import LmdbBackend
+from coord.server.config.server_config import ServerConfig
+from coord.server.run.embedded import EmbeddedServer
+from coord.server.snapshot.backup_file import BackupRefused, open_backup, read_status
+from coord.server.snapshot.restore import restore
+from coord.server.state.machine import StateMachine
 from coord.server.storage.bbolt import PAGE
 from coord.server.storage.files import RealFiles
+from coord.server.storage.lmdb_backend import LmdbBackend
 
 INPUTS = int(os.environ.get("COORD_FUZZ_INPUTS", "300"))
 
@@ -79,18 +80,18 @@ def test_mutated_snapshots(original: bytes, tmp_path: Path) -> None:
         try:
             if data != original[:-32]:
                 file.write_bytes(data + original[-32:])
-                with pytest.raises(SnapshotRefused):
+                with pytest.raises(BackupRefused):
                     restore(file, config)
             file.write_bytes(data + sha256(data).digest())  # an attacker can compute the hash too
             restore(file, config)
-        except SnapshotRefused:
+        except BackupRefused:
             assert not target.parent.exists(), f"seed {seed}"
             outcomes["refused"] += 1
         except BaseException as error:
             error.add_note(f"seed {seed}")
             raise
         else:
-            with open_snapshot(file) as database:
+            with open_backup(file) as database:
                 read_status(database)
             read_all_keys(target)
             shutil.rmtree(target.parent)

@@ -14,19 +14,20 @@ import pytest
 
 from coord._wire import rpc_pb2
 from coord._wire.statuses import Refused
-from coord.server.entry_pb2 import MembershipChange
-from coord.server.machine.members import decode_members
-from coord.server.member.boot import open_member
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
 from coord.server.member.network import Network
-from coord.server.peer_pb2 import StateRequest, StateResponse
-from coord.server.raft.core import Kind, Message
-from coord.server.settings.config import ServerConfig
+from coord.server.peers.peer_pb2 import StateRequest, StateResponse
+from coord.server.raft.messages import Kind, Message
 from coord.server.snapshot import send as sending
 from coord.server.snapshot.parts import Position
 from coord.server.snapshot.receive import SnapshotReceiver
 from coord.server.snapshot.send import SnapshotSender
-from coord.server.storage.backend import FULL, Bucket, FlushJob
-from coord.server.storage.files import BackendFull, StorageError
+from coord.server.state.entry_pb2 import MembershipChange
+from coord.server.state.members import decode_members
+from coord.server.storage.backend import Bucket
+from coord.server.storage.errors import BackendFull, StorageError
+from coord.server.storage.flush import FULL, FlushJob
 from coord.server.transport.handler_table import Context
 
 BEHIND = 9
@@ -154,7 +155,7 @@ def test_the_state_for_a_new_learner_contains_the_learner(tmp_path: Path) -> Non
         assert member._disk is not None
         member._disk.flusher._timer.stop()  # only the request for the state can cause a flush
         await member.replica.propose_change(added(BEHIND))
-        with await member.snapshot_reader(BEHIND) as reader:
+        with await member.database_reader(BEHIND) as reader:
             stored = {each.ID: each.isLearner for each in decode_members(reader.scan(Bucket.MEMBERS))}
         assert stored == {member.identity.member_id: False, BEHIND: True}
         await member.stop()
@@ -171,14 +172,14 @@ def test_a_full_disk_has_no_state_for_new_members(tmp_path: Path, monkeypatch: p
         member = open_member(ServerConfig(data_dir=str(tmp_path / "data")), asyncio.get_running_loop())
         await member.start()
         await member.replica.propose_change(added(BEHIND))
-        (await member.snapshot_reader(BEHIND)).close()
+        (await member.database_reader(BEHIND)).close()
         with monkeypatch.context() as patch:
             patch.setattr(FlushJob, "run", no_room)
-            patch.setattr("coord.server.member.member.NOT_ADDED_RETRY_SECONDS", 0.0)
+            patch.setattr("coord.server.local_member.NOT_ADDED_RETRY_SECONDS", 0.0)
             await member.replica.propose_change(added(BEHIND + 1))
-            (await member.snapshot_reader(BEHIND)).close()
+            (await member.database_reader(BEHIND)).close()
             with pytest.raises(Refused, match="does not list"):
-                await member.snapshot_reader(BEHIND + 1)
+                await member.database_reader(BEHIND + 1)
         await member.stop()
 
     run(check)

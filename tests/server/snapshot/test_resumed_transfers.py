@@ -8,11 +8,13 @@ from pathlib import Path
 import pytest
 
 from coord._wire.rpc_pb2 import Member
-from coord.server.peer_pb2 import StateResponse
+from coord.server.peers.peer_pb2 import StateResponse
 from coord.server.snapshot.parts import Position, state_parts
 from coord.server.snapshot.receive import IncomingSnapshot, PartRefused
-from coord.server.storage.backend import Bucket, LmdbBackend
-from coord.server.storage.files import DataDir, RealFiles
+from coord.server.storage.backend import Bucket
+from coord.server.storage.data_dir import DataDir
+from coord.server.storage.files import RealFiles
+from coord.server.storage.lmdb_backend import LmdbBackend
 
 FILES = RealFiles()
 MAP_SIZE = 1 << 24
@@ -48,7 +50,7 @@ def directory(tmp_path: Path) -> Iterator[DataDir]:
 
 
 def sent(sender: LmdbBackend, name: bytes = b"one", after: Position | None = None) -> list[StateResponse]:
-    with sender.snapshot_reader() as reader:
+    with sender.database_reader() as reader:
         made = [part for part, _ in state_parts(reader, after or Position())]
     for part in made:
         part.snapshot = name
@@ -70,7 +72,7 @@ def content(directory: DataDir) -> dict[Bucket, dict[bytes, bytes]]:
 
 
 def test_a_transfer_can_continue_after_any_part(sender: LmdbBackend) -> None:
-    with sender.snapshot_reader() as reader:
+    with sender.database_reader() as reader:
         made = list(state_parts(reader, Position()))
         assert len(made) > 5
         for number, (_, end) in enumerate(made[:-1], 1):

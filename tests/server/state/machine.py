@@ -8,11 +8,11 @@ import pytest
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import Refused, Status
-from coord.server.entry_pb2 import Envelope
-from coord.server.machine import txn as validate
-from coord.server.machine.apply import StateMachine
 from coord.server.runtime.steps import finish
-from coord.server.storage.backend import MemoryBackend
+from coord.server.state.entry_pb2 import Envelope
+from coord.server.state.machine import StateMachine
+from coord.server.state.validation import check_range, check_txn
+from coord.server.storage.memory_backend import MemoryBackend
 
 CLUSTER, MEMBER, TERM = 0xC000000000000001, 0xA, 4
 
@@ -58,7 +58,7 @@ class Machine:
         compare: list[pb.Compare] | None = None,
     ) -> Any:
         request = pb.TxnRequest(compare=compare, success=success, failure=failure)
-        validate.check_txn(request, 128)
+        check_txn(request, 128)
         return self.apply(txn=request)
 
     def compact(self, revision: int) -> Any:
@@ -76,7 +76,7 @@ class Machine:
     def range(self, key: bytes, range_end: bytes = b"", **options: Any) -> pb.RangeResponse:
         """Run a range. The response must be the same at once and in steps."""
         request = pb.RangeRequest(key=key, range_end=range_end, **options)
-        validate.check_range(request)
+        check_range(request)
         at_once = self.sm.range(request)
         assert b"".join(finish(self.sm.range_steps(request))) == at_once
         return pb.RangeResponse.FromString(at_once)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coord._wire import rpc_pb2 as pb
-from tests.server.machine import Machine
+from tests.server.state.machine import Machine
 
 GET, ACTIVATE, DEACTIVATE = (pb.AlarmRequest.AlarmAction.Value(name) for name in ("GET", "ACTIVATE", "DEACTIVATE"))
 

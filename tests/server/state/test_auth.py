@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 from coord._wire import auth_pb2, statuses
 from coord._wire import rpc_pb2 as pb
-from coord.server.entry_pb2 import Envelope
-from coord.server.machine.apply import StateMachine
-from coord.server.machine.auth import MAX_NAME_BYTES, KeyRanges, Logins
-from coord.server.machine.ranges import OPEN_END, bounds
-from tests.server.machine import Machine, refusal
+from coord.server.state.auth import MAX_NAME_BYTES, KeyRanges, Logins
+from coord.server.state.entry_pb2 import Envelope
+from coord.server.state.machine import StateMachine
+from coord.server.state.ranges import OPEN_END, bounds
+from tests.server.state.machine import Machine, refusal
 
 KeyRange = tuple[bytes, bytes]
 KEYS = st.text("abc", min_size=1, max_size=2).map(str.encode)

@@ -14,9 +14,9 @@ from coord._wire.statuses import (
     MEMBER_NOT_LEARNER,
     PEER_URLS_EXIST,
 )
-from coord.server.entry_pb2 import Envelope, MembershipChange
-from coord.server.invariant import InvariantBroken
-from tests.server.machine import Machine, refusal
+from coord.server.runtime.invariant import InvariantBroken
+from coord.server.state.entry_pb2 import Envelope, MembershipChange
+from tests.server.state.machine import Machine, refusal
 
 
 @pytest.fixture

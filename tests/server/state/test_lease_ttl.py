@@ -9,11 +9,11 @@ import pytest
 
 from coord._wire import rpc_pb2 as pb
 from coord.server.api.lease import LeaseApi
-from coord.server.member.boot import open_member
-from coord.server.settings.config import ServerConfig
+from coord.server.boot import open_member
+from coord.server.config.server_config import ServerConfig
 from coord.server.transport.handler_table import ANONYMOUS, Context
-from tests.server.machine import Machine
-from tests.server.test_table import FakeCall
+from tests.server.state.machine import Machine
+from tests.server.transport.test_handler_table import FakeCall
 
 
 def granted_and_proposed(config: ServerConfig, ttl: int) -> tuple[int, pb.LeaseGrantRequest]:

@@ -5,9 +5,10 @@ import random
 import pytest
 
 from coord._wire.statuses import LEASE_NOT_FOUND, Refused
-from coord.server.machine.lessor import MAX_TTL, REVOKES_PER_SECOND, SCHEDULED_PER_CALL, Lessor
 from coord.server.runtime.steps import finish
-from coord.server.storage.backend import Bucket, MemoryBackend
+from coord.server.state.lessor import MAX_TTL, REVOKES_PER_SECOND, SCHEDULED_PER_CALL, Lessor
+from coord.server.storage.backend import Bucket
+from coord.server.storage.memory_backend import MemoryBackend
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ import pytest
 from coord._wire import rpc_pb2 as pb
 from coord._wire.mvcc_pb2 import KeyValue
 from coord._wire.statuses import Refused
-from coord.server.machine import ranges
 from coord.server.runtime.steps import finish
-from tests.server.machine import Machine
+from coord.server.state import ranges
 from tests.server.mvcc.reference import read
+from tests.server.state.machine import Machine
 
 Range = pb.RangeRequest
 

@@ -9,12 +9,13 @@ from typing import Any
 import pytest
 
 from coord._wire import rpc_pb2 as pb
-from coord.server.entry_pb2 import Envelope, V2Command
-from coord.server.machine import txn
 from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps, finish
-from coord.server.storage.backend import Bucket, MemoryBackend
-from tests.server.machine import Machine, op_delete, op_put, op_range, refusal
-from tests.server.mvcc.watching import create, responses
+from coord.server.state import txn
+from coord.server.state.entry_pb2 import Envelope, V2Command
+from coord.server.storage.backend import Bucket
+from coord.server.storage.memory_backend import MemoryBackend
+from tests.server.state.machine import Machine, op_delete, op_put, op_range, refusal
+from tests.server.watch.watching import create, responses
 
 KEYS = 3000
 ALL: dict[str, Any] = {"key": b"k", "range_end": b"l"}

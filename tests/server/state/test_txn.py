@@ -8,8 +8,8 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire.status import error
 from coord._wire.statuses import FUTURE_REVISION, KEY_NOT_FOUND, LEASE_NOT_FOUND
 from coord.errors import OutcomeUnknown
-from coord.server.machine import txn
-from tests.server.machine import Machine, op_delete, op_put, op_range, op_txn, refusal
+from coord.server.state import txn
+from tests.server.state.machine import Machine, op_delete, op_put, op_range, op_txn, refusal
 
 
 @pytest.fixture

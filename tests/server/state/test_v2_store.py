@@ -10,12 +10,12 @@ import pytest
 from coord._wire import rpc_pb2 as pb
 from coord._wire import statuses
 from coord._wire.statuses import Refused
-from coord.server.entry_pb2 import V2Command
-from coord.server.member.proposals import cost
+from coord.server.member.admission import cost
+from coord.server.state.entry_pb2 import V2Command
+from coord.server.state.v2.history import Watcher
+from coord.server.state.v2.nodes import Code, V2Error
 from coord.server.storage.backend import Bucket
-from coord.server.v2 import store
-from coord.server.v2.store import Code, V2Error, Watcher
-from tests.server.machine import Machine
+from tests.server.state.machine import Machine
 
 
 def apply(machine: Machine, action: str, key: str = "", **fields: Any) -> Any:
@@ -65,7 +65,7 @@ def test_keys_expire_in_order_and_not_before_their_time():
 
 @pytest.mark.parametrize(("value", "kept"), [("", 1000), ("x" * 1000, 48)], ids=["by number", "by size"])
 def test_the_history_is_bounded_and_so_is_a_watcher_that_does_not_read(monkeypatch, value, kept):
-    monkeypatch.setattr(store, "HISTORY_BYTES", 100_000)
+    monkeypatch.setattr("coord.server.state.v2.history.HISTORY_BYTES", 100_000)
     machine = Machine()
     slow = watch(machine, 1)
     for _ in range(1100):

@@ -10,9 +10,9 @@ from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import (
     TOO_MANY_OPS,
 )
-from coord.server.machine import txn as validate
 from coord.server.member import commands
-from tests.server.machine import op_delete, op_put, op_range, op_txn, refusal
+from coord.server.state.validation import MAX_TXN_DEPTH, _Intervals, check_txn, is_readonly, is_serializable
+from tests.server.state.machine import op_delete, op_put, op_range, op_txn, refusal
 
 
 def txn(success=(), failure=(), compare=()) -> pb.TxnRequest:
@@ -20,13 +20,13 @@ def txn(success=(), failure=(), compare=()) -> pb.TxnRequest:
 
 
 def check(request: pb.TxnRequest, max_ops: int = 128) -> None:
-    validate.check_txn(request, max_ops)
+    check_txn(request, max_ops)
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_merged_intervals_contain_the_same_keys(seed):
     rng = random.Random(seed)
-    intervals = validate._Intervals()
+    intervals = _Intervals()
     parts = []
     for _ in range(60):
         start, end = (bytes([rng.randint(97, 122), rng.randint(97, 122)]) for _ in range(2))
@@ -38,20 +38,20 @@ def test_merged_intervals_contain_the_same_keys(seed):
 
 
 def test_read_only_transactions():
-    assert validate.is_readonly(txn())
-    assert validate.is_readonly(txn([op_range(b"k")], [op_range(b"k")]))
-    assert not validate.is_readonly(txn([op_range(b"k")], [op_put(b"k")]))
-    assert not validate.is_readonly(txn([op_delete(b"k")]))
-    assert not validate.is_readonly(txn([op_txn([op_range(b"k")])]))
-    assert validate.is_serializable(txn())
-    assert validate.is_serializable(txn([op_range(b"k", serializable=True)]))
-    assert not validate.is_serializable(txn([op_range(b"k", serializable=True)], [op_range(b"k")]))
+    assert is_readonly(txn())
+    assert is_readonly(txn([op_range(b"k")], [op_range(b"k")]))
+    assert not is_readonly(txn([op_range(b"k")], [op_put(b"k")]))
+    assert not is_readonly(txn([op_delete(b"k")]))
+    assert not is_readonly(txn([op_txn([op_range(b"k")])]))
+    assert is_serializable(txn())
+    assert is_serializable(txn([op_range(b"k", serializable=True)]))
+    assert not is_serializable(txn([op_range(b"k", serializable=True)], [op_range(b"k")]))
 
 
 def test_the_deepest_transaction_can_be_read_from_the_log() -> None:
     """Without the limit, an entry could be written that could not be read, so that the server did not start again."""
     request = txn([op_txn([op_put(b"k")])])
-    for _ in range(validate.MAX_TXN_DEPTH - 2):
+    for _ in range(MAX_TXN_DEPTH - 2):
         request = txn([pb.RequestOp(request_txn=request)])
     check(request)
     assert commands.decode(commands.encode(1, 1, {"txn": request})).txn == request

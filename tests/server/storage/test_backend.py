@@ -8,9 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from coord.server.invariant import InvariantBroken
-from coord.server.storage.backend import CHUNK, FORMAT, FORMAT_KEY, Backend, Bucket, FlushJob, LmdbBackend
-from coord.server.storage.files import BackendFailed, BackendFull, RealFiles, UnsupportedFormat
+from coord.server.runtime.invariant import InvariantBroken
+from coord.server.storage.backend import FORMAT, FORMAT_KEY, Backend, Bucket
+from coord.server.storage.errors import BackendFailed, BackendFull, UnsupportedFormat
+from coord.server.storage.files import RealFiles
+from coord.server.storage.flush import FlushJob
+from coord.server.storage.lmdb_backend import LmdbBackend
+from coord.server.storage.reading import CHUNK
 from tests.support.faulty_files import DATABASE, Fault, FaultyFiles, LossyFiles
 
 KEY, LEASE, META = Bucket.KEY, Bucket.LEASE, Bucket.META
@@ -177,7 +181,7 @@ def test_a_reader_sees_one_durable_position_from_another_thread(backend: LmdbBac
     _fill(backend, range(10), 1)
     backend.flush()
     _fill(backend, range(10, 20), 2)
-    reader = backend.snapshot_reader()
+    reader = backend.database_reader()
     backend.flush()
     _fill(backend, range(20, 30), 3)
     backend.flush()
@@ -193,13 +197,13 @@ def test_a_reader_sees_one_durable_position_from_another_thread(backend: LmdbBac
     worker.start()
     worker.join()
     assert found == [(1, 1), list(range(10)), (b"v5", None, [b"v1"])]
-    with backend.snapshot_reader() as later:
+    with backend.database_reader() as later:
         assert (later.applied, sum(map(len, later.chunks(KEY)))) == ((3, 1), 30)
 
 
 def test_an_open_reader_keeps_the_backend_open(tmp_path: Path) -> None:
     backend = LmdbBackend.open(RealFiles(), tmp_path)
-    reader = backend.snapshot_reader()
+    reader = backend.database_reader()
     with pytest.raises(InvariantBroken, match="snapshot readers are open"):
         backend.close()
     reader.close()
@@ -255,7 +259,7 @@ def test_the_map_has_room_for_a_flush_that_changes_every_page(tmp_path: Path) ->
 
 def test_a_map_that_cannot_grow_yet_is_full_and_the_same_job_comes_back(tmp_path: Path) -> None:
     backend = LmdbBackend.open(RealFiles(), tmp_path, map_size=1 << 20)
-    reader = backend.snapshot_reader()  # while it is open, the map cannot grow
+    reader = backend.database_reader()  # while it is open, the map cannot grow
     for number in range(1000):
         backend.put(KEY, _key(number), b"x" * 4000)
     backend.seal(1, 1)

@@ -12,7 +12,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from coord.server.storage.backend import Bucket, FlushJob, LmdbBackend
+from coord.server.storage.backend import Bucket
+from coord.server.storage.flush import FlushJob
+from coord.server.storage.lmdb_backend import LmdbBackend
 from tests.support.faulty_files import LossyFiles
 
 BUCKETS = (Bucket.KEY, Bucket.LEASE)
@@ -107,7 +109,7 @@ class BackendModel(RuleBasedStateMachine):
 
     @rule()
     def read_the_durable_state(self) -> None:
-        with self.backend.snapshot_reader() as reader:
+        with self.backend.database_reader() as reader:
             assert reader.applied[0] == self.synced
             for bucket in BUCKETS:
                 assert dict(reader.scan(bucket)) == self.at[self.synced][bucket]

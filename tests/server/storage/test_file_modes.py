@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import coord
-from coord.server.embedded import EmbeddedServer
-from coord.server.member.snapshots import restore
-from coord.server.settings.config import ServerConfig
+from coord.server.config.server_config import ServerConfig
+from coord.server.run.embedded import EmbeddedServer
+from coord.server.snapshot.restore import restore
 
 
 def test_all_files_are_private(tmp_path: Path) -> None:

@@ -8,14 +8,9 @@ from pathlib import Path
 import pytest
 
 from coord._system import files as system
-from coord.server.invariant import InvariantBroken
-from coord.server.storage.files import (
-    DataDir,
-    Files,
-    RealFiles,
-    RealLock,
-    write_at,
-)
+from coord.server.runtime.invariant import InvariantBroken
+from coord.server.storage.data_dir import DataDir
+from coord.server.storage.files import Files, RealFiles, RealLock, write_at
 from tests.support.faulty_files import PREFIX, WRITE, Fault, FaultyFiles, LossyFiles
 
 

@@ -4,8 +4,9 @@ import random
 
 import pytest
 
-from coord.server.invariant import InvariantBroken
-from coord.server.storage.backend import Bucket, MemoryBackend
+from coord.server.runtime.invariant import InvariantBroken
+from coord.server.storage.backend import Bucket
+from coord.server.storage.memory_backend import MemoryBackend
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from coord.server.consensus import ConfState, HardState, SnapshotMetadata
-from coord.server.invariant import InvariantBroken
-from coord.server.storage.files import RealFiles, UnsupportedFormat, WalCorrupted, WalFailed
-from coord.server.storage.wal import Wal
+from coord.server.raft.consensus import ConfState, HardState, SnapshotMetadata
+from coord.server.runtime.invariant import InvariantBroken
+from coord.server.storage.errors import UnsupportedFormat, WalCorrupted, WalFailed
+from coord.server.storage.files import RealFiles
+from coord.server.storage.wal.log import Wal
 from tests.server.storage.wal_tools import METADATA, entry, new_log, open_log
 from tests.support.faulty_files import FDATASYNC, PREALLOCATE, WRITE, Fault, FaultyFiles, LossyFiles
 

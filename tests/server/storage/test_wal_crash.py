@@ -12,9 +12,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from coord.server.consensus import ConfState, Entry, HardState, SnapshotMetadata
-from coord.server.storage.files import SECTOR, RealFiles, UnsupportedFormat, WalCorrupted, WalFailed
-from coord.server.storage.wal import Wal, build_frame
+from coord.server.raft.consensus import ConfState, Entry, HardState, SnapshotMetadata
+from coord.server.storage.errors import UnsupportedFormat, WalCorrupted, WalFailed
+from coord.server.storage.files import SECTOR, RealFiles
+from coord.server.storage.wal.format import build_frame
+from coord.server.storage.wal.log import Wal
 from tests.server.storage.wal_tools import Model, entry, new_log, open_log
 from tests.support.faulty_files import FDATASYNC, Fault, FaultyFiles, LossyFiles, sectors
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from coord.server.consensus import Entry, HardState, SnapshotMetadata
+from coord.server.raft.consensus import Entry, HardState, SnapshotMetadata
 from coord.server.storage.files import Files
-from coord.server.storage.wal import Metadata, Recovered, Wal
+from coord.server.storage.wal.format import Metadata
+from coord.server.storage.wal.log import Wal
+from coord.server.storage.wal.recovery import Recovered
 
 METADATA = Metadata(cluster_id=0xC1, member_id=0x3E)
 SEGMENT = 4096

@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 
-from coord.server.settings.config import Security, ServerConfig
-from coord.server.transport.listeners import CertificateError, Certificates, address_mismatch, matches_host
+from coord.server.config.security import Security
+from coord.server.config.server_config import ServerConfig
+from coord.server.transport.certificates import CertificateError, Certificates, address_mismatch, matches_host
 from coord.server.transport.self_signed import add_certificates
 from tests.support.authority import Authority
 from tests.support.certificate_chains import Chains

@@ -13,14 +13,14 @@ import pytest
 
 from coord._wire import methods, rpc_pb2, statuses
 from coord._wire.statuses import Refused, Status
-from coord.server import http2
-from coord.server.http2 import KeepalivePolicy
-from coord.server.member.pending import Pending
+from coord.server.runtime.pending import Pending
 from coord.server.runtime.scheduler import Scheduler
-from coord.server.transport import grpc_server
-from coord.server.transport.grpc_server import GrpcServer, StreamCall
-from coord.server.transport.handler_table import ClientDisconnected, Context, Row, Stream, Table
-from tests.server.http2.peer import HEADERS, Client
+from coord.server.transport.grpc_calls import _TOO_SLOW, StreamCall
+from coord.server.transport.grpc_server import GrpcServer
+from coord.server.transport.handler_table import CallStream, ClientDisconnected, Context, Row, Table
+from coord.server.transport.http2 import connection as http2
+from coord.server.transport.http2.keepalive import KeepalivePolicy
+from tests.server.transport.http2.peer import HEADERS, Client
 
 LIMIT = 1000
 PUT = rpc_pb2.PutRequest(key=b"k", value=b"v")
@@ -164,7 +164,7 @@ def test_a_call_is_answered_if_its_work_is_cancelled(method: Any) -> None:
     """grpcio cancels calls to a removed member. Without an answer the client would wait for good."""
     pending: Pending[Any] = Pending()
 
-    async def stream(ctx: Context, stream: Stream) -> None:
+    async def stream(ctx: Context, stream: CallStream) -> None:
         await pending
 
     async def what(bench: Bench) -> None:
@@ -271,7 +271,7 @@ def test_invalid_headers(name: str, value: str, code: int, http_status: str) -> 
 # Streams
 
 
-async def _echo(ctx: Context, stream: Stream) -> None:
+async def _echo(ctx: Context, stream: CallStream) -> None:
     while (request := await stream.receive()) is not None:
         await stream.send(rpc_pb2.WatchResponse(watch_id=request.create_request.watch_id))
 
@@ -295,7 +295,7 @@ def test_a_stream_has_messages_in_both_directions() -> None:
     play(methods.WATCH, _echo, what)
 
 
-async def _two_answers(ctx: Context, stream: Stream) -> None:
+async def _two_answers(ctx: Context, stream: CallStream) -> None:
     await stream.send(EVENT)
     await stream.receive()
     await stream.send(EVENT)
@@ -323,7 +323,7 @@ def test_a_stream_ended_by_the_server_returns_the_status(waits_for: str) -> None
 def test_a_handler_waits_for_the_flow_control_window() -> None:
     sent: list[int] = []
 
-    async def handler(ctx: Context, stream: Stream) -> None:
+    async def handler(ctx: Context, stream: CallStream) -> None:
         for number in range(10):
             await stream.send(rpc_pb2.WatchResponse(watch_id=number + 1))
             sent.append(number)
@@ -344,7 +344,7 @@ def test_a_handler_waits_for_the_flow_control_window() -> None:
 def test_the_window_is_not_updated_while_requests_are_not_read() -> None:
     """The client can send as much as the initial window allows, and no more."""
 
-    async def handler(ctx: Context, stream: Stream) -> None:
+    async def handler(ctx: Context, stream: CallStream) -> None:
         await asyncio.Event().wait()
 
     async def what(bench: Bench) -> None:
@@ -362,7 +362,7 @@ def test_the_window_is_not_updated_while_requests_are_not_read() -> None:
 def test_a_stream_is_cancelled_when_its_client_disconnects() -> None:
     ended: list[str] = []
 
-    async def handler(ctx: Context, stream: Stream) -> None:
+    async def handler(ctx: Context, stream: CallStream) -> None:
         try:
             await stream.receive()
         except asyncio.CancelledError:
@@ -426,8 +426,8 @@ def test_a_server_stream_needs_a_request() -> None:
 
 
 def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_server, "_BUFFERED_BYTES", 1000)
-    monkeypatch.setattr(grpc_server, "_SMALL_BUFFER_BYTES", 100)
+    monkeypatch.setattr("coord.server.transport.grpc_calls._BUFFERED_BYTES", 1000)
+    monkeypatch.setattr("coord.server.transport.grpc_calls._SMALL_BUFFER_BYTES", 100)
     large = message(rpc_pb2.PutRequest(key=b"k" * 900))
 
     async def what(bench: Bench) -> None:
@@ -445,8 +445,8 @@ def test_only_the_newest_incomplete_requests_are_refused_for_their_memory(monkey
 def test_large_responses_to_writes_are_dropped_while_their_client_has_too_much_to_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(grpc_server, "_UNSENT_BYTES", 1000)
-    monkeypatch.setattr(http2, "_BACKLOG_BYTES", 1000)
+    monkeypatch.setattr("coord.server.transport.grpc_calls._UNSENT_BYTES", 1000)
+    monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 1000)
     applied: Pending[bytes] = Pending()
 
     async def what(bench: Bench) -> None:
@@ -454,19 +454,19 @@ def test_large_responses_to_writes_are_dropped_while_their_client_has_too_much_t
         calls = [bench.call(PUT) for _ in range(3)]
         applied.resolve(bytes(5000))
         await bench.turn()
-        assert [bench.status(call) for call in calls] == [None, None, tuple(grpc_server._TOO_SLOW)]
+        assert [bench.status(call) for call in calls] == [None, None, tuple(_TOO_SLOW)]
 
     play(methods.KV_PUT, lambda ctx, request: applied, what)
 
 
 def test_streams_end_while_their_client_has_too_much_to_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(grpc_server, "_UNSENT_BYTES", 1000)
+    monkeypatch.setattr("coord.server.transport.grpc_calls._UNSENT_BYTES", 1000)
 
     async def what(bench: Bench) -> None:
         bench.h2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
         first, second = bench.begin(), bench.begin()
         await bench.turn()
-        assert (bench.status(first), bench.status(second)) == (None, tuple(grpc_server._TOO_SLOW))
+        assert (bench.status(first), bench.status(second)) == (None, tuple(_TOO_SLOW))
         bench.h2.reset_stream(first)
         third = bench.begin()
         await bench.turn()

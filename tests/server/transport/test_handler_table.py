@@ -11,15 +11,8 @@ import pytest
 
 from coord._wire import methods, rpc_pb2, statuses
 from coord._wire.statuses import Refused, Status
-from coord.server.transport.handler_table import (
-    ANONYMOUS,
-    ClientDisconnected,
-    Context,
-    Health,
-    Row,
-    Table,
-    decode,
-)
+from coord.server.transport.handler_table import ANONYMOUS, ClientDisconnected, Context, Row, Table, decode
+from coord.server.transport.health import Health
 
 PUT = rpc_pb2.PutRequest(key=b"k", value=b"v").SerializeToString()
 

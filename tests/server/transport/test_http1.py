@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 from coord._wire import methods, rpc_pb2
 from coord._wire.statuses import STOPPED, USER_EMPTY, Refused, Status
-from coord.server.member.pending import Pending
+from coord.server.runtime.pending import Pending
 from coord.server.transport.gateway import Gateway
 from coord.server.transport.handler_table import Context, Row, Table
 from coord.server.transport.http1 import BodyTooLarge, Exchange, Handler, HttpConnection

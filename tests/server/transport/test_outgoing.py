@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from coord.server.peers.links import Dialer
+from coord.server.config.security import Security
+from coord.server.config.urls import Url, parse_url
+from coord.server.peers.dialer import Dialer
 from coord.server.proxy.grpc_proxy import GrpcProxy
 from coord.server.proxy.members import Members
 from coord.server.proxy.tcp import TcpGateway
-from coord.server.settings.config import Security, Url, parse_url
 from coord.server.transport import addresses
-from coord.server.transport.listeners import Certificates
+from coord.server.transport.certificates import Certificates
 from tests.support.servers import Port
 
 PLAIN = Certificates(Security())

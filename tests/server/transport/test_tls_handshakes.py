@@ -11,12 +11,12 @@ from typing import Any, cast
 import pytest
 
 from coord._wire import frames
-from coord.server.http2 import KeepalivePolicy
-from coord.server.settings.config import Security, Url
-from coord.server.transport import listeners
+from coord.server.config.security import Security
+from coord.server.config.urls import Url
+from coord.server.transport.certificates import Certificates
 from coord.server.transport.grpc_server import GrpcServer
 from coord.server.transport.handler_table import Table
-from coord.server.transport.listeners import Certificates
+from coord.server.transport.http2.keepalive import KeepalivePolicy
 from tests.support.authority import Authority
 
 CLIENTS = 50
@@ -88,7 +88,7 @@ def test_nothing_is_answered_before_the_address_is_verified(
 
     async def main() -> None:
         verdict: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        monkeypatch.setattr(listeners, "address_mismatch", lambda transport: verdict)
+        monkeypatch.setattr("coord.server.transport.certificates.address_mismatch", lambda transport: verdict)
         server = GrpcServer(Table([]), receive_bytes_max=1000, keepalive=KeepalivePolicy(), verify_addresses=True)
         url = server.listen(Url("https", "127.0.0.1", 0), certificates)
         await server.start()

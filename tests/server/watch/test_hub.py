@@ -6,10 +6,11 @@ from itertools import islice
 
 import pytest
 
-from coord.server.mvcc.store import encode_event
-from coord.server.mvcc.watchers import BYTES_PER_RESPONSE, NO_DELETE
+from coord.server.mvcc.records import encode_event
 from coord.server.runtime.steps import STEP
-from tests.server.mvcc.watching import Watched, create, responses, summaries
+from coord.server.watch.catch_up import BYTES_PER_RESPONSE
+from coord.server.watch.stream import NO_DELETE
+from tests.server.watch.watching import Watched, create, responses, summaries
 
 
 @pytest.fixture
@@ -48,7 +49,7 @@ def test_an_event_is_encoded_once_for_all_watchers(watched, monkeypatch):
         calls.append(args)
         return encode_event(*args)
 
-    monkeypatch.setattr("coord.server.mvcc.watchers.encode_event", counting)
+    monkeypatch.setattr("coord.server.watch.events.encode_event", counting)
     streams = [watched.open() for _ in range(5)]
     for stream in streams:
         stream.create(create(b"k"))
@@ -61,7 +62,7 @@ def test_an_event_is_encoded_once_for_all_watchers(watched, monkeypatch):
 def test_a_commit_nobody_watches_encodes_nothing(watched, monkeypatch):
     stream = watched.open()
     stream.create(create(b"elsewhere"))
-    monkeypatch.setattr("coord.server.mvcc.watchers.encode_event", lambda *args: pytest.fail("encoded for nobody"))
+    monkeypatch.setattr("coord.server.watch.events.encode_event", lambda *args: pytest.fail("encoded for nobody"))
     watched.put(b"k")
 
 

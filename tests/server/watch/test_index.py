@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from coord.server.invariant import InvariantBroken
-from coord.server.mvcc.watchers import WatcherIndex
+from coord.server.runtime.invariant import InvariantBroken
+from coord.server.watch.index import WatcherIndex
 
 KEYS = [bytes((a,)) + (bytes((b,)) if b else b"") for a in range(97, 103) for b in (0, 97, 98, 255)]
 

@@ -12,12 +12,13 @@ from itertools import islice
 import pytest
 
 from coord._wire.rpc_pb2 import WatchCreateRequest, WatchResponse
-from coord.server.mvcc.store import compact_steps, is_creation
-from coord.server.mvcc.watchers import NO_DELETE, NO_PUT, WatchQuota, WatchStream
+from coord.server.mvcc.compaction import compact_steps
+from coord.server.mvcc.records import is_creation
 from coord.server.runtime.steps import finish
 from coord.server.storage.backend import Bucket
+from coord.server.watch.stream import NO_DELETE, NO_PUT, WatchQuota, WatchStream
 from tests.server.mvcc.reference import LoggedChange, Reference
-from tests.server.mvcc.watching import Watched
+from tests.server.watch.watching import Watched
 
 KEYS = [b"a/1", b"a/2", b"b/1", b"b/2", b"c"]
 RANGES = [(b"a/1", b""), (b"c", b""), (b"a/", b"a0"), (b"", b"\0"), (b"b", b"\0"), (b"b/", b"b0"), (b"a/1", b"c")]
@@ -240,12 +241,12 @@ class World:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_watchers_get_every_event_once_and_in_order(seed, monkeypatch):
-    monkeypatch.setattr("coord.server.mvcc.watchers.QUEUE_RESPONSES", 6)
-    monkeypatch.setattr("coord.server.mvcc.watchers.REVISIONS_PER_RESPONSE", 4)
-    monkeypatch.setattr("coord.server.mvcc.watchers._FEW_KEYS", seed % 3)
-    monkeypatch.setattr("coord.server.mvcc.watchers._MIN_REVISIONS_PER_KEY", 1 + seed % 4)
-    monkeypatch.setattr("coord.server.mvcc.store.BATCH", 2)
-    monkeypatch.setattr("coord.server.mvcc.watchers.QUOTA_QUEUE_BYTES", 300 if seed % 5 < 2 else 1 << 20)
+    monkeypatch.setattr("coord.server.watch.stream.QUEUE_RESPONSES", 6)
+    monkeypatch.setattr("coord.server.watch.catch_up.REVISIONS_PER_RESPONSE", 4)
+    monkeypatch.setattr("coord.server.watch.catch_up._FEW_KEYS", seed % 3)
+    monkeypatch.setattr("coord.server.watch.catch_up._MIN_REVISIONS_PER_KEY", 1 + seed % 4)
+    monkeypatch.setattr("coord.server.mvcc.compaction.BATCH", 2)
+    monkeypatch.setattr("coord.server.watch.stream.QUOTA_QUEUE_BYTES", 300 if seed % 5 < 2 else 1 << 20)
     world = World(seed)
     for _ in range(500):
         world.step()

@@ -1,12 +1,11 @@
 """The quota that the watch streams of one connection share. `test_watch_model.py` shows that it loses no event."""
 
-from coord.server.mvcc import watchers
-from coord.server.mvcc.watchers import TOO_MANY_WATCHERS, WatchQuota
-from tests.server.mvcc.watching import Watched, create, responses
+from coord.server.watch.stream import TOO_MANY_WATCHERS, WatchQuota
+from tests.server.watch.watching import Watched, create, responses
 
 
 def test_unread_streams_stay_within_the_quota_and_do_not_block_another(monkeypatch):
-    monkeypatch.setattr(watchers, "QUOTA_QUEUE_BYTES", 100_000)
+    monkeypatch.setattr("coord.server.watch.stream.QUOTA_QUEUE_BYTES", 100_000)
     watched, quota = Watched(), WatchQuota()
     *_, healthy = streams = [watched.open(quota) for _ in range(20)]
     for stream in streams:
@@ -19,7 +18,7 @@ def test_unread_streams_stay_within_the_quota_and_do_not_block_another(monkeypat
 
 
 def test_watchers_are_refused_until_others_end(monkeypatch):
-    monkeypatch.setattr(watchers, "QUOTA_WATCHER_BYTES", 1000)
+    monkeypatch.setattr("coord.server.watch.stream.QUOTA_WATCHER_BYTES", 1000)
     watched, quota = Watched(), WatchQuota()
     first, second = watched.open(quota), watched.open(quota)
     first.create(create(b"x" * 1000))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.mvcc.watchers import QUEUE_RESPONSES
-from tests.server.mvcc.watching import Watched, create, responses, summaries
+from coord.server.watch.stream import QUEUE_RESPONSES
+from tests.server.watch.watching import Watched, create, responses, summaries
 
 
 @pytest.fixture

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from coord._wire.rpc_pb2 import WatchCreateRequest, WatchResponse
-from coord.server.mvcc.store import Store, varint
-from coord.server.mvcc.watchers import WatchHub, WatchQuota, WatchStream
+from coord.server.mvcc.records import varint
+from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import finish
-from coord.server.storage.backend import MemoryBackend
+from coord.server.storage.memory_backend import MemoryBackend
+from coord.server.watch.hub import WatchHub
+from coord.server.watch.stream import WatchQuota, WatchStream
 
 CLUSTER = 77
 

@@ -17,9 +17,9 @@ from unittest import mock
 
 import lmdb
 
-from coord.server.member.boot import LogSizes
-from coord.server.member.member import Member
-from coord.server.storage.backend import LmdbBackend
+from coord.server.local_member import Member
+from coord.server.member.bootstrap import LogSizes
+from coord.server.storage.lmdb_backend import LmdbBackend
 from tests.simulation.members.loop import Violation, World
 
 KB: Final = 1024
@@ -27,17 +27,17 @@ KB: Final = 1024
 SMALL: Final[dict[str, object]] = {
     "runtime.steps.STEP": 8,
     "runtime.scheduler.TURN_BUDGET": 16,
-    "storage.backend.CHUNK": 8,
-    "machine.txn._DELETED_PER_STEP": 4,
-    "machine.ranges.SLICE": 8,
-    "machine.ranges.LARGE": 8,
-    "mvcc.store.BATCH": 8,
+    "storage.reading.CHUNK": 8,
+    "state.txn._DELETED_PER_STEP": 4,
+    "state.ranges.SLICE": 8,
+    "state.ranges.LARGE": 8,
+    "mvcc.compaction.BATCH": 8,
     "mvcc.store.SLICE": 8,
     "mvcc.store._LARGEST_BATCH": 8,
-    "mvcc.watchers.QUEUE_RESPONSES": 8,
-    "mvcc.watchers.QUEUE_BYTES": 8 * KB,
-    "mvcc.watchers.BYTES_PER_RESPONSE": 2 * KB,
-    "member.boot.LogSizes": functools.partial(LogSizes, 64 * KB, 64 * KB),
+    "watch.stream.QUEUE_RESPONSES": 8,
+    "watch.stream.QUEUE_BYTES": 8 * KB,
+    "watch.catch_up.BYTES_PER_RESPONSE": 2 * KB,
+    "member.bootstrap.LogSizes": functools.partial(LogSizes, 64 * KB, 64 * KB),
     "member.raft_driver.MESSAGE_BYTES": 2 * KB,
     "member.raft_driver.REPLICATION_BYTES": 8 * KB,
     "member.raft_driver.UNCOMMITTED_BYTES": 16 * KB,
@@ -46,7 +46,7 @@ SMALL: Final[dict[str, object]] = {
     "member.proposals.IN_FLIGHT_BYTES": 8 * KB,
     "member.proposals.UNAPPLIED_BYTES": 8 * KB,
     "member.flusher.MAX_PENDING_BYTES": 8 * KB,
-    "storage.backend.OVERLAY_LIMIT": 24 * KB,
+    "storage.lmdb_backend.OVERLAY_LIMIT": 24 * KB,
     "snapshot.parts.PART_BYTES": 4 * KB,
 }
 """Constants below `coord.server`, and their values in the simulator."""
@@ -103,7 +103,8 @@ def installed(world: World) -> Iterator[None]:
             stack.enter_context(mock.patch.object(LmdbBackend, name, counted(getattr(LmdbBackend, name))))
         stack.enter_context(mock.patch.object(LmdbBackend, "scan", scan))
         # HTTP/2 slices its input by time. It also serves the proxies, which have no `Environment`.
-        stack.enter_context(mock.patch("coord.server.http2.perf_counter", _virtual_time))
+        for module in ("connection", "reader"):
+            stack.enter_context(mock.patch(f"coord.server.transport.http2.{module}.perf_counter", _virtual_time))
         stack.enter_context(mock.patch.object(lmdb, "open", open_database))
         yield
 

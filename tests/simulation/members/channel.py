@@ -14,8 +14,8 @@ from coord._wire import statuses
 from coord._wire.frames import call_headers
 from coord._wire.methods import Method
 from coord._wire.statuses import Refused, Status
-from coord.server.peers.links import Dialer
-from coord.server.settings.config import parse_url
+from coord.server.config.urls import parse_url
+from coord.server.peers.dialer import Dialer
 
 UNREACHABLE: Final = Status(statuses.UNAVAILABLE, "cannot connect")
 BROKEN: Final = Status(statuses.UNAVAILABLE, "the connection broke")

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from coord.server.machine.apply import StateMachine
-from coord.server.member.journal import WalJournal
+from coord.server.member.log_writer import WalWriter
 from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.replica import Replica
 from coord.server.runtime.steps import finish
+from coord.server.state.machine import StateMachine
 
 
 class Defect(NamedTuple):
@@ -24,7 +24,7 @@ class Defect(NamedTuple):
         return mock.patch.object(self.owner, self.attribute, self.replacement)
 
 
-def _persist_without_waiting(journal: WalJournal, ready: Any, done: object, real: Any = WalJournal.persist) -> bool:
+def _persist_without_waiting(journal: WalWriter, ready: Any, done: object, real: Any = WalWriter.persist) -> bool:
     real(journal, ready, lambda: None)
     return True
 
@@ -37,7 +37,7 @@ DEFECTS: Final = {
     "unsliced-revoke": Defect(StateMachine, "_lease_revoke", _revoke_in_one_step, "one turn of the loop handled"),
     "no-backpressure": Defect(Replica, "backlogged", False, "a queue exceeds its limit"),
     "acknowledgement-before-sync": Defect(
-        WalJournal, "persist", _persist_without_waiting, "members differ|were lost|a committed entry is missing"
+        WalWriter, "persist", _persist_without_waiting, "members differ|were lost|a committed entry is missing"
     ),
     "unknown-leader-ignored": Defect(RaftDriver, "accepts_from_unknown", lambda *_: False, "waited in vain"),
 }

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from coord.server.member.journal import Done, WorkerThread
+from coord.server.runtime.workers import Done, WorkerThread
 from coord.server.storage.files import DatabaseFiles, OpenFile
 from tests.simulation.members.loop import Loop, World
 from tests.support.faulty_files import DATABASE, PREALLOCATE, Fault, FaultyFile, LossyFiles

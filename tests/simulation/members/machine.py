@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from coord._wire.statuses import Refused
 from coord.errors import CoordError
-from coord.server.member.member import Member
-from coord.server.runtime.environment import Environment
+from coord.server.config.server_config import ServerConfig
+from coord.server.local_member import Member
+from coord.server.member.environment import Environment
 from coord.server.server import Server
-from coord.server.settings.config import ServerConfig
 from tests.simulation.members import budgets
 from tests.simulation.members.channel import SimulatedDialer
 from tests.simulation.members.disk import Disk, Worker

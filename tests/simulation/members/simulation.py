@@ -16,9 +16,9 @@ from unittest import mock
 from coord._wire import methods
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import Refused
-from coord.server import logs
+from coord.server.config.server_config import ServerConfig
 from coord.server.member.raft_driver import RaftDriver
-from coord.server.settings.config import ServerConfig
+from coord.server.runtime import logs
 from tests.simulation.members import budgets
 from tests.simulation.members.clients import Clients
 from tests.simulation.members.faults import FAULTS

@@ -14,9 +14,9 @@ settings, and then every delay, loss and crash. Time is virtual, so 2000 steps t
     rules                checks after every step
     ending               the final phase: all faults are repaired, and the group must recover and remain stable
 
-The disk gives the guarantees of the write-ahead log (`coord.server.storage.wal`): a batch is complete or missing, and a
-commit index that needs no sync is written with the next batch or lost. `coord.server.consensus` describes what the core
-may rely on.
+The disk gives the guarantees of the write-ahead log (`coord.server.storage.wal.log`): a batch is complete or missing,
+and a commit index that needs no sync is written with the next batch or lost. `coord.server.raft.consensus` describes
+what the core may rely on.
 
 The rules are those of the Raft paper (election safety, log matching, leader completeness, state machine safety), and:
 

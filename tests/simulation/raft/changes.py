@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from coord.server.raft.tracker import ChangeKind, ConfChange
+from coord.server.raft.configuration import ChangeKind, ConfChange
 
 if TYPE_CHECKING:
     from tests.simulation.raft.simulation import Simulation

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from coord.server.consensus import Entry, ReadState
+from coord.server.raft.consensus import Entry, ReadState
 from tests.simulation.recipes.simulator.world import Violation
 
 if TYPE_CHECKING:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from coord.server.consensus import ConfState, HardState, Ready, SnapshotMetadata
+from coord.server.raft.consensus import ConfState, HardState, Ready, SnapshotMetadata
 from coord.server.raft.log import MemoryStorage, SnapshotUnavailable
 
 

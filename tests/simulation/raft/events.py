@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from coord.server.raft.core import Message
+from coord.server.raft.messages import Message
 
 _MASK: Final = (1 << 64) - 1
 _PRIME: Final = 0x100000001B3  # of FNV-1a

@@ -5,11 +5,14 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-from coord.server.consensus import SnapshotMetadata
 from coord.server.raft import membership, reading, receiving, tracker
-from coord.server.raft.core import Core, Kind, Message, PendingReads
+from coord.server.raft.configuration import ConfChange, Config
+from coord.server.raft.consensus import SnapshotMetadata
+from coord.server.raft.core import Core
 from coord.server.raft.log import ChangeRefused, MemoryStorage
-from coord.server.raft.tracker import ConfChange, Config, quorum_index
+from coord.server.raft.messages import Kind, Message
+from coord.server.raft.pending_reads import PendingReads
+from coord.server.raft.quorum import quorum_index
 from tests.simulation.raft import member as simulated_member
 from tests.simulation.raft.mutants import handle, seed
 from tests.simulation.recipes.proof import Mutants, swap

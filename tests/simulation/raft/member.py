@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from coord.server.consensus import CONF_CHANGE, Entry, Ready, Role
 from coord.server.raft import unknown_senders
-from coord.server.raft.core import RESPONSES, Core, Kind, Message, Settings
+from coord.server.raft.configuration import ConfChange
+from coord.server.raft.consensus import CONF_CHANGE, Entry, Ready, Role
+from coord.server.raft.core import Core
 from coord.server.raft.log import ChangeRefused
+from coord.server.raft.messages import RESPONSES, Kind, Message
 from coord.server.raft.node import RaftNode
-from coord.server.raft.tracker import ConfChange
+from coord.server.raft.settings import Settings
 from tests.simulation.raft.disk import Disk
 from tests.simulation.raft.shape import TICK
 

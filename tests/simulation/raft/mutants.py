@@ -12,13 +12,14 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from coord.server.consensus import HardState, Ready
 from coord.server.raft import core as cores
 from coord.server.raft import election, reading, receiving, replication, roles
-from coord.server.raft.core import AFTER_SYNC, RESPONSES, Core, Kind, Message
+from coord.server.raft.consensus import HardState, Ready
+from coord.server.raft.core import Core
 from coord.server.raft.log import Log, MemoryStorage, Unstable
+from coord.server.raft.messages import AFTER_SYNC, RESPONSES, Kind, Message
 from coord.server.raft.node import RaftNode
-from coord.server.raft.tracker import Inflights
+from coord.server.raft.progress import Inflights
 from tests.simulation.raft.shape import drawn
 from tests.simulation.raft.simulation import Simulation
 from tests.simulation.recipes.proof import Mutants, swap

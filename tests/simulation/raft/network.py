@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from coord.server.raft.core import Kind, Message
+from coord.server.raft.messages import Kind, Message
 from tests.simulation.raft.events import Events
 from tests.simulation.raft.shape import TICK, Shape
 

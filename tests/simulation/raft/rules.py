@@ -11,8 +11,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import TYPE_CHECKING
 
-from coord.server.consensus import ConfState, Entry, Ready, Role, SnapshotMetadata
-from coord.server.raft.core import Kind, Message
+from coord.server.raft.consensus import ConfState, Entry, Ready, Role, SnapshotMetadata
+from coord.server.raft.messages import Kind, Message
 from tests.simulation.recipes.simulator.world import Violation
 
 if TYPE_CHECKING:

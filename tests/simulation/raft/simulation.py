@@ -6,8 +6,8 @@ import random
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from coord.server.consensus import CONF_CHANGE, ConfState, Entry, HardState, Ready, SnapshotMetadata
-from coord.server.raft.tracker import ChangeKind, ConfChange
+from coord.server.raft.configuration import ChangeKind, ConfChange
+from coord.server.raft.consensus import CONF_CHANGE, ConfState, Entry, HardState, Ready, SnapshotMetadata
 from tests.simulation.raft.changes import Changes
 from tests.simulation.raft.clients import Clients
 from tests.simulation.raft.disk import Disk

@@ -18,11 +18,13 @@ from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from coord._wire.statuses import REQUEST_TOO_LARGE, Refused
-from coord.server.entry_pb2 import V2Command, V2Event, V2Node
+from coord.server.config.flags import FALSE, TRUE
 from coord.server.member.replica import Replica
-from coord.server.settings.flags import FALSE, TRUE
+from coord.server.state.entry_pb2 import V2Command, V2Event, V2Node
+from coord.server.state.v2.history import Watcher
+from coord.server.state.v2.nodes import Code, V2Error, is_hidden
+from coord.server.state.v2.store import Listing
 from coord.server.transport.http1 import BodyTooLarge, Exchange, Headers
-from coord.server.v2.store import Code, Listing, V2Error, Watcher, is_hidden
 
 JSON: Final = ("Content-Type", "application/json")
 

@@ -13,16 +13,16 @@ from functools import partial
 from urllib.parse import quote
 
 from coord._wire.statuses import STOPPED, Refused
-from coord.server.machine.auth import ROOT
-from coord.server.member.credentials import Passwords
-from coord.server.member.member import Member
+from coord.server.api.credentials import Passwords
+from coord.server.api.v2.cluster import HttpError, MembersApi, StatsApi
+from coord.server.api.v2.keys import KeysApi, send_error
+from coord.server.local_member import Member
+from coord.server.state.auth import ROOT
+from coord.server.state.v2.nodes import Code, V2Error
 from coord.server.transport.handler_table import Table
 from coord.server.transport.http1 import Exchange, Handler
 from coord.server.transport.listeners import client_address
 from coord.server.transport.web import PLAIN, method_not_allowed, not_found
-from coord.server.v2.cluster import HttpError, MembersApi, StatsApi
-from coord.server.v2.keys import KeysApi, send_error
-from coord.server.v2.store import Code, V2Error
 
 
 class V2Api:

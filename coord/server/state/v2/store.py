@@ -10,69 +10,22 @@ Source: etcd 3.4 etcdserver/api/v2store.
 
 from __future__ import annotations
 
-import enum
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
-from dataclasses import dataclass, field
 from hashlib import sha256
-from itertools import islice
 from typing import Final
 
 from sortedcontainers import SortedList
 
-from coord._wire.statuses import UNKNOWN, Refused, Status
-from coord.server.entry_pb2 import V2Command, V2Event, V2Node
 from coord.server.runtime.steps import Steps
+from coord.server.state.entry_pb2 import V2Command, V2Event, V2Node
+from coord.server.state.v2.history import History
+from coord.server.state.v2.nodes import NODE, Code, V2Error, parent_of, parents_of
 from coord.server.storage.backend import Backend, Bucket
 
-INITIAL_INDEX: Final = 3
-"""The index of a new etcd, which has stored its own member and version by then."""
-
-HISTORY_EVENTS: Final = 1000
-HISTORY_BYTES: Final = 64 << 20
-"""Users cannot compact the history, and a thousand large events would fill the quota for good."""
-
-EXPIRATIONS_AT_ONCE: Final = 200
-
-_NODE, _EVENT = b"n", b"e"  # prefixes of the records in the backend
+EXPIRATIONS_PER_ENTRY: Final = 200
 _RECORD_BYTES: Final = 256
-
-
-class Code(enum.Enum):
-    """The errors of the API: number, HTTP status and message."""
-
-    KEY_NOT_FOUND = 100, 404, "Key not found"
-    COMPARE_FAILED = 101, 412, "Compare failed"
-    NOT_A_FILE = 102, 403, "Not a file"
-    NOT_A_DIRECTORY = 104, 400, "Not a directory"
-    KEY_EXISTS = 105, 412, "Key already exists"
-    ROOT_READ_ONLY = 107, 400, "Root is read only"
-    DIRECTORY_NOT_EMPTY = 108, 403, "Directory not empty"
-    UNAUTHORIZED = 110, 401, "The request requires user authentication"
-    PREV_VALUE_REQUIRED = 201, 400, "PrevValue is Required in POST form"
-    INVALID_TTL = 202, 400, "The given TTL in POST form is not a number"
-    INVALID_INDEX = 203, 400, "The given index in POST form is not a number"
-    INVALID_FIELD = 209, 400, "Invalid field"
-    INVALID_FORM = 210, 400, "Invalid POST form"
-    REFRESH_WITH_VALUE = 211, 400, "Value provided on refresh"
-    REFRESH_WITHOUT_TTL = 212, 400, "A TTL must be provided on refresh"
-    RAFT_INTERNAL = 300, 500, "Raft Internal Error"
-    HISTORY_CLEARED = 401, 400, "The event in requested index is outdated and cleared"
-
-
-class V2Error(Refused):
-    """A request is refused and has changed nothing.
-
-    Attributes:
-        code: The kind of error.
-        cause: The key or the field that caused it.
-        index: The index of the store; 0 if the request did not reach the store.
-    """
-
-    def __init__(self, code: Code, cause: str, index: int = 0) -> None:
-        super().__init__(Status(UNKNOWN, cause))
-        self.code, self.cause, self.index = code, cause, index
 
 
 Listing = dict[str, list[V2Node]]
@@ -103,7 +56,7 @@ class V2Store:
     def load(self) -> Steps[None]:
         """Load a new store from the backend."""
         self.history.load()
-        for node in stored_nodes(self._backend.scan(Bucket.V2, _NODE)):
+        for node in stored_nodes(self._backend.scan(Bucket.V2, NODE)):
             self._link(node)
             yield 2
 
@@ -232,7 +185,7 @@ class V2Store:
         return (yield from self._delete_tree(command, node))
 
     def _expire(self, command: V2Command) -> Steps[None]:
-        limit = self.index + EXPIRATIONS_AT_ONCE
+        limit = self.index + EXPIRATIONS_PER_ENTRY
         while self.index < limit and self.has_expired(command.time):
             yield from self._delete_tree(command, self._require(self._expirations[0][1]))
 
@@ -287,23 +240,6 @@ class V2Store:
             self._expirations.remove((node.expiration, key))
 
 
-def parent_of(key: str) -> str:
-    """Return the key of the directory that contains `key`."""
-    return key.rpartition("/")[0]
-
-
-def parents_of(key: str) -> Iterator[str]:
-    """Yield the keys of all directories above `key`, innermost first."""
-    while key:
-        key = parent_of(key)
-        yield key
-
-
-def is_hidden(key: str, directory: str) -> bool:
-    """Return whether listings and watchers of `directory` leave out `key`, which is below it."""
-    return "/_" in key[len(directory) :]
-
-
 def v2_cost(command: V2Command) -> int:
     """Estimate the bytes that a command adds to the database. Deletions and refreshes are free, as in v3."""
     if command.action in ("delete", "compareAndDelete", "expire") or (command.refresh and command.action != "create"):
@@ -313,133 +249,8 @@ def v2_cost(command: V2Command) -> int:
 
 def stored_nodes(records: Iterable[tuple[bytes, bytes]]) -> Iterator[V2Node]:
     """Yield the nodes among the records of the v2 bucket, in no particular order."""
-    return (V2Node.FromString(stored) for name, stored in records if name.startswith(_NODE))
+    return (V2Node.FromString(stored) for name, stored in records if name.startswith(NODE))
 
 
 def _node_record(key: str) -> bytes:
-    return _NODE + sha256(key.encode()).digest()  # LMDB's keys have at most 511 bytes
-
-
-# --- Events and watchers
-
-
-@dataclass(eq=False, slots=True)
-class Watcher:
-    """A client that waits for events.
-
-    Attributes:
-        key: The key that it watches.
-        recursive: It also watches everything below.
-        since: The first index that it wants.
-        wake: Called when `events` or `cancelled` has changed.
-        events: The events that it has not sent yet.
-        cancelled: It gets no more events.
-    """
-
-    key: str
-    recursive: bool
-    since: int
-    wake: Callable[[], None]
-    events: deque[V2Event] = field(default_factory=deque)
-    cancelled: bool = False
-
-
-class History:
-    """The recent events, and the watchers of this member.
-
-    Attributes:
-        last_index: The index of the last event.
-    """
-
-    def __init__(self, backend: Backend) -> None:
-        self.last_index = INITIAL_INDEX
-        self._backend = backend
-        self._events: deque[V2Event] = deque()
-        self._bytes = 0
-        self._watchers: dict[str, set[Watcher]] = {}
-
-    def load(self) -> None:
-        """Load the events from the backend."""
-        for _, stored in self._backend.scan(Bucket.V2, _EVENT, _NODE):
-            self._append(V2Event.FromString(stored))
-
-    @property
-    def first_index(self) -> int:
-        """The oldest index that a watcher may ask for."""
-        cleared = self.last_index - len(self._events)
-        return cleared + 1 if cleared > INITIAL_INDEX else max(1, self.last_index + 1 - HISTORY_EVENTS)
-
-    @property
-    def watchers(self) -> list[Watcher]:
-        """All watchers."""
-        return [watcher for watchers in self._watchers.values() for watcher in watchers]
-
-    def add(self, event: V2Event, deleted: Sequence[str]) -> None:
-        """Record an event and pass it to its watchers. `deleted` are the keys that it has deleted."""
-        self._append(event)
-        self._backend.put(Bucket.V2, _event_record(event), event.SerializeToString())
-        # The last event always stays, because a restart takes the index from it.
-        while len(self._events) > (1 if self._bytes > HISTORY_BYTES else HISTORY_EVENTS):
-            oldest = self._events.popleft()
-            self._bytes -= oldest.ByteSize()
-            self._backend.delete(Bucket.V2, _event_record(oldest))
-        if self._watchers and not event.refresh:
-            for watcher in list(self._watchers_of(event.node.key, deleted)):
-                self._notify(watcher, event)
-
-    def _append(self, event: V2Event) -> None:
-        self._events.append(event)
-        self._bytes += event.ByteSize()
-        self.last_index = event.node.modified_index
-
-    def _watchers_of(self, key: str, deleted: Sequence[str]) -> Iterator[Watcher]:
-        # As in etcd, a stream gets the deletion of its own key twice.
-        for each in (*filter(self._watchers.__contains__, deleted), key):
-            yield from self._watchers.get(each, ())
-        for parent in parents_of(key):
-            if not is_hidden(key, parent):
-                yield from (watcher for watcher in self._watchers.get(parent, ()) if watcher.recursive)
-
-    def _notify(self, watcher: Watcher, event: V2Event) -> None:
-        if watcher.events and watcher.events[0].node.modified_index < self.first_index:
-            self.cancel(watcher)  # a client that does not read would otherwise keep every event in memory
-        elif self.last_index >= watcher.since:
-            watcher.events.append(event)
-            watcher.wake()
-
-    def watch(self, watcher: Watcher) -> None:
-        """Give a watcher its past events, and all new ones until it is cancelled.
-
-        Raises:
-            V2Error: If the history does not go back far enough.
-        """
-        if watcher.since < self.first_index:
-            cause = f"the requested history has been cleared [{self.first_index}/{watcher.since}]"
-            raise V2Error(Code.HISTORY_CLEARED, cause, self.last_index)
-        newest_first = islice(reversed(self._events), max(0, self.last_index + 1 - watcher.since))
-        watcher.events.extendleft(event for event in newest_first if _matches_past(watcher, event))
-        self._watchers.setdefault(watcher.key, set()).add(watcher)
-
-    def cancel(self, watcher: Watcher) -> None:
-        """Give a watcher no more events."""
-        if not watcher.cancelled:
-            watcher.cancelled = True
-            watcher.wake()
-            self._watchers[watcher.key].remove(watcher)
-            if not self._watchers[watcher.key]:
-                del self._watchers[watcher.key]
-
-
-def _matches_past(watcher: Watcher, event: V2Event) -> bool:
-    """Apply etcd's rule for past events, which is wider than for new ones.
-
-    It includes hidden keys, and a watcher of ``/ab`` gets the deletion of the directory ``/a``.
-    """
-    key = event.node.key
-    if event.action in ("delete", "expire") and event.node.dir and watcher.key.startswith(key):
-        return True
-    return not event.refresh and (key == watcher.key or (watcher.recursive and key.startswith(f"{watcher.key}/")))
-
-
-def _event_record(event: V2Event) -> bytes:
-    return _EVENT + event.node.modified_index.to_bytes(8, "big")
+    return NODE + sha256(key.encode()).digest()  # LMDB's keys have at most 511 bytes

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, ReadState, Ready, Role
-from coord.server.raft.core import Kind, Message, Settings
+from coord.server.raft.configuration import ChangeKind, ConfChange
+from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState, Entry, HardState, ReadState, Ready, Role
 from coord.server.raft.log import MemoryStorage
+from coord.server.raft.messages import Kind, Message
 from coord.server.raft.node import RaftNode
-from coord.server.raft.tracker import ChangeKind, ConfChange
+from coord.server.raft.settings import Settings
 
 FOLLOWER, PRE_CANDIDATE, CANDIDATE, LEADER = Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE, Role.LEADER
 E = 10

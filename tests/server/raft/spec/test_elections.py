@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from coord.server.consensus import CONF_CHANGE, Entry
-from coord.server.invariant import InvariantBroken
 from coord.server.raft import roles
-from coord.server.raft.core import Kind
-from coord.server.raft.tracker import ChangeKind
+from coord.server.raft.configuration import ChangeKind
+from coord.server.raft.consensus import CONF_CHANGE, Entry
+from coord.server.raft.messages import Kind
+from coord.server.runtime.invariant import InvariantBroken
 from tests.server.raft.spec.group import (
     CANDIDATE,
     FOLLOWER,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.raft.core import Kind
-from coord.server.raft.tracker import Inflights, ProgressState
+from coord.server.raft.messages import Kind
+from coord.server.raft.progress import Inflights, ProgressState
 from tests.server.raft.spec.group import LEADER, Group, Member, of
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.consensus import CONF_CHANGE, ConfState, Entry, HardState, SnapshotMetadata
-from coord.server.raft.core import Kind
-from coord.server.raft.tracker import ChangeKind
+from coord.server.raft.configuration import ChangeKind
+from coord.server.raft.consensus import CONF_CHANGE, ConfState, Entry, HardState, SnapshotMetadata
+from coord.server.raft.messages import Kind
 from tests.server.raft.spec.group import FOLLOWER, LEADER, Member, change, entries, of, stored
 
 DEMOTION = Entry(1, 2, CONF_CHANGE, change((ChangeKind.ADD_LEARNER, 1)).encode())

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.consensus import ConfState, HardState
-from coord.server.raft.core import TRANSFER, Kind
+from coord.server.raft.consensus import ConfState, HardState
+from coord.server.raft.messages import TRANSFER, Kind
 from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, of, stored
 
 

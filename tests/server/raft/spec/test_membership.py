@@ -8,18 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coord.server.consensus import CONF_CHANGE, NORMAL, ConfState
-from coord.server.raft.core import Kind
+from coord.server.raft.configuration import ChangeKind, ConfChange, Config
+from coord.server.raft.consensus import CONF_CHANGE, NORMAL, ConfState
 from coord.server.raft.log import ChangeRefused
-from coord.server.raft.tracker import (
-    ChangeKind,
-    ConfChange,
-    Config,
-    ProgressState,
-    VoteResult,
-    quorum_index,
-    vote_result,
-)
+from coord.server.raft.messages import Kind
+from coord.server.raft.progress import ProgressState
+from coord.server.raft.quorum import VoteResult, quorum_index, vote_result
 from tests.server.raft.spec.group import FOLLOWER, LEADER, E, Group, Member, change, of
 
 ADD, REMOVE, UPDATE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.UPDATE, ChangeKind.ADD_LEARNER

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.raft.core import Kind, Settings
+from coord.server.raft.messages import Kind
+from coord.server.raft.settings import Settings
 from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, E, Group, Member, entries, led
 
 # 5.1 Basics

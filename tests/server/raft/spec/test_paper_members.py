@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from coord.server.raft.core import Kind
-from coord.server.raft.tracker import ChangeKind
+from coord.server.raft.configuration import ChangeKind
+from coord.server.raft.messages import Kind
 from tests.server.raft.spec.group import Group, Member, entries, led
 
 ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER

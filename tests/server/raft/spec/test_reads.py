@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.consensus import ReadState
-from coord.server.raft.core import Kind, Message
-from coord.server.raft.tracker import ChangeKind
+from coord.server.raft.configuration import ChangeKind
+from coord.server.raft.consensus import ReadState
+from coord.server.raft.messages import Kind, Message
 from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, change, of
 
 

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from coord.server.consensus import ConfState, HardState, SnapshotMetadata, SoftState
-from coord.server.invariant import InvariantBroken
-from coord.server.raft.core import Kind, Settings
+from coord.server.raft.consensus import ConfState, HardState, SnapshotMetadata, SoftState
 from coord.server.raft.log import MemoryStorage
+from coord.server.raft.messages import Kind
+from coord.server.raft.settings import Settings
+from coord.server.runtime.invariant import InvariantBroken
 from tests.server.raft.spec.group import FOLLOWER, Member, entries, stored
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.consensus import NORMAL, ConfState, Entry
-from coord.server.invariant import InvariantBroken
 from coord.server.raft import replication
-from coord.server.raft.core import Kind
+from coord.server.raft.consensus import NORMAL, ConfState, Entry
 from coord.server.raft.log import Log
+from coord.server.raft.messages import Kind
+from coord.server.runtime.invariant import InvariantBroken
 from tests.server.raft.spec.group import CANDIDATE, LEADER, Group, Member, entries, of, stored
 
 

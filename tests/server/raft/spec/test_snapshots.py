@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.consensus import ConfState, HardState, SnapshotMetadata
-from coord.server.raft.core import Kind
+from coord.server.raft.consensus import ConfState, HardState, SnapshotMetadata
 from coord.server.raft.log import Compacted, MemoryStorage, SnapshotUnavailable
-from coord.server.raft.tracker import ProgressState
+from coord.server.raft.messages import Kind
+from coord.server.raft.progress import ProgressState
 from tests.server.raft.spec.group import FOLLOWER, E, Group, Member, entries, of
 
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.consensus import CONF_CHANGE, HardState, ReadState
-from coord.server.invariant import InvariantBroken
-from coord.server.raft.core import Kind
-from coord.server.raft.tracker import ChangeKind
+from coord.server.raft.configuration import ChangeKind
+from coord.server.raft.consensus import CONF_CHANGE, HardState, ReadState
+from coord.server.raft.messages import Kind
+from coord.server.runtime.invariant import InvariantBroken
 from tests.server.raft.spec.group import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE, E, Group, Member, entries, led, of
 
 ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server.raft.core import Kind
-from coord.server.raft.tracker import ChangeKind
+from coord.server.raft.configuration import ChangeKind
+from coord.server.raft.messages import Kind
 from tests.server.raft.spec.group import FOLLOWER, LEADER, E, Group, Member, change
 
 

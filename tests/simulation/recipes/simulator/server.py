@@ -17,14 +17,15 @@ from coord._wire import convert, rpc_pb2
 from coord._wire.status import from_refused
 from coord._wire.statuses import Refused
 from coord.ops import Get, Put, Txn
-from coord.server.entry_pb2 import Envelope
-from coord.server.machine.apply import StateMachine
-from coord.server.machine.txn import check_txn
 from coord.server.member.commands import VERSION
-from coord.server.mvcc.store import Change, decode_record
-from coord.server.mvcc.watchers import WatchStream
+from coord.server.mvcc.records import decode_record
+from coord.server.mvcc.store import Change
 from coord.server.runtime.steps import finish
-from coord.server.storage.backend import MemoryBackend
+from coord.server.state.entry_pb2 import Envelope
+from coord.server.state.machine import StateMachine
+from coord.server.state.validation import check_txn
+from coord.server.storage.memory_backend import MemoryBackend
+from coord.server.watch.stream import WatchStream
 
 MAX_TXN_OPS = 128  # etcd's default
 ELECTION_SECONDS = 1.0  # what a restart gives every lease on top of its full time

@@ -19,7 +19,7 @@ from coord._wire.watch import create_request, read_reply
 from coord.errors import Compacted, CoordError
 
 if TYPE_CHECKING:
-    from coord.server.mvcc.watchers import WatchStream
+    from coord.server.watch.stream import WatchStream
     from tests.simulation.recipes.simulator.server import SimServer
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from coord._wire import frames
 from coord._wire.frames import frame
-from coord.server import http2
-from tests.server.http2.peer import Client, Echo, EchoServer
+from coord.server.transport.http2 import connection as http2
+from tests.server.transport.http2.peer import Client, Echo, EchoServer
 
 
 def slow_client(answers: dict[bytes, bytes]) -> Client:
@@ -93,8 +93,8 @@ def test_a_long_response_is_sent_in_slices() -> None:
 
 def test_requests_are_deferred_and_refused_while_responses_are_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     """Once, 250 KB of requests produced 4 GB of responses that waited in memory."""
-    monkeypatch.setattr(http2, "_BACKLOG_BYTES", 100_000)
-    monkeypatch.setattr(http2, "_DEFERRED_BYTES", 5000)
+    monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 100_000)
+    monkeypatch.setattr("coord.server.transport.http2.reader._DEFERRED_BYTES", 5000)
     client = Client(EchoServer(answers={b"long": b"x" * 200_000})).connect()
     client.h2.increment_flow_control_window(1 << 20)
     first, second, third = (client.ask(b"long") for _ in range(3))
@@ -110,7 +110,7 @@ def test_requests_are_deferred_and_refused_while_responses_are_not_read(monkeypa
 
 def test_requests_of_streams_are_not_deferred(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a watch would never receive its request."""
-    monkeypatch.setattr(http2, "_BACKLOG_BYTES", 100_000)
+    monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 100_000)
     server = EchoServer(answers={b"long": b"x" * 200_000})
     client = Client(server).connect()
     client.ask(b"long")
@@ -123,7 +123,7 @@ def test_requests_of_streams_are_not_deferred(monkeypatch: pytest.MonkeyPatch) -
 
 def test_unread_stream_messages_do_not_defer_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise unread watches would block every write of their client for good."""
-    monkeypatch.setattr(http2, "_BACKLOG_BYTES", 100_000)
+    monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 100_000)
     client = Client(EchoServer()).connect()
     client.h2.increment_flow_control_window(1 << 20)
     for _ in range(3):

@@ -8,8 +8,9 @@ import pytest
 
 from coord._wire import frames, hpack
 from coord._wire.frames import frame
-from coord.server.http2 import Connection, KeepalivePolicy
-from tests.server.http2.peer import HEADERS, Client, EchoServer, Loop, Network
+from coord.server.transport.http2.connection import Connection
+from coord.server.transport.http2.keepalive import KeepalivePolicy
+from tests.server.transport.http2.peer import HEADERS, Client, EchoServer, Loop, Network
 
 
 def message(body: bytes) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coord.server import http2
+from coord.server.transport.http2 import connection as http2
 
 
 @pytest.fixture(autouse=True)

@@ -15,8 +15,11 @@ import h2.connection
 import h2.events
 
 from coord._wire.hpack import Header
-from coord.server.http2 import Connection, KeepalivePolicy, Stream
-from coord.server.transport.grpc_server import GrpcConnection, GrpcServer
+from coord.server.transport.grpc_calls import GrpcConnection
+from coord.server.transport.grpc_server import GrpcServer
+from coord.server.transport.http2.connection import Connection
+from coord.server.transport.http2.keepalive import KeepalivePolicy
+from coord.server.transport.http2.stream import Stream
 
 HEADERS = [
     (":method", "POST"),

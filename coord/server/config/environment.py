@@ -1,0 +1,41 @@
+"""Reads flags from environment variables."""
+
+from collections.abc import Mapping
+
+from coord.server.config.errors import ConfigError
+from coord.server.config.flag_table import EXPERIMENTAL, FLAGS
+
+_PREFIX = "ETCD_"
+
+
+def variable(flag: str) -> str:
+    """Return the name of the environment variable of a flag, such as ETCD_DATA_DIR."""
+    return _PREFIX + flag.upper().replace("-", "_")
+
+
+def from_environment(given: Mapping[str, str], environ: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Return texts by flag name from ETCD_* variables, and warnings.
+
+    Raises:
+        ConfigError: If a flag is set on the command line too. One of the two would be ignored silently.
+
+    Source: etcd pkg/flags/flag.go SetFlagsFromEnv.
+    """
+    names = {variable(flag): flag for flag in FLAGS}
+    names |= {variable(EXPERIMENTAL + flag): flag for flag in FLAGS}
+    found: dict[str, str] = {}
+    warnings: list[str] = []
+    for key in sorted(environ):
+        if not key.startswith(_PREFIX):
+            continue
+        flag = names.get(key)
+        if flag is None and key != variable("config-file"):
+            warnings.append(f'unrecognized environment variable "{key}={environ[key]}"')
+        elif flag is not None and flag in given:
+            raise ConfigError(
+                f'conflicting environment variable "{key}" is shadowed by corresponding command-line flag '
+                "(either unset environment variable or disable flag)"
+            )
+        elif flag is not None and environ[key]:
+            found[flag] = environ[key]
+    return found, warnings

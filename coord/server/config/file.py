@@ -1,0 +1,90 @@
+"""Reads flags from etcd's YAML configuration file."""
+
+from typing import Any
+
+import yaml
+from yaml.reader import Reader
+
+from coord.server.config.errors import ConfigError
+from coord.server.config.flag_table import EXPERIMENTAL, FLAGS, Kind
+
+_SECTIONS = {
+    "client-transport-security": {
+        "cert-file": "cert-file",
+        "key-file": "key-file",
+        "client-cert-file": "client-cert-file",
+        "client-key-file": "client-key-file",
+        "client-cert-auth": "client-cert-auth",
+        "trusted-ca-file": "trusted-ca-file",
+        "auto-tls": "auto-tls",
+        "allowed-cn": "client-cert-allowed-cn",
+        "allowed-hostname": "client-cert-allowed-hostname",
+    },
+    "peer-transport-security": {
+        "cert-file": "peer-cert-file",
+        "key-file": "peer-key-file",
+        "client-cert-file": "peer-client-cert-file",
+        "client-key-file": "peer-client-key-file",
+        "client-cert-auth": "peer-client-cert-auth",
+        "trusted-ca-file": "peer-trusted-ca-file",
+        "auto-tls": "peer-auto-tls",
+        "allowed-cn": "peer-cert-allowed-cn",
+        "allowed-hostname": "peer-cert-allowed-hostname",
+        "skip-client-san-verification": "peer-skip-client-san-verification",
+    },
+    "socket-options": {"reuse-port": "socket-reuse-port", "reuse-address": "socket-reuse-address"},
+}
+
+
+def from_file(path: str) -> dict[str, str]:
+    """Return texts by flag name from a YAML or JSON file.
+
+    The keys are flag names. Unknown keys are ignored, as in etcd.
+
+    Raises:
+        ConfigError: If the file cannot be read.
+
+    Source: etcd server/embed/config.go configYAML.
+    """
+    try:
+        with open(path, encoding="utf-8") as file:
+            content = yaml.safe_load(file)
+    except Exception as error:  # PyYAML raises many kinds, such as KeyError for "!!bool x"
+        raise ConfigError(f"cannot read --config-file {path}: {error}") from error
+    if content is None:
+        return {}
+    if not isinstance(content, dict):
+        raise ConfigError(f"--config-file {path} is not a map of settings")
+    if isinstance(section := content.get("discovery-config"), dict) and section.get("token"):
+        # If it was ignored like other unknown keys, each member would found a cluster of its own.
+        raise ConfigError("the section discovery-config is not supported; use discovery-token and discovery-endpoints")
+    found: dict[str, str] = {}
+    for key, value in content.items():
+        if key in _SECTIONS:
+            found |= _section(key, value)
+            continue
+        name = key if key in FLAGS else str(key).removeprefix(EXPERIMENTAL)
+        if name in FLAGS and value is not None:
+            found[name] = _text(FLAGS[name].kind, value)
+    for name, text in found.items():
+        if Reader.NON_PRINTABLE.search(text):  # from an escape sequence; the name of a file cannot have it
+            raise ConfigError(f"--config-file {path} has a control character in {name}")
+    return found
+
+
+def _section(section: str, values: Any) -> dict[str, str]:
+    if not isinstance(values, dict):
+        return {}
+    names = _SECTIONS[section]
+    return {names[key]: _text(Kind.TEXT, value) for key, value in values.items() if key in names and value is not None}
+
+
+def _text(kind: Kind, value: Any) -> str:
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, list):
+        return ",".join(str(part) for part in value)
+    if kind is Kind.DURATION and isinstance(value, int):
+        # Go's YAML parser reads a whole number as nanoseconds.
+        return f"{value}ns"
+    return str(value)

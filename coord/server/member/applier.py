@@ -1,0 +1,63 @@
+"""Decodes committed entries and applies them to the state machine."""
+
+from collections.abc import Callable, Container
+from types import GeneratorType
+from typing import Any, Final, TypeAlias
+
+from coord._wire.statuses import NOT_LEADER, Refused
+from coord.server.member import commands
+from coord.server.raft.consensus import CONF_CHANGE, Consensus, Entry
+from coord.server.runtime.steps import Steps
+from coord.server.state.entry_pb2 import Envelope
+from coord.server.state.machine import StateMachine
+
+Outcome: TypeAlias = tuple[Envelope | None, Any, Refused | None]
+"""The request, the state machine's result, and its refusal. The request is None for an entry without one."""
+
+_NO_REQUEST: Final[Outcome] = (None, None, None)
+
+
+class EntryApplier:
+    """Applies one committed entry after the other to the state machine, and membership changes to consensus as well.
+
+    Attributes:
+        on_members_changed: Called when the membership has changed.
+    """
+
+    def __init__(self, state: StateMachine, consensus: Consensus, pending: Container[int]) -> None:
+        """`pending` contains the ids of requests that wait for a result. Others need not read for their answer."""
+        self.on_members_changed: Callable[[], None] = lambda: None
+        self._state = state
+        self._consensus = consensus
+        self._pending = pending
+
+    def begin(self, entry: Entry) -> Outcome | Steps[Outcome]:
+        """Apply an entry, or return the steps that do so."""
+        changes_members = entry.kind == CONF_CHANGE
+        data = self._consensus.change_context(entry.data) if changes_members else entry.data
+        if not data:
+            if changes_members:
+                self._consensus.apply_change(entry.data)
+            return _NO_REQUEST
+        envelope = commands.decode(data)
+        result: Any = None
+        failure: Refused | None = None
+        try:
+            if envelope.only_in_term and envelope.only_in_term != entry.term:
+                raise Refused(NOT_LEADER)
+            result = self._state.begin(envelope, answered=envelope.request_id in self._pending)
+            if isinstance(result, GeneratorType):
+                return _outcome_steps(envelope, result)
+            if changes_members:
+                self._consensus.apply_change(entry.data)
+                self.on_members_changed()
+        except Refused as refused:
+            failure = refused
+        return envelope, result, failure
+
+
+def _outcome_steps(envelope: Envelope, steps: Steps[Any]) -> Steps[Outcome]:
+    try:
+        return envelope, (yield from steps), None
+    except Refused as refused:
+        return envelope, None, refused

@@ -1,0 +1,132 @@
+"""Validates and proposes membership changes."""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from coord._wire import statuses
+from coord._wire.rpc_pb2 import Member
+from coord._wire.statuses import (
+    LEARNER_NOT_READY,
+    MEMBER_NOT_FOUND,
+    MEMBER_NOT_LEARNER,
+    NOT_ENOUGH_STARTED,
+    NOT_LEADER,
+    TOO_MANY_LEARNERS,
+    UNHEALTHY,
+    Refused,
+    Status,
+)
+from coord.server.member.network import Network
+from coord.server.member.replica import Replica
+from coord.server.runtime.pending import Pending
+from coord.server.state.entry_pb2 import MembershipChange
+
+_NOT_LISTENING: Final = Status(
+    statuses.FAILED_PRECONDITION,
+    "coord: other members cannot reach this server; start it with --listen-peer-urls, or with --initial-cluster",
+)
+
+
+HEALTHY_SECONDS: Final = 5.0
+"""A member counts as working when it has been connected for so long. One that keeps restarting must not count."""
+
+
+class Reconfiguration:
+    """Checks and proposes membership changes.
+
+    A change that leaves the cluster without a working majority cannot be undone, because undoing it needs a majority.
+    So such changes are refused while members are down.
+
+    Source: etcd server/etcdserver/server.go AddMember, RemoveMember, promoteMember; api/membership/cluster.go
+    IsReadyToAddVotingMember and the others.
+    """
+
+    def __init__(self, replica: Replica, network: Network, *, max_learners: int = 1, strict: bool = True) -> None:
+        """Without `strict`, a change is allowed even if no majority works before or after it."""
+        self._replica = replica
+        self._members = replica.state.members
+        self._network = network
+        self._max_learners = max_learners
+        self._strict = strict
+
+    def add(self, member: Member) -> Pending[Any]:
+        """Add a voter or a learner.
+
+        Raises:
+            Refused: If other members cannot connect to this one, too few members work for the larger majority, or
+                there are too many learners.
+        """
+        if not self._network.listening:
+            raise Refused(_NOT_LISTENING)
+        voters = self._voters()
+        # The check must not apply to a single member, or it could never get a second one.
+        if self._strict and len(voters) > 1:
+            needed = _majority(len(voters) + 1)
+            if not member.isLearner and sum(bool(each.name) for each in voters) < needed:
+                raise Refused(NOT_ENOUGH_STARTED)
+            if self._working(voters) < needed:
+                raise Refused(UNHEALTHY)
+        if member.isLearner and sum(each.isLearner for each in self._members.list()) >= self._max_learners:
+            raise Refused(TOO_MANY_LEARNERS)
+        return self._propose(MembershipChange.ADD, member)
+
+    def remove(self, member_id: int) -> Pending[Any]:
+        """Remove a member for good.
+
+        Raises:
+            Refused: If there is no such member, or too few of the others work.
+        """
+        member = self._get(member_id)
+        voters = self._voters()
+        others = [each for each in voters if member_id != each.ID]
+        if self._strict and not member.isLearner:
+            if sum(bool(each.name) for each in others) < _majority(len(others)):
+                raise Refused(NOT_ENOUGH_STARTED)
+            if self._network.connected(member_id) and self._working(voters) - 1 < _majority(len(others)):
+                raise Refused(UNHEALTHY)
+        return self._propose(MembershipChange.REMOVE, Member(ID=member_id))
+
+    def update(self, member_id: int, peer_urls: Sequence[str]) -> Pending[Any]:
+        """Change the peer URLs of a member.
+
+        Raises:
+            Refused: If there is no such member.
+        """
+        self._get(member_id)
+        return self._propose(MembershipChange.UPDATE, Member(ID=member_id, peerURLs=peer_urls))
+
+    def promote(self, member_id: int) -> Pending[Any]:
+        """Make a learner a voter. Only the leader can do this, because it knows how far the learner is.
+
+        Raises:
+            Refused: If this member does not lead, the other one is no learner, or it is too far behind.
+        """
+        if not self._replica.is_leader:
+            raise Refused(NOT_LEADER)
+        if not self._get(member_id).isLearner:
+            raise Refused(MEMBER_NOT_LEARNER)
+        if not self._network.in_sync(member_id):
+            raise Refused(LEARNER_NOT_READY)
+        voters = self._voters()
+        if self._strict and sum(bool(each.name) for each in voters) + 1 < _majority(len(voters) + 1):
+            raise Refused(NOT_ENOUGH_STARTED)
+        return self._propose(MembershipChange.PROMOTE, Member(ID=member_id))
+
+    def _propose(self, kind: MembershipChange.Kind, member: Member) -> Pending[Any]:
+        return self._replica.propose_change(MembershipChange(kind=kind, member=member))
+
+    def _get(self, member_id: int) -> Member:
+        member = self._members.get(member_id)
+        if member is None:
+            raise Refused(MEMBER_NOT_FOUND)
+        return member
+
+    def _voters(self) -> list[Member]:
+        return [each for each in self._members.list() if not each.isLearner]
+
+    def _working(self, members: list[Member]) -> int:
+        return sum(self._network.connected(each.ID, HEALTHY_SECONDS) for each in members)
+
+
+def _majority(members: int) -> int:
+    return members // 2 + 1

@@ -1,0 +1,257 @@
+"""The in-memory index: the revisions of each key."""
+
+import struct
+from collections.abc import Iterable
+from itertools import islice, pairwise
+from typing import Final
+
+from sortedcontainers import SortedList
+
+from coord.server.mvcc.records import REVISION_KEY_LEN, TOMBSTONE, is_tombstone, unpack_main
+from coord.server.runtime.invariant import invariant
+
+HISTORY_ITEM_LEN: Final = 18  # a revision key (17 bytes), then "t" for a deletion or a zero byte for a put
+_ENTRY: Final = struct.Struct(">QcQcQQ")  # main, "_", sub, zero byte, create revision, version
+_pack_entry: Final = _ENTRY.pack
+_unpack_create_version: Final = struct.Struct(">QQ").unpack_from
+_pack_create_version: Final = struct.Struct(">QQ").pack
+_pack_tombstone_key: Final = struct.Struct(">QcQc").pack
+
+
+class KeyIndex:
+    """The revisions of every key that compaction has not removed.
+
+    Each live key has an entry of 34 packed bytes: the revision of its current record, its create revision and its
+    version. Older revisions, including deletions, form the history of the key: items of 18 bytes in ascending order.
+
+    Entries and histories are byte strings because the garbage collector does not track those. With tuples or objects, a
+    full collection over a million keys stops the server for half a second.
+
+    Live keys are sorted separately from deleted keys. Nearly all ranges and counts read the newest revision, and this
+    way they never iterate over tombstones that await compaction.
+    """
+
+    def __init__(self) -> None:
+        self.live: dict[bytes, bytes] = {}  # key -> entry
+        self.keys: SortedList = SortedList()  # exactly the keys of `live`
+        self.history: dict[bytes, bytearray] = {}  # never empty; of a deleted key, ends with a tombstone
+        self._deleted: SortedList = SortedList()  # exactly the keys of `history` that are not in `live`
+
+    # --- writes
+
+    def put(self, key: bytes, main: int, sub: int) -> tuple[int, int, bytes]:
+        """Add a put of `key` at (main, sub). Return its create revision, its version and its revision key."""
+        old = self.live.get(key)
+        if old is None:
+            create, version = main, 1
+            self.keys.add(key)
+            if key in self.history:
+                self._deleted.remove(key)
+        else:
+            create, version = _unpack_create_version(old, HISTORY_ITEM_LEN)
+            version += 1
+            history = self.history.get(key)
+            if history is None:
+                self.history[key] = bytearray(old[:HISTORY_ITEM_LEN])
+            else:
+                history += old[:HISTORY_ITEM_LEN]
+        entry = self.live[key] = _pack_entry(main, b"_", sub, b"\0", create, version)
+        return create, version, entry[:REVISION_KEY_LEN]
+
+    def delete(self, key: bytes, main: int, sub: int) -> bytes:
+        """Add a deletion of the live `key` at (main, sub). Return the revision key of its tombstone."""
+        old = self.live.pop(key, None)
+        if old is None:
+            invariant(False, "deleted a key that is not live", key=key)
+        assert old is not None
+        tombstone = _pack_tombstone_key(main, b"_", sub, TOMBSTONE)
+        history = self.history.get(key)
+        if history is None:
+            history = self.history[key] = bytearray()
+        history += old[:HISTORY_ITEM_LEN]
+        history += tombstone
+        self.keys.remove(key)
+        self._deleted.add(key)
+        return tombstone
+
+    # --- reads
+
+    def find(self, key: bytes, revision: int) -> bytes | None:
+        """Return the revision key of the record that `key` had at `revision`, or None if the key did not exist then."""
+        entry = self.live.get(key)
+        if entry is not None and unpack_main(entry)[0] <= revision:
+            return entry[:REVISION_KEY_LEN]
+        history = self.history.get(key)
+        if history is None:
+            return None
+        at = _find_last(history, revision)
+        if at < 0 or history[at + REVISION_KEY_LEN]:
+            return None
+        return bytes(history[at : at + REVISION_KEY_LEN])
+
+    def metadata(self, key: bytes) -> tuple[int, int, int]:
+        """Return create revision, mod revision and version of a live key."""
+        entry = self.live[key]
+        create, version = _unpack_create_version(entry, HISTORY_ITEM_LEN)
+        return create, unpack_main(entry)[0], version
+
+    def select(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
+        """Return the live keys with start <= key < end, at most `limit`."""
+        window: Iterable[bytes] = self.keys.irange(start, end, (True, False))
+        return list(window) if limit is None else list(islice(window, limit))
+
+    def count(self, start: bytes, end: bytes | None) -> int:
+        """Return how many live keys `select` would find, in O(log n)."""
+        stop = len(self.keys) if end is None else self.keys.bisect_left(end)
+        return max(0, int(stop - self.keys.bisect_left(start)))
+
+    def select_with_deleted(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
+        """Like `select`, but include deleted keys whose history still exists. Reads of old revisions need them."""
+        live = self.select(start, end, limit)
+        deleted = self._deleted.irange(start, end, (True, False)) if self._deleted else ()
+        live.extend(deleted if limit is None else islice(deleted, limit))
+        live.sort()  # merges two sorted runs in linear time
+        return live if limit is None else live[:limit]
+
+    def count_with_deleted(self, start: bytes, end: bytes | None) -> int:
+        """Return how many keys `select_with_deleted` would find."""
+        deleted = self._deleted
+        stop = len(deleted) if end is None else deleted.bisect_left(end)
+        return self.count(start, end) + max(0, int(stop - deleted.bisect_left(start)))
+
+    def revisions(self, key: bytes, since: int, limit: int) -> list[bytes]:
+        """Return the revision keys of `key` with main >= since, in ascending order.
+
+        Covers at most `limit` main revisions, each of them completely. Revision keys of deletions end with the
+        tombstone mark.
+        """
+        history = self.history.get(key, b"")
+        first = _find_last(history, since - 1) + HISTORY_ITEM_LEN if history else 0
+        found: list[bytes] = []
+        newest = -1
+        for at in range(first, len(history), HISTORY_ITEM_LEN):
+            main = unpack_main(history, at)[0]
+            if main != newest:
+                if not limit:
+                    return found
+                newest = main
+                limit -= 1
+            found.append(_backend_key(history[at : at + HISTORY_ITEM_LEN]))
+        entry = self.live.get(key)
+        if entry is not None and unpack_main(entry)[0] >= since and (limit or unpack_main(entry)[0] == newest):
+            found.append(entry[:REVISION_KEY_LEN])
+        return found
+
+    # --- compaction
+
+    def compact(self, key: bytes, revision: int, limit: int | None = None) -> list[bytes]:
+        """Remove the revisions of `key` that no read at or above `revision` needs. Return their revision keys.
+
+        With `limit`, removes only that many, oldest first. A tombstone at exactly `revision` is kept because a watcher
+        may still start there.
+
+        Source: etcd server/storage/mvcc/key_index.go compact, and the fix of etcd issue 18089.
+        """
+        history = self.history.get(key)
+        if history is None:
+            return []
+        at = _find_last(history, revision)
+        if at < 0:
+            return []
+        entry = self.live.get(key)
+        live_is_newer = entry is not None and unpack_main(entry)[0] <= revision
+        compacted_tombstone = history[at + REVISION_KEY_LEN] and unpack_main(history, at)[0] < revision
+        keep_from = at + HISTORY_ITEM_LEN if live_is_newer or compacted_tombstone else at
+        if limit is not None:
+            keep_from = min(keep_from, limit * HISTORY_ITEM_LEN)
+        dropped = [_backend_key(history[i : i + HISTORY_ITEM_LEN]) for i in range(0, keep_from, HISTORY_ITEM_LEN)]
+        if keep_from == len(history):
+            del self.history[key]
+            if entry is None:
+                self._deleted.remove(key)
+        elif keep_from:
+            del history[:keep_from]
+        return dropped
+
+    # --- restore
+
+    def load_put(self, key: bytes, revision_key: bytes, create: int, version: int) -> None:
+        """Add a put found on disk. Records must come in ascending order; `finish_load` must follow the last one."""
+        old = self.live.get(key)
+        if old is not None:
+            self._append_history(key, old[:HISTORY_ITEM_LEN])
+        self.live[key] = b"%b\0%b" % (revision_key, _pack_create_version(create, version))
+
+    def load_delete(self, key: bytes, revision_key: bytes) -> None:
+        """Add a tombstone found on disk. The put before it may have been compacted already."""
+        old = self.live.pop(key, None)
+        if old is not None:
+            self._append_history(key, old[:HISTORY_ITEM_LEN])
+        self._append_history(key, revision_key)
+
+    def _append_history(self, key: bytes, revision: bytes) -> None:
+        history = self.history.get(key)
+        if history is None:
+            self.history[key] = bytearray(revision)
+        else:
+            history += revision
+
+    def finish_load(self) -> None:
+        """Build the sorted key lists after the last record was loaded."""
+        self.keys = SortedList(self.live)
+        self._deleted = SortedList(key for key in self.history if key not in self.live)
+
+    # --- self test
+
+    def check(self) -> None:
+        """Check every invariant of the fields.
+
+        Raises:
+            InvariantBroken: If one does not hold.
+        """
+        invariant(list(self.keys) == sorted(self.live), "sorted keys differ from live keys")
+        deleted = sorted(key for key in self.history if key not in self.live)
+        invariant(list(self._deleted) == deleted, "deleted keys differ from keys that have only a history")
+        for key, history in self.history.items():
+            invariant(
+                history and len(history) % HISTORY_ITEM_LEN == 0,
+                "a past of broken length",
+                key=key,
+                length=len(history),
+            )
+            items = [bytes(history[at : at + HISTORY_ITEM_LEN]) for at in range(0, len(history), HISTORY_ITEM_LEN)]
+            entry = self.live.get(key)
+            if entry is not None:
+                items.append(entry[:HISTORY_ITEM_LEN])
+            order = [revision[:REVISION_KEY_LEN] for revision in items]
+            invariant(order == sorted(set(order)), "revisions of a key out of order", key=key)
+            invariant(
+                all(not (is_tombstone(by_byte) and is_tombstone(by_pair)) for by_byte, by_pair in pairwise(items)),
+                "two deletions in a row",
+                key=key,
+            )
+            invariant(is_tombstone(items[-1]) == (entry is None), "a deleted key must end in a tombstone", key=key)
+        for key, entry in self.live.items():
+            create, mod, version = self.metadata(key)
+            invariant(len(entry) == _ENTRY.size, "an entry of broken length", key=key)
+            invariant(create <= mod and version >= 1, "an entry out of range", key=key, create=create, mod=mod)
+
+
+def _backend_key(revision: bytes | bytearray) -> bytes:
+    """Return the backend key of a history item."""
+    return bytes(revision) if revision[REVISION_KEY_LEN] else bytes(revision[:REVISION_KEY_LEN])
+
+
+def _find_last(history: bytes | bytearray, revision: int) -> int:
+    """Return the position of the newest item with main <= revision, or -HISTORY_ITEM_LEN if there is none.
+
+    Of several items with the same main revision, this is the last.
+    """
+    low, high = 0, len(history) // HISTORY_ITEM_LEN
+    while low < high:
+        middle = (low + high) // 2
+        if unpack_main(history, middle * HISTORY_ITEM_LEN)[0] <= revision:
+            low = middle + 1
+        else:
+            high = middle
+    return (low - 1) * HISTORY_ITEM_LEN

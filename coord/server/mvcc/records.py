@@ -1,0 +1,219 @@
+"""Encoding of revisions, records and events."""
+
+import struct
+from typing import Final, NamedTuple
+
+TOMBSTONE: Final = b"t"
+REVISION_KEY_LEN: Final = 17
+_TOMBSTONE_BYTE: Final = TOMBSTONE[0]
+_REVISION: Final = struct.Struct(">QcQ")
+_pack_revision: Final = _REVISION.pack
+unpack_main: Final = struct.Struct(">Q").unpack_from
+_revision_of: Final = struct.Struct(">QxQ").unpack_from
+
+# Varints of up to 14 bits come from a table. Larger ones are split into their low 14 bits, with the continuation bits
+# set, and the rest.
+_SMALL_VARINTS: Final = [bytes((n,)) if n < 128 else bytes((n & 127 | 128, n >> 7)) for n in range(1 << 14)]
+_VARINT_LOW_BITS: Final = [bytes((n & 127 | 128, n >> 7 | 128)) for n in range(1 << 14)]
+
+
+def varint(number: int) -> bytes:
+    """Return the protobuf encoding of an integer. Negative numbers take ten bytes."""
+    if 0 <= number < 1 << 14:
+        return _SMALL_VARINTS[number]
+    if 0 <= number < 1 << 28:
+        return _VARINT_LOW_BITS[number & 16383] + _SMALL_VARINTS[number >> 14]
+    number &= (1 << 64) - 1
+    out = bytearray()
+    while number > 127:
+        out.append(number & 127 | 128)
+        number >>= 7
+    out.append(number)
+    return bytes(out)
+
+
+def read_varint(data: bytes, at: int) -> tuple[int, int]:
+    """Return the unsigned number that starts at `at`, and the position of the next field."""
+    number = shift = 0
+    while True:
+        byte = data[at]
+        at += 1
+        number |= (byte & 127) << shift
+        if byte < 128:
+            return number, at
+        shift += 7
+
+
+def revision_key(main: int, sub: int) -> bytes:
+    """Return the backend key of the record that a put wrote."""
+    return _pack_revision(main, b"_", sub)
+
+
+def main_revision(revision: bytes) -> int:
+    """Return the main revision of a revision key."""
+    main: int = unpack_main(revision)[0]
+    return main
+
+
+def split_revision_key(revision: bytes) -> tuple[int, int]:
+    """Return the main and the sub revision of a revision key."""
+    main, sub = _revision_of(revision)
+    return main, sub
+
+
+def is_tombstone(revision: bytes) -> bool:
+    """Return True if the revision key belongs to a deletion."""
+    return len(revision) > REVISION_KEY_LEN and revision[REVISION_KEY_LEN] == _TOMBSTONE_BYTE
+
+
+def encode_record(key: bytes, create: int, mod: int, version: int, value: bytes, lease: int) -> bytes:
+    """Return an encoded `mvccpb.KeyValue`.
+
+    Encoding by hand takes 0.3 µs; building and serialising a message takes 0.7 µs. A put encodes its record once. Range
+    responses, watch events and previous values reuse the stored bytes.
+
+    Fields are written in ascending order and zero fields are left out. HashKV depends on this encoding.
+
+    Source: etcd server/storage/mvcc/revision.go, api/mvccpb/kv.proto.
+    """
+    mod_bytes = varint(mod)
+    create_bytes = mod_bytes if create == mod else varint(create)
+    if value:
+        record = b"\n%b%b\x10%b\x18%b %b*%b%b" % (
+            varint(len(key)),
+            key,
+            create_bytes,
+            mod_bytes,
+            varint(version),
+            varint(len(value)),
+            value,
+        )
+    else:
+        record = b"\n%b%b\x10%b\x18%b %b" % (varint(len(key)), key, create_bytes, mod_bytes, varint(version))
+    return b"%b0%b" % (record, varint(lease)) if lease else record
+
+
+def encode_tombstone(key: bytes) -> bytes:
+    """Return the stored record of a deletion: a `KeyValue` with only the key."""
+    return b"\n%b%b" % (varint(len(key)), key)
+
+
+class Record(NamedTuple):
+    """A decoded `KeyValue`."""
+
+    key: bytes
+    create: int
+    mod: int
+    version: int
+    value: bytes
+    lease: int
+
+
+def decode_record(data: bytes) -> Record:
+    """Decode all fields of a stored record."""
+    key, create, mod, version, at = _decode_head(data)
+    value = b""
+    lease = 0
+    end = len(data)
+    if at < end and data[at] == 0x2A:
+        length, at = read_varint(data, at + 1)
+        value = data[at : at + length]
+        at += length
+    if at < end:
+        lease = _signed(read_varint(data, at + 1)[0])
+    return Record(key, create, mod, version, value, lease)
+
+
+def record_key(data: bytes) -> bytes:
+    """Return the key of a record.
+
+    Returns b"" for the empty record that `etcdutl snapshot restore --bump-revision` writes.
+    """
+    if not data:
+        return b""
+    length = data[1]
+    if length < 128:
+        return data[2 : 2 + length]
+    length, at = read_varint(data, 1)
+    return data[at : at + length]
+
+
+def without_value(data: bytes, *, lease: bool) -> bytes:
+    """Return the record without its value, and without its lease unless `lease` is true."""
+    at = _decode_head(data)[4]
+    if not lease:
+        return data[:at]
+    if at == len(data) or data[at] != 0x2A:
+        return data
+    length, start = read_varint(data, at + 1)
+    return data[:at] + data[start + length :]
+
+
+def record_lease(data: bytes) -> int:
+    """Return the lease id of a record, or 0."""
+    at = _decode_head(data)[4]
+    end = len(data)
+    if at < end and data[at] == 0x2A:
+        length, at = read_varint(data, at + 1)
+        at += length
+    return _signed(read_varint(data, at + 1)[0]) if at < end else 0
+
+
+def decode_metadata(data: bytes) -> tuple[bytes, int, int, int]:
+    """Return key, create revision, version and lease. The index and the lessor need these after a restart."""
+    key, create, _, version, at = _decode_head(data)
+    end = len(data)
+    if at < end and data[at] == 0x2A:
+        length, at = read_varint(data, at + 1)
+        at += length
+    return key, create, version, _signed(read_varint(data, at + 1)[0]) if at < end else 0
+
+
+def record_value(data: bytes) -> bytes:
+    """Return the value of a record."""
+    at = _decode_head(data)[4]
+    if at == len(data) or data[at] != 0x2A:
+        return b""
+    length, at = read_varint(data, at + 1)
+    return data[at : at + length]
+
+
+def encode_event(record: bytes, mod: int, deleted: bool, previous: bytes | None = None) -> bytes:
+    """Return an encoded `Event` as a field of a `WatchResponse`, built from stored records.
+
+    The stored tombstone contains only the key. Watchers also get the revision of the deletion.
+    """
+    if deleted:
+        record = b"%b\x18%b" % (record, varint(mod))
+        event = b"\x08\x01\x12%b%b" % (varint(len(record)), record)
+    else:
+        event = b"\x12%b%b" % (varint(len(record)), record)
+    if previous is not None:
+        event = b"%b\x1a%b%b" % (event, varint(len(previous)), previous)
+    return b"Z%b%b" % (varint(len(event)), event)
+
+
+def is_creation(data: bytes) -> bool:
+    """Return True if the put that wrote this record created the key."""
+    _, create, mod, _, _ = _decode_head(data)
+    return create == mod
+
+
+def _decode_head(data: bytes) -> tuple[bytes, int, int, int, int]:
+    """Return key, create revision, mod revision, version, and the position of the fields after them."""
+    length, at = read_varint(data, 1)
+    key = data[at : at + length]
+    at += length
+    create = mod = version = 0
+    end = len(data)
+    if at < end and data[at] == 0x10:
+        create, at = read_varint(data, at + 1)
+    if at < end and data[at] == 0x18:
+        mod, at = read_varint(data, at + 1)
+    if at < end and data[at] == 0x20:
+        version, at = read_varint(data, at + 1)
+    return key, create, mod, version, at
+
+
+def _signed(number: int) -> int:
+    return number - (1 << 64) if number >> 63 else number

@@ -1,0 +1,93 @@
+"""The methods that members call on each other, and the handshake."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import unquote
+
+from coord._wire import rpc_pb2, statuses
+from coord._wire.methods import Kind as CallKind
+from coord._wire.methods import Method
+from coord._wire.statuses import Refused, Status
+from coord.server.config.urls import parse_url
+from coord.server.peers import peer_pb2
+from coord.server.peers.identity import MemberIdentity
+
+_SERVICE: Final = "/coord.peer.Peer"
+
+URGENT_PATH, BULK_PATH = "/raft/urgent", "/raft/bulk"
+
+OLD_MESSAGES: Final = Method(f"{_SERVICE}/Messages", peer_pb2.MembersRequest, None, CallKind.BIDI)
+"""How protocol version 1 sent Raft messages. It is served only to tell such members why they are refused."""
+LEASE_RENEW: Final = Method(f"{_SERVICE}/RenewLeases", peer_pb2.RenewRequest, peer_pb2.RenewResponse, CallKind.UNARY)
+LEASE_TIME_TO_LIVE: Final = Method(
+    f"{_SERVICE}/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest, rpc_pb2.LeaseTimeToLiveResponse, CallKind.UNARY
+)
+STATE: Final = Method(f"{_SERVICE}/State", peer_pb2.StateRequest, peer_pb2.StateResponse, CallKind.SERVER_STREAM)
+MEMBERS: Final = Method(f"{_SERVICE}/Members", peer_pb2.MembersRequest, peer_pb2.MembersResponse, CallKind.UNARY)
+HASH: Final = Method(f"{_SERVICE}/Hash", peer_pb2.HashRequest, rpc_pb2.HashKVResponse, CallKind.UNARY)
+PROMOTE: Final = Method(
+    f"{_SERVICE}/Promote", rpc_pb2.MemberPromoteRequest, rpc_pb2.MemberPromoteResponse, CallKind.UNARY
+)
+
+PROTOCOL_VERSION: Final = "2"
+"""Members with different versions refuse each other."""
+
+REMOVED: Final = Status(statuses.FAILED_PRECONDITION, "the member was removed from the cluster")
+"""Returned to a removed member, which may not know it yet and then stops."""
+
+CLUSTER_KEY, SENDER_KEY, _RECIPIENT_KEY, VERSION_KEY = (
+    "coord-cluster-id",
+    "coord-member-from",
+    "coord-member-to",
+    "coord-peer-version",
+)
+
+
+DATA_VERSION_KEY, URLS_KEY = "coord-data-version", "coord-peer-urls"
+_MAX_URLS: Final = 8
+
+
+def handshake(sender: MemberIdentity, recipient: int) -> tuple[tuple[str, str], ...]:
+    """Return the metadata with which a member identifies itself and names the member that it expects to reach."""
+    return (
+        (CLUSTER_KEY, f"{sender.cluster_id:x}"),
+        (SENDER_KEY, f"{sender.member_id:x}"),
+        (_RECIPIENT_KEY, f"{recipient:x}"),
+        (VERSION_KEY, PROTOCOL_VERSION),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Introduction:
+    """What a sender says about itself in the metadata of a call.
+
+    Attributes:
+        member: its id.
+        version: its `DATA_VERSION`.
+        urls: its peer URLs; see `coord.server.peers.senders`.
+    """
+
+    member: int
+    version: int
+    urls: tuple[str, ...]
+
+    @classmethod
+    def parse(cls, metadata: Mapping[str, str | bytes]) -> Introduction:
+        """Read the metadata.
+
+        Raises:
+            Refused: The id or the version is not a number.
+        """
+        urls = []
+        for word in str(metadata.get(URLS_KEY, "")).split()[:_MAX_URLS]:
+            with suppress(ValueError):  # one bad URL in the membership must not lock a member out
+                parse_url(url := unquote(word))
+                urls.append(url)
+        try:
+            return cls(int(metadata.get(SENDER_KEY, ""), 16), int(metadata.get(DATA_VERSION_KEY, 1)), tuple(urls))
+        except ValueError:
+            raise Refused(Status(statuses.INVALID_ARGUMENT, f"invalid {SENDER_KEY} or {DATA_VERSION_KEY}")) from None

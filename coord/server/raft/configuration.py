@@ -1,0 +1,102 @@
+"""The voters and learners of a cluster, and changes to them."""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+from enum import IntEnum
+
+from coord.server.raft.consensus import ConfState
+from coord.server.raft.log import ChangeRefused
+
+_HEADER = b"\x01\x00\x01\x00"  # the version of the encoding
+_CHANGE = struct.Struct("<4sBQ")
+
+
+class ChangeKind(IntEnum):
+    """The change of one member, numbered as in raftpb."""
+
+    ADD_VOTER = 0
+    REMOVE = 1
+    UPDATE = 2
+    ADD_LEARNER = 3
+
+
+@dataclass(frozen=True, slots=True)
+class ConfChange:
+    """A change of one member. Any majority before it then overlaps with any majority after it.
+
+    Attributes:
+        kind: What changes. UPDATE concerns only the state machine and has no effect here.
+        id: Id of the member.
+        context: Additional data for the state machine.
+    """
+
+    kind: ChangeKind
+    id: int
+    context: bytes = b""
+
+    def encode(self) -> bytes:
+        """Return the data of the log entry."""
+        return _CHANGE.pack(_HEADER, self.kind, self.id) + self.context
+
+    @staticmethod
+    def decode(data: bytes) -> ConfChange:
+        """Decode the data of a log entry.
+
+        Raises:
+            ChangeRefused: If the data is invalid or of an unknown version.
+        """
+        try:
+            header, kind, member = _CHANGE.unpack_from(data)
+            change = ConfChange(ChangeKind(kind), member, data[_CHANGE.size :])
+        except (struct.error, ValueError) as error:
+            raise ChangeRefused(f"not a configuration change: {error}") from error
+        if header != _HEADER:
+            raise ChangeRefused(f"a configuration change of the unknown version {header.hex()}")
+        return change
+
+
+@dataclass(frozen=True, slots=True)
+class Config:
+    """An immutable configuration. Learners receive the log but do not vote."""
+
+    voters: frozenset[int] = frozenset()
+    learners: frozenset[int] = frozenset()
+
+    @staticmethod
+    def from_state(state: ConfState) -> Config:
+        """Create the configuration that `state` describes.
+
+        Raises:
+            ChangeRefused: If the state is inconsistent.
+        """
+        config = Config(frozenset(state.voters), frozenset(state.learners))
+        if config.learners & config.voters:
+            raise ChangeRefused("a learner is also a voter")
+        return config
+
+    @property
+    def members(self) -> frozenset[int]:
+        return self.voters | self.learners
+
+    def to_state(self) -> ConfState:
+        """Return the configuration in the form in which it is stored and sent."""
+        return ConfState(tuple(sorted(self.voters)), tuple(sorted(self.learners)))
+
+    def with_change(self, change: ConfChange) -> Config:
+        """Return the configuration after `change`.
+
+        Raises:
+            ChangeRefused: If the change is not possible from this configuration.
+        """
+        if change.id == 0:
+            raise ChangeRefused("no member has the id 0")
+        if change.kind is ChangeKind.UPDATE:
+            return self
+        one = {change.id}
+        voters = self.voters | one if change.kind is ChangeKind.ADD_VOTER else self.voters - one
+        learners = self.learners | one if change.kind is ChangeKind.ADD_LEARNER else self.learners - one
+        if not voters:
+            raise ChangeRefused("no voter would be left")
+        return Config(voters, learners)

@@ -1,0 +1,51 @@
+"""Defers full garbage collections until the server is idle."""
+
+import gc
+import time
+from collections.abc import Callable
+
+GC_CHECK_SECONDS = 1.0
+GC_MAX_INTERVAL = 3600.0
+"""A server that is never idle still collects this often, in seconds. Otherwise cyclic garbage would grow forever."""
+
+# Collecting 20,000 young objects takes less than a millisecond. The third number prevents automatic full collections.
+_THRESHOLDS = (20_000, 50, 1_000_000)
+
+
+class IdleGarbageCollector:
+    """Runs full garbage collections while the server is idle.
+
+    A full collection visits every tracked object and blocks the server meanwhile: a tenth of a second for each few
+    hundred thousand keys. Young objects are collected as usual.
+    """
+
+    def __init__(
+        self,
+        calls: Callable[[], int],
+        *,
+        collect: Callable[[], object] = gc.collect,
+        counts: Callable[[], tuple[int, int, int]] = gc.get_count,
+        now: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """`calls` returns the number of calls that the server has received so far."""
+        self._calls = calls
+        self._collect = collect
+        self._counts = counts
+        self._now = now
+        self._last_calls = calls()
+        self._last = now()
+
+    def check(self) -> None:
+        """Collect if there was no call since the last check. Call this every `GC_CHECK_SECONDS`."""
+        calls, now = self._calls(), self._now()
+        idle, self._last_calls = calls == self._last_calls, calls
+        if (idle and self._counts()[2]) or now - self._last > GC_MAX_INTERVAL:
+            self._collect()
+            self._last = now
+
+
+def freeze_startup_objects() -> None:
+    """Exclude the objects made by the start from later collections; leave full ones to `IdleGarbageCollector`."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*_THRESHOLDS)

@@ -1,0 +1,1 @@
+"""The replicated store of the v2 API. Start with `store.py`."""

@@ -1,0 +1,137 @@
+"""Recent events of the v2 store, and its watchers."""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+from coord.server.state.entry_pb2 import V2Event
+from coord.server.state.v2.nodes import EVENT, INITIAL_INDEX, NODE, Code, V2Error, is_hidden, parents_of
+from coord.server.storage.backend import Backend, Bucket
+
+HISTORY_EVENTS: Final = 1000
+HISTORY_BYTES: Final = 64 << 20
+"""Users cannot compact the history, and a thousand large events would fill the quota for good."""
+
+
+@dataclass(eq=False, slots=True)
+class Watcher:
+    """A client that waits for events.
+
+    Attributes:
+        key: The key that it watches.
+        recursive: It also watches everything below.
+        since: The first index that it wants.
+        wake: Called when `events` or `cancelled` has changed.
+        events: The events that it has not sent yet.
+        cancelled: It gets no more events.
+    """
+
+    key: str
+    recursive: bool
+    since: int
+    wake: Callable[[], None]
+    events: deque[V2Event] = field(default_factory=deque)
+    cancelled: bool = False
+
+
+class History:
+    """The recent events, and the watchers of this member.
+
+    Attributes:
+        last_index: The index of the last event.
+    """
+
+    def __init__(self, backend: Backend) -> None:
+        self.last_index = INITIAL_INDEX
+        self._backend = backend
+        self._events: deque[V2Event] = deque()
+        self._bytes = 0
+        self._watchers: dict[str, set[Watcher]] = {}
+
+    def load(self) -> None:
+        """Load the events from the backend."""
+        for _, stored in self._backend.scan(Bucket.V2, EVENT, NODE):
+            self._append(V2Event.FromString(stored))
+
+    @property
+    def first_index(self) -> int:
+        """The oldest index that a watcher may ask for."""
+        cleared = self.last_index - len(self._events)
+        return cleared + 1 if cleared > INITIAL_INDEX else max(1, self.last_index + 1 - HISTORY_EVENTS)
+
+    @property
+    def watchers(self) -> list[Watcher]:
+        """All watchers."""
+        return [watcher for watchers in self._watchers.values() for watcher in watchers]
+
+    def add(self, event: V2Event, deleted: Sequence[str]) -> None:
+        """Record an event and pass it to its watchers. `deleted` are the keys that it has deleted."""
+        self._append(event)
+        self._backend.put(Bucket.V2, _event_record(event), event.SerializeToString())
+        # The last event always stays, because a restart takes the index from it.
+        while len(self._events) > (1 if self._bytes > HISTORY_BYTES else HISTORY_EVENTS):
+            oldest = self._events.popleft()
+            self._bytes -= oldest.ByteSize()
+            self._backend.delete(Bucket.V2, _event_record(oldest))
+        if self._watchers and not event.refresh:
+            for watcher in list(self._watchers_of(event.node.key, deleted)):
+                self._notify(watcher, event)
+
+    def _append(self, event: V2Event) -> None:
+        self._events.append(event)
+        self._bytes += event.ByteSize()
+        self.last_index = event.node.modified_index
+
+    def _watchers_of(self, key: str, deleted: Sequence[str]) -> Iterator[Watcher]:
+        # As in etcd, a stream gets the deletion of its own key twice.
+        for each in (*filter(self._watchers.__contains__, deleted), key):
+            yield from self._watchers.get(each, ())
+        for parent in parents_of(key):
+            if not is_hidden(key, parent):
+                yield from (watcher for watcher in self._watchers.get(parent, ()) if watcher.recursive)
+
+    def _notify(self, watcher: Watcher, event: V2Event) -> None:
+        if watcher.events and watcher.events[0].node.modified_index < self.first_index:
+            self.cancel(watcher)  # a client that does not read would otherwise keep every event in memory
+        elif self.last_index >= watcher.since:
+            watcher.events.append(event)
+            watcher.wake()
+
+    def watch(self, watcher: Watcher) -> None:
+        """Give a watcher its past events, and all new ones until it is cancelled.
+
+        Raises:
+            V2Error: If the history does not go back far enough.
+        """
+        if watcher.since < self.first_index:
+            cause = f"the requested history has been cleared [{self.first_index}/{watcher.since}]"
+            raise V2Error(Code.HISTORY_CLEARED, cause, self.last_index)
+        newest_first = islice(reversed(self._events), max(0, self.last_index + 1 - watcher.since))
+        watcher.events.extendleft(event for event in newest_first if _matches_past(watcher, event))
+        self._watchers.setdefault(watcher.key, set()).add(watcher)
+
+    def cancel(self, watcher: Watcher) -> None:
+        """Give a watcher no more events."""
+        if not watcher.cancelled:
+            watcher.cancelled = True
+            watcher.wake()
+            self._watchers[watcher.key].remove(watcher)
+            if not self._watchers[watcher.key]:
+                del self._watchers[watcher.key]
+
+
+def _matches_past(watcher: Watcher, event: V2Event) -> bool:
+    """Apply etcd's rule for past events, which is wider than for new ones.
+
+    It includes hidden keys, and a watcher of ``/ab`` gets the deletion of the directory ``/a``.
+    """
+    key = event.node.key
+    if event.action in ("delete", "expire") and event.node.dir and watcher.key.startswith(key):
+        return True
+    return not event.refresh and (key == watcher.key or (watcher.recursive and key.startswith(f"{watcher.key}/")))
+
+
+def _event_record(event: V2Event) -> bytes:
+    return EVENT + event.node.modified_index.to_bytes(8, "big")

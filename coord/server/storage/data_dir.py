@@ -1,0 +1,96 @@
+"""The layout of a data directory, and its lock."""
+
+from pathlib import Path
+
+from coord._system import files as system
+from coord.server.storage.errors import DataDirLocked
+from coord.server.storage.files import FileLock, Files
+
+LOCK_NAME = "data.lock"
+LOG_LOCK_NAME = "wal.lock"
+
+
+class DataDirLock:
+    """Exclusive use of a data directory, until released or until the process ends in any way."""
+
+    def __init__(self, files: Files, root: Path, name: str = LOCK_NAME) -> None:
+        """Lock the directory.
+
+        Raises:
+            DataDirLocked: If another process uses it.
+        """
+        path = root / name
+        lock = files.lock(path)
+        if lock is None:
+            raise DataDirLocked(
+                f"{root} is in use by another server{_describe_owner(path)}; each needs a directory of its own"
+            )
+        self._lock: FileLock = lock
+
+    def release(self) -> None:
+        """Allow other processes to use the directory."""
+        self._lock.release()
+
+
+class DataDir:
+    """An opened and locked data directory.
+
+    Attributes:
+        root: The data directory.
+        member: The directory `member` in it, as in etcd.
+        wal: The directory of the log.
+        db: The directory of the backend.
+        incoming: The directory of a backend that is being received from another member.
+    """
+
+    def __init__(self, files: Files, root: Path) -> None:
+        """Create missing directories durably and lock the data directory.
+
+        Raises:
+            DataDirLocked: If another process uses it.
+            OSError: If it cannot be created or accessed.
+        """
+        self.root = root
+        self.member = root / "member"
+        self.wal = self.member / "wal"
+        self.db = self.member / "db"
+        self.incoming = self.member / "db.incoming"
+        self._files = files
+        make_directories(files, root)
+        self._locks = [DataDirLock(files, root)]
+        for directory in (self.member, self.wal, self.db):
+            files.mkdir(directory)
+            files.sync_directory(directory.parent)
+
+    def lock_log(self, path: Path) -> None:
+        """Also lock the directory of a log outside the data directory. Two servers that write to one log destroy it.
+
+        Raises:
+            DataDirLocked: If another process uses it.
+        """
+        self._locks.append(DataDirLock(self._files, path, LOG_LOCK_NAME))
+
+    def close(self) -> None:
+        """Release the locks."""
+        while self._locks:
+            self._locks.pop().release()
+
+
+def make_directories(files: Files, directory: Path) -> None:
+    """Create `directory` and its missing parents, so that they survive a power failure.
+
+    Raises:
+        OSError: If a directory cannot be created.
+    """
+    missing = [one for one in (directory, *directory.parents) if not one.exists()]
+    for one in reversed(missing):
+        system.make_private_directory(one)
+        files.sync_directory(one.parent)
+
+
+def _describe_owner(path: Path) -> str:
+    try:
+        number = path.read_text().strip()
+    except OSError:
+        return ""
+    return f" (process {number})" if number.isdigit() else ""

@@ -1,0 +1,61 @@
+"""Errors of the storage layer."""
+
+from pathlib import Path
+
+
+class StorageError(Exception):
+    """Base class of storage errors.
+
+    ::
+
+        StorageError
+        ├── WalFailed           a write or sync of the log failed; the process must end
+        ├── WalCorrupted        the log is damaged in a way that a crash cannot explain
+        ├── UnsupportedFormat   the files were written by a version that this one cannot read
+        ├── BackendFailed       a flush failed and must not be repeated; the process must end
+        ├── BackendFull         a flush found no space; it may be repeated
+        └── DataDirLocked       another process uses the data directory
+
+    These are not part of the public errors. The server turns them into an exit message or an alarm.
+    """
+
+
+class WalFailed(StorageError):
+    """A write or sync of the log failed.
+
+    It is never repeated: after a failed fdatasync, the kernel may drop the dirty pages and report success for the next
+    one, although the data is lost.
+    """
+
+
+class WalCorrupted(StorageError):
+    """The log is damaged in a way that a crash cannot explain.
+
+    Attributes:
+        path: The damaged file.
+        offset: The position in bytes at which reading stopped.
+    """
+
+    def __init__(self, path: Path, offset: int, why: str) -> None:
+        self.path = path
+        self.offset = offset
+        super().__init__(
+            f"{path}: {why} at byte {offset}. Acknowledged writes may be missing, so the log is not repaired. "
+            f"Keep a copy of the data directory, then restore from a snapshot or replace this member."
+        )
+
+
+class UnsupportedFormat(StorageError):
+    """The files have a format that this version cannot read."""
+
+
+class BackendFailed(StorageError):
+    """A flush failed for a reason that repeating it cannot fix."""
+
+
+class BackendFull(StorageError):
+    """A flush found no space. Its data is still in memory and in the log, and it may be repeated."""
+
+
+class DataDirLocked(StorageError):
+    """Another process uses the data directory."""

@@ -1,0 +1,146 @@
+"""Writes sealed changes to LMDB in one transaction, on a worker thread."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import lmdb
+
+from coord.server.runtime.invariant import invariant
+from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, BUCKET_FORMATS, FORMAT_KEY, Bucket
+from coord.server.storage.errors import BackendFailed, BackendFull
+from coord.server.storage.files import DatabaseFiles
+from coord.server.storage.overlay import Layer
+
+
+def needed_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> int:
+    """Return the oldest format that can represent the stored data."""
+    used = (number for bucket, number in BUCKET_FORMATS.items() if transaction.stat(databases[bucket])["entries"])
+    return max(used, default=1)
+
+
+def write_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> None:
+    """Store the oldest format that covers the contents, so that a downgrade works until a new feature is used."""
+    transaction.put(FORMAT_KEY, needed_format(transaction, databases).to_bytes(2, "big"), db=databases[Bucket.META])
+
+
+_NEARLY_FULL_BYTES = 4 << 20
+PLANNED, DONE, FULL, FAILED = "planned", "done", "full", "failed"
+
+
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    """Sizes of an LMDB environment in bytes: allocated in the file, and used by records."""
+
+    allocated: int
+    in_use: int
+
+
+class FlushJob:
+    """One flush: writes all sealed changes in one synced LMDB transaction, on a worker thread.
+
+    Attributes:
+        applied: The (index, term) that the disk contains after the flush.
+        state: Written by the worker. The event loop reads it after the worker has finished.
+        sizes: The sizes of the environment after the flush.
+    """
+
+    def __init__(
+        self,
+        environment: lmdb.Environment,
+        databases: Mapping[Bucket, Any],
+        database_files: DatabaseFiles,
+        layers: Mapping[Bucket, Layer],
+        applied: tuple[int, int],
+    ) -> None:
+        self.applied = applied
+        self.state = PLANNED
+        self.sizes = Sizes(0, 0)
+        self._environment = environment
+        self._databases = databases
+        self._database_files = database_files
+        self._layers = layers
+
+    def run(self) -> None:
+        """Write, commit and sync. Runs on a worker thread.
+
+        Raises:
+            BackendFull: If the disk is full. `begin_flush` then returns this job again.
+            BackendFailed: If the disk failed in another way. The process must end.
+        """
+        invariant(self.state in (PLANNED, FULL), "a flush must run only once", state=self.state)
+        self.state = FAILED
+        try:
+            with self._environment.begin(write=True) as transaction:
+                self._write(transaction)
+            # LMDB has committed and synced the transaction when the block ends.
+            self._database_files.after_commit(self._environment.copy)
+        except (lmdb.Error, OSError) as error:
+            raise self._failure(error) from error
+        self.sizes = measure_sizes(self._environment, self._databases)
+        self.state = DONE
+
+    def _write(self, transaction: lmdb.Transaction[bytes]) -> None:
+        for bucket, layer in self._layers.items():
+            database = self._databases[bucket]
+            if layer.values:
+                with transaction.cursor(database) as cursor:
+                    cursor.putmulti(layer.values.items())
+            if layer.deleted:
+                # `deque(…, maxlen=0)` consumes the iterator in C. A Python loop would hold the GIL and slow the event
+                # loop down.
+                deque(map(partial(transaction.delete, db=database), layer.deleted), maxlen=0)
+        _write_applied(transaction, self._databases[Bucket.META], self.applied)
+        write_format(transaction, self._databases)
+
+    def _failure(self, error: Exception) -> BackendFull | BackendFailed:
+        full = isinstance(error, lmdb.MapFullError) or _error_number(error) in (errno.ENOSPC, errno.EDQUOT)
+        if full or self._is_short_write(error):
+            self.state = FULL
+            return BackendFull(f"no space to flush up to {self.applied[0]}: {error}")
+        return BackendFailed(f"a flush up to {self.applied[0]} failed: {error}")
+
+    def _is_short_write(self, error: Exception) -> bool:
+        """Return True if LMDB reported an I/O error because a full disk accepted only a part of a write.
+
+        Trying again is safe: the transaction was aborted, and the next one writes all of its pages again.
+        """
+        if not isinstance(error, lmdb.Error) or os.strerror(errno.EIO) not in str(error):
+            return False
+        return shutil.disk_usage(self._environment.path()).free < _NEARLY_FULL_BYTES
+
+
+def _write_applied(transaction: lmdb.Transaction[bytes], meta: Any, applied: tuple[int, int]) -> None:
+    """Store the applied position in the same transaction as the changes."""
+    index, term = applied
+    transaction.put(APPLIED_INDEX, index.to_bytes(8, "big"), db=meta)
+    transaction.put(APPLIED_TERM, term.to_bytes(8, "big"), db=meta)
+
+
+def _error_number(error: Exception) -> int | None:
+    """Return the errno of `error`. LMDB includes it only in the message text."""
+    if isinstance(error, OSError):
+        return error.errno
+    text = str(error)
+    for number in (errno.ENOSPC, errno.EDQUOT):
+        if os.strerror(number) in text:
+            return number
+    return None
+
+
+def measure_sizes(environment: lmdb.Environment, databases: Mapping[Bucket, Any]) -> Sizes:
+    """Return the sizes as of the last commit."""
+    page = environment.stat()["psize"]
+    pages = 2  # the two meta pages
+    with environment.begin() as transaction:
+        for database in (None, *databases.values()):
+            stats = transaction.stat(database) if database is not None else environment.stat()
+            pages += stats["branch_pages"] + stats["leaf_pages"] + stats["overflow_pages"]
+    return Sizes((environment.info()["last_pgno"] + 1) * page, pages * page)

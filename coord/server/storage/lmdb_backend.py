@@ -1,0 +1,333 @@
+"""The backend on disk: LMDB, with an overlay of unflushed changes. `backend.py` states its guarantees."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import lmdb
+
+from coord._system.files import SPARSE_MAPS
+from coord.server.runtime.invariant import DEEP, invariant
+from coord.server.storage.backend import FORMAT, Bucket
+from coord.server.storage.errors import BackendFailed, BackendFull, UnsupportedFormat
+from coord.server.storage.files import DATABASE_FILE, DatabaseFiles, Files, RealFiles
+from coord.server.storage.flush import DONE, FAILED, FULL, FlushJob, measure_sizes, needed_format, write_format
+from coord.server.storage.overlay import BucketOverlay
+from coord.server.storage.reading import DatabaseReader, read_applied, read_chunks, read_format, read_many
+
+OVERLAY_LIMIT = 128 << 20
+"""The size of the overlay in bytes above which `lagging` is true."""
+
+_MAP_RESERVE = 16 << 20  # added to the estimated size of a flush, for free lists and split pages
+_FLUSH_PAGES = 4  # a flush may copy the path from each record to the root before it frees the old pages
+_READERS_MAX = 512
+_COPY = "copy"
+
+
+def default_map_size(quota: int) -> int:
+    """Return the size of the memory map for a quota in bytes.
+
+    It is generous where only written pages use disk space. Elsewhere it starts small and grows with the data.
+    """
+    return max(16 << 30, 8 * quota) if SPARSE_MAPS else 2 * _MAP_RESERVE
+
+
+class LmdbBackend:
+    """The durable backend.
+
+    All methods must be called on the thread of the event loop. Only `FlushJob.run` and an open `DatabaseReader` may be
+    used on other threads.
+    """
+
+    def __init__(
+        self,
+        environment: lmdb.Environment,
+        database_files: DatabaseFiles,
+        databases: dict[Bucket, Any],
+        overlay_limit: int,
+    ) -> None:
+        """Internal. Use `open`."""
+        self._environment = environment
+        self._database_files = database_files
+        self._databases = databases
+        self._overlays = {bucket: BucketOverlay() for bucket in Bucket}
+        self._overlay_limit = overlay_limit or OVERLAY_LIMIT
+        self._fresh_bytes = 0
+        self._sealed_bytes = 0
+        self._frozen_bytes = 0
+        self._read_transaction = environment.begin()
+        self._applied = self._durable_applied = read_applied(self._read_transaction, databases[Bucket.META])
+        self._sizes = measure_sizes(environment, databases)
+        self._job: FlushJob | None = None
+        self._readers: set[object] = set()
+
+    @classmethod
+    def open(cls, files: Files, directory: Path, *, map_size: int = 0, overlay_limit: int = 0) -> LmdbBackend:
+        """Open the backend in `directory`, creating it if necessary.
+
+        Raises:
+            UnsupportedFormat: If it was written by a newer version.
+            BackendFailed: If LMDB cannot open it.
+        """
+        database_files = files.database(directory)
+        try:
+            environment = _open_environment(database_files, map_size or default_map_size(0))
+        except lmdb.Error as error:
+            raise BackendFailed(f"{directory} cannot be opened: {error}") from error
+        try:
+            environment.reader_check()
+            databases = _open_databases(environment)
+            _check_format(environment, databases, directory)
+            files.sync_directory(directory)  # LMDB does not sync the directory entry of its new file
+            database_files.after_commit(environment.copy)
+        except (lmdb.Error, OSError, UnsupportedFormat) as error:
+            environment.close()
+            database_files.close()
+            if isinstance(error, UnsupportedFormat):
+                raise
+            raise BackendFailed(f"{directory} cannot be opened: {error}") from error
+        return cls(environment, database_files, databases, overlay_limit or OVERLAY_LIMIT)
+
+    def get(self, bucket: Bucket, key: bytes) -> bytes | None:
+        """Return the value of `key`, or None if there is none."""
+        found, value = self._overlays[bucket].find(key)
+        return value if found else self._read_transaction.get(key, None, self._databases[bucket])
+
+    def get_many(self, bucket: Bucket, keys: Sequence[bytes]) -> list[bytes]:
+        """Return the values of `keys` in their order.
+
+        Raises:
+            InvariantBroken: If a key is missing.
+        """
+        overlay, database = self._overlays[bucket], self._databases[bucket]
+        if overlay.empty:
+            return read_many(self._read_transaction, database, keys)
+        found = overlay.find_many(keys)
+        missing = [key for key, value in zip(keys, found, strict=True) if value is None]
+        stored = iter(read_many(self._read_transaction, database, missing) if missing else ())
+        return [next(stored) if value is None else value for value in found]
+
+    def put(self, bucket: Bucket, key: bytes, value: bytes) -> None:
+        """Set `key`. The change becomes durable with the next flush after the next seal."""
+        self._overlays[bucket].put(key, value)
+        self._fresh_bytes += len(key) + len(value) + _LMDB_RECORD_OVERHEAD
+
+    def delete(self, bucket: Bucket, key: bytes) -> None:
+        """Delete `key`, whether or not it exists."""
+        self._overlays[bucket].delete(key)
+        self._fresh_bytes += len(key) + _LMDB_RECORD_OVERHEAD
+
+    def scan(self, bucket: Bucket, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield pairs with start <= key < end in key order. Flushes may run meanwhile, but not writes."""
+        stored = read_chunks(lambda: self._read_transaction, self._databases[bucket], start, end)
+        overlay = self._overlays[bucket]
+        return chain.from_iterable(stored) if overlay.empty else overlay.merged_with(stored, start, end)
+
+    def seal(self, index: int, term: int) -> None:
+        """Declare that all effects up to the log position (index, term) have been written. A flush may include them."""
+        invariant((index, term) >= self._applied, "the sealed position went back", index=index, before=self._applied)
+        for overlay in self._overlays.values():
+            fresh = overlay.fresh
+            if fresh.keys or fresh.deleted:  # inlined, because it runs for every entry and bucket
+                overlay.seal()
+                if DEEP:
+                    overlay.check()
+        self._sealed_bytes += self._fresh_bytes
+        self._fresh_bytes = 0
+        self._applied = (index, term)
+
+    @property
+    def applied(self) -> tuple[int, int]:
+        """The last sealed (index, term). After a start, the position of the durable state."""
+        return self._applied
+
+    @property
+    def format(self) -> int:
+        """The format of the durable state."""
+        return read_format(self._read_transaction, self._databases)
+
+    @property
+    def durable_applied(self) -> tuple[int, int]:
+        """The (index, term) of the newest synced commit. The log may be purged up to it."""
+        return self._durable_applied
+
+    @property
+    def pending_bytes(self) -> int:
+        """The estimated size of all changes that no finished flush contains."""
+        return self._fresh_bytes + self._sealed_bytes + self._frozen_bytes
+
+    @property
+    def lagging(self) -> bool:
+        """True if the overlay exceeds its limit. Writes must then wait for a flush."""
+        return self.pending_bytes > self._overlay_limit
+
+    @property
+    def size(self) -> int:
+        """Bytes allocated on disk, plus an estimate of what is not flushed yet."""
+        return self._sizes.allocated + self.pending_bytes
+
+    @property
+    def size_in_use(self) -> int:
+        """Bytes of the pages that contain records. The rest of `size` can be reused."""
+        return min(self._sizes.in_use + self.pending_bytes, self.size)
+
+    def begin_flush(self) -> FlushJob | None:
+        """Return a job that flushes the sealed changes, for a worker to `run()`.
+
+        Returns None if there is nothing to flush or a flush is running. A job that failed because the disk was full is
+        returned again: its changes are the oldest and must be flushed first.
+        """
+        if self._job is not None:
+            if self._job.state != FULL:
+                return None
+            self._grow_map()
+            return self._job
+        if self._applied == self._durable_applied and not self._sealed_bytes:
+            return None
+        layers = {bucket: overlay.freeze() for bucket, overlay in self._overlays.items() if overlay.sealed.has_changes}
+        self._frozen_bytes, self._sealed_bytes = self._sealed_bytes, 0
+        self._grow_map()
+        self._job = FlushJob(self._environment, self._databases, self._database_files, layers, self._applied)
+        return self._job
+
+    def finish_flush(self, job: FlushJob) -> None:
+        """Renew the read transaction after `job` has run, then drop the flushed changes from the overlay."""
+        invariant(job is self._job, "flushes must finish in order")
+        invariant(job.state == DONE, "a flush was finished before it succeeded", state=job.state)
+        self._renew_transaction()
+        for overlay in self._overlays.values():
+            overlay.drop_frozen()
+        self._frozen_bytes = 0
+        self._durable_applied = job.applied
+        self._sizes = job.sizes
+        self._job = None
+
+    def flush(self) -> None:
+        """Flush the sealed changes and wait for the disk.
+
+        This blocks the event loop. It is meant for shutdown and tools.
+
+        Raises:
+            BackendFull: If the disk is full.
+            BackendFailed: If the disk failed.
+        """
+        while job := self.begin_flush():
+            job.run()
+            self.finish_flush(job)
+
+    def database_reader(self) -> DatabaseReader:
+        """Return a reader of the last commit for a worker thread. Close it soon, because the file grows meanwhile."""
+        token = object()
+        reader = DatabaseReader(self._environment.begin(), self._databases, lambda: self._readers.discard(token))
+        self._readers.add(token)
+        return reader
+
+    def copy_without_free_pages(self) -> None:
+        """Write a copy for `adopt_copy`. Runs on a worker thread, while there are no flushes.
+
+        Raises:
+            BackendFull: If it cannot be written, most likely for lack of space. The database is unchanged.
+        """
+        copy = self._database_files.directory / _COPY
+        try:
+            shutil.rmtree(copy, ignore_errors=True)  # left by a crash
+            copy.mkdir(mode=0o700)
+            self._environment.copy(str(copy), compact=True)
+            (copy / DATABASE_FILE).chmod(0o600)  # LMDB ignores the mode of the environment
+            with open(copy / DATABASE_FILE, "r+b") as file:
+                os.fsync(file.fileno())
+        except (lmdb.Error, OSError) as error:
+            shutil.rmtree(copy, ignore_errors=True)
+            raise BackendFull(f"the database could not be copied: {error}") from error
+
+    def adopt_copy(self) -> bool:
+        """Replace the database with the copy. If the old file is in use, remove the copy and return False.
+
+        This waits for the sync of a directory. Later flushes would be lost if a crash brought the old file back.
+        """
+        directory = self._database_files.directory
+        if self._readers or self._job is not None:
+            shutil.rmtree(directory / _COPY, ignore_errors=True)
+            return False
+        map_size = self._environment.info()["map_size"]
+        self._read_transaction.abort()
+        self._environment.close()
+        RealFiles().replace_database(directory / _COPY, directory)
+        self._environment = _open_environment(self._database_files, map_size)
+        self._databases = _open_databases(self._environment)
+        self._read_transaction = self._environment.begin()
+        self._sizes = measure_sizes(self._environment, self._databases)
+        return True
+
+    @property
+    def in_use(self) -> bool:
+        """True while a `DatabaseReader` is open."""
+        return bool(self._readers)
+
+    def reopen(self, files: Files, directory: Path) -> None:
+        """Switch to the database that has replaced this one in `directory`. Unflushed changes are dropped."""
+        map_size = self._environment.info()["map_size"]
+        self.close()
+        # The whole state machine refers to this object, so it takes over the new one's fields.
+        vars(self).update(vars(self.open(files, directory, map_size=map_size, overlay_limit=self._overlay_limit)))
+
+    def close(self) -> None:
+        """Close the files. Changes that were not flushed are in the log."""
+        invariant(self._job is None or self._job.state in (FULL, FAILED, DONE), "closed while a flush is running")
+        invariant(not self._readers, "closed while snapshot readers are open", open=len(self._readers))
+        self._read_transaction.abort()
+        self._environment.close()
+        self._database_files.close()
+
+    def _renew_transaction(self) -> None:
+        self._read_transaction.abort()
+        self._read_transaction = self._environment.begin()
+
+    def _grow_map(self) -> None:
+        """Map more address space if the next flush might not fit. No transaction may be open meanwhile."""
+        map_size = self._environment.info()["map_size"]
+        # A compaction may remove one small record from every page. All pages are then written again before any is free.
+        need = self._sizes.allocated + self._sizes.in_use + _FLUSH_PAGES * self._frozen_bytes + _MAP_RESERVE
+        if need <= map_size or self._readers:
+            return
+        self._read_transaction.abort()
+        self._environment.set_mapsize(max(2 * map_size, need))
+        self._read_transaction = self._environment.begin()
+
+
+def _open_environment(database_files: DatabaseFiles, map_size: int) -> lmdb.Environment:
+    return lmdb.open(
+        str(database_files.directory),
+        map_size=map_size,
+        max_dbs=len(Bucket),
+        max_readers=_READERS_MAX,
+        writemap=False,  # with it, stray memory writes reach the disk and the file has the size of the map
+        sync=database_files.sync,
+        metasync=database_files.sync,
+        mode=0o600,
+    )
+
+
+def _open_databases(environment: lmdb.Environment) -> dict[Bucket, Any]:
+    with environment.begin(write=True) as transaction:
+        return {bucket: environment.open_db(bucket.value.encode(), txn=transaction) for bucket in Bucket}
+
+
+def _check_format(environment: lmdb.Environment, databases: Mapping[Bucket, Any], directory: Path) -> None:
+    with environment.begin() as transaction:
+        version, needed = read_format(transaction, databases), needed_format(transaction, databases)
+    if not 1 <= version <= FORMAT:
+        age = "a newer version of coord; run that version" if version > FORMAT else "an unknown version of coord"
+        raise UnsupportedFormat(f"{directory}: backend format {version} was written by {age} (this one reads {FORMAT})")
+    if version < needed:  # the first servers with users stored them as format 1
+        with environment.begin(write=True) as transaction:
+            write_format(transaction, databases)
+
+
+_LMDB_RECORD_OVERHEAD = 48
+"""The approximate number of bytes that LMDB needs for a record besides its key and value."""

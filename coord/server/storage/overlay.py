@@ -1,0 +1,204 @@
+"""The changes that are not flushed yet, layered over the data in LMDB."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from heapq import merge as merge_sorted
+
+from coord.server.runtime.invariant import invariant
+from coord.server.storage.backend import Pair
+
+
+class Layer:
+    """Written values and deleted keys of one bucket. No key is in both."""
+
+    __slots__ = ("_sorted_length", "deleted", "keys", "values")
+
+    def __init__(self) -> None:
+        self.values: dict[bytes, bytes] = {}
+        self.deleted: set[bytes] = set()
+        self.keys: list[bytes] = []  # every key ever written, in order of arrival until a scan sorts them
+        self._sorted_length = 0  # length of the sorted part at the beginning of `keys`
+
+    @property
+    def has_changes(self) -> bool:
+        return bool(self.values or self.deleted)
+
+    def merge(self, newer: Layer) -> None:
+        """Add the changes of a newer layer. That layer is not modified, because a scan may still use it."""
+        if self.deleted:
+            self.deleted.difference_update(newer.values)
+        self.values.update(newer.values)
+        self.keys += newer.keys
+        if newer.deleted:
+            for key in newer.deleted:
+                self.values.pop(key, None)
+            self.deleted |= newer.deleted
+
+    def keys_between(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
+        """Yield the written keys with start <= key < end in order. Some may occur repeatedly or be deleted by now."""
+        order = self._sort()
+        low = bisect_left(order, start) if start else 0
+        high = len(order) if end is None else bisect_left(order, end)
+        return map(order.__getitem__, range(low, high))
+
+    def _sort(self) -> list[bytes]:
+        order, done = self.keys, self._sorted_length
+        if done < len(order):
+            added = order[done:]
+            # Records of the store arrive in ascending order, so the part that is sorted already usually stays as it is.
+            if (done and added[0] < order[done - 1]) or added != sorted(added):
+                order.sort()
+            self._sorted_length = len(order)
+        return order
+
+    def check(self) -> None:
+        """Check the invariants of the layer.
+
+        Raises:
+            InvariantBroken: If one does not hold.
+        """
+        invariant(self.deleted.isdisjoint(self.values), "a key is written or deleted, not both")
+        invariant(self.values.keys() <= set(self.keys), "a scan finds every written key")
+
+
+class BucketOverlay:
+    """The unflushed changes of one bucket, in three layers. Reads use the newest layer that has the key.
+
+    Attributes:
+        fresh: Changes since the last seal, possibly only a part of a log entry.
+        sealed: Changes of complete log entries.
+        frozen: Changes in a running flush. They stay readable until the read transaction sees the commit.
+    """
+
+    __slots__ = ("fresh", "frozen", "sealed")
+
+    def __init__(self) -> None:
+        self.fresh = Layer()
+        self.sealed = Layer()
+        self.frozen = Layer()
+
+    @property
+    def empty(self) -> bool:
+        """True if the overlay contains no changes."""
+        return not (self.fresh.has_changes or self.sealed.has_changes or self.frozen.has_changes)
+
+    def put(self, key: bytes, value: bytes) -> None:
+        """Set `key`."""
+        fresh = self.fresh
+        fresh.values[key] = value
+        fresh.keys.append(key)
+        if fresh.deleted:
+            fresh.deleted.discard(key)
+
+    def delete(self, key: bytes) -> None:
+        """Delete `key`, whether or not it exists."""
+        self.fresh.values.pop(key, None)
+        self.fresh.deleted.add(key)
+
+    def find(self, key: bytes) -> tuple[bool, bytes | None]:
+        """Return whether the overlay has a change of `key`, and the value (None if deleted)."""
+        for layer in (self.fresh, self.sealed, self.frozen):
+            value = layer.values.get(key)
+            if value is not None:
+                return True, value
+            if layer.deleted and key in layer.deleted:
+                return True, None
+        return False, None
+
+    def find_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the values of `keys` in their order, with None for keys that the overlay does not contain.
+
+        Raises:
+            InvariantBroken: If a key is deleted.
+        """
+        found: list[bytes | None] = [None] * len(keys)
+        for layer in (self.fresh, self.sealed, self.frozen):
+            if layer.deleted:
+                lost = [key for key, value in zip(keys, found, strict=True) if value is None and key in layer.deleted]
+                invariant(not lost, "no key asked for is deleted", keys=lost)
+            if layer.values:
+                get = layer.values.get
+                found = [get(key) if value is None else value for key, value in zip(keys, found, strict=True)]
+        return found
+
+    def seal(self) -> None:
+        """Move the fresh changes to the sealed layer."""
+        fresh = self.fresh
+        if not (fresh.values or fresh.deleted):
+            return
+        if self.sealed.keys or self.sealed.deleted:
+            self.sealed.merge(fresh)
+        else:
+            self.sealed = fresh
+        self.fresh = Layer()
+
+    def freeze(self) -> Layer:
+        """Move the sealed changes to the frozen layer and return it. The flush must not modify it."""
+        invariant(not self.frozen.has_changes, "one flush at a time")
+        self.frozen, self.sealed = self.sealed, Layer()
+        return self.frozen
+
+    def drop_frozen(self) -> None:
+        """Drop the frozen changes, which the read transaction now sees."""
+        if self.frozen.has_changes:
+            self.frozen = Layer()
+
+    def merged_with(self, stored: Iterator[list[Pair]], start: bytes, end: bytes | None) -> Iterator[Pair]:
+        """Merge chunks of stored pairs, in key order, with the changes of this overlay.
+
+        The cost depends on the number of keys between `start` and `end`, not on the size of the overlay. The iterator
+        keeps the layers it began with. If a flush finishes meanwhile, a key may come from both sides; it is yielded
+        once.
+        """
+        layers = [layer for layer in (self.fresh, self.sealed, self.frozen) if layer.has_changes]
+        deleted = [layer.deleted for layer in layers if layer.deleted]
+        return _merge_pairs(stored, _written_pairs(layers, start, end), deleted)
+
+    def check(self) -> None:
+        """Check the invariants of all layers.
+
+        Raises:
+            InvariantBroken: If one does not hold.
+        """
+        for layer in (self.fresh, self.sealed, self.frozen):
+            layer.check()
+
+
+def _written_pairs(layers: list[Layer], start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield each key written in `layers` (newest first) once, in order, with None if a newer layer deleted it."""
+    parts = [layer.keys_between(start, end) for layer in layers if layer.keys]
+    before = None
+    for key in parts[0] if len(parts) == 1 else merge_sorted(*parts):
+        if key == before:
+            continue
+        before = key
+        for layer in layers:
+            value = layer.values.get(key)
+            if value is not None or key in layer.deleted:
+                yield key, value
+                break
+
+
+def _merge_pairs(
+    stored: Iterator[list[Pair]], written: Iterator[tuple[bytes, bytes | None]], deleted: list[set[bytes]]
+) -> Iterator[Pair]:
+    nothing: tuple[None, None] = (None, None)
+    key, value = next(written, nothing)
+    for chunk in stored:
+        if not deleted and (key is None or key > chunk[-1][0]):
+            yield from chunk  # no written key falls into this chunk
+            continue
+        for pair in chunk:
+            while key is not None and key < pair[0]:
+                if value is not None:
+                    yield key, value
+                key, value = next(written, nothing)
+            if key == pair[0] or any(pair[0] in keys for keys in deleted):
+                continue  # the overlay has a newer value, or the key is deleted
+            yield pair
+    while key is not None:
+        if value is not None:
+            yield key, value
+        key, value = next(written, nothing)

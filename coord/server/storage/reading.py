@@ -1,0 +1,140 @@
+"""Reads LMDB in bounded chunks, and opens consistent views of the flushed data."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import islice
+from operator import itemgetter
+from typing import Any
+
+import lmdb
+
+from coord.server.runtime.invariant import invariant
+from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY, Bucket, Pair
+
+
+def read_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> int:
+    """Return the format that the database declares."""
+    return int.from_bytes(transaction.get(FORMAT_KEY, db=databases[Bucket.META]) or b"\1", "big")
+
+
+CHUNK = 2048
+CHUNK_BYTES = 2 << 20
+"""The number of pairs and bytes read in one call; takes about 2 ms."""
+_KEY = itemgetter(0)
+
+
+def read_chunks(
+    transaction: Callable[[], lmdb.Transaction[bytes]], database: Any, start: bytes, end: bytes | None
+) -> Iterator[list[Pair]]:
+    """Yield non-empty lists of pairs with start <= key < end, in order.
+
+    `transaction()` is called again for each chunk, and no cursor stays open across a `yield`: the read transaction may
+    be renewed in between.
+    """
+    after: bytes | None = None
+    while True:
+        chunk = _read_chunk(transaction(), database, start, after)
+        if not chunk:
+            return
+        after = chunk[-1][0]
+        if end is not None and after >= end:
+            del chunk[bisect_left(chunk, end, key=_KEY) :]
+            if chunk:
+                yield chunk
+            return
+        yield chunk
+
+
+def _read_chunk(transaction: lmdb.Transaction[bytes], database: Any, start: bytes, after: bytes | None) -> list[Pair]:
+    with transaction.cursor(database) as cursor:
+        if after is None:
+            found = cursor.set_range(start) if start else cursor.first()
+        else:
+            found = cursor.set_range(after)
+            if found and cursor.key() == after:
+                found = cursor.next()
+        chunk: list[Pair] = []
+        size = 0
+        for pair in islice(cursor.iternext(), CHUNK if found else 0):
+            chunk.append(pair)
+            size += len(pair[1])
+            if size >= CHUNK_BYTES:
+                break
+        return chunk
+
+
+def read_many(transaction: lmdb.Transaction[bytes], database: Any, keys: Sequence[bytes]) -> list[bytes]:
+    """Return the values of `keys`, all of which must be stored.
+
+    Raises:
+        InvariantBroken: If a key is missing.
+    """
+    with transaction.cursor(database) as cursor:
+        found = cursor.getmulti(keys)
+    invariant(len(found) == len(keys), "every key asked for is stored", asked=len(keys), found=len(found))
+    return [value for _, value in found]
+
+
+def read_applied(transaction: lmdb.Transaction[bytes], meta: Any) -> tuple[int, int]:
+    """Return the (index, term) up to which the environment contains all effects."""
+    index = transaction.get(APPLIED_INDEX, db=meta)
+    term = transaction.get(APPLIED_TERM, db=meta)
+    if index is None or term is None:
+        return 0, 0
+    return int.from_bytes(index, "big"), int.from_bytes(term, "big")
+
+
+class DatabaseReader:
+    """Reads the durable state at one position. It may be used by one thread at a time.
+
+    LMDB cannot reuse the pages that an open reader sees, so the file grows while it is open.
+
+    Attributes:
+        applied: The (index, term) of the position.
+        format: The format of the state.
+    """
+
+    def __init__(
+        self, transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any], closed: Callable[[], None]
+    ) -> None:
+        self._transaction = transaction
+        self._databases = databases
+        self._closed: Callable[[], None] | None = closed
+        self.applied = read_applied(transaction, databases[Bucket.META])
+        self.format = read_format(transaction, databases)
+
+    def get(self, bucket: Bucket, key: bytes) -> bytes | None:
+        """Return the value of `key`, or None if there is none."""
+        return self._transaction.get(key, db=self._databases[bucket])
+
+    def get_many(self, bucket: Bucket, keys: Sequence[bytes]) -> list[bytes]:
+        """Return the values of `keys` in their order.
+
+        Raises:
+            InvariantBroken: If a key is missing.
+        """
+        return read_many(self._transaction, self._databases[bucket], keys)
+
+    def scan(self, bucket: Bucket, start: bytes = b"", end: bytes | None = None) -> Iterator[Pair]:
+        """Yield pairs with start <= key < end in key order."""
+        for chunk in self.chunks(bucket, start, end):
+            yield from chunk
+
+    def chunks(self, bucket: Bucket, start: bytes = b"", end: bytes | None = None) -> Iterator[list[Pair]]:
+        """Like `scan`, but yield lists of pairs."""
+        return read_chunks(lambda: self._transaction, self._databases[bucket], start, end)
+
+    def close(self) -> None:
+        """End the transaction, so that LMDB can reuse the pages."""
+        if self._closed is not None:
+            self._transaction.abort()
+            self._closed()
+            self._closed = None
+
+    def __enter__(self) -> DatabaseReader:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.close()

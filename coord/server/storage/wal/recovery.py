@@ -1,0 +1,229 @@
+"""Reads the log at startup, and distinguishes a torn write from corruption."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from coord.server.raft.consensus import Entry, HardState, SnapshotMetadata
+from coord.server.storage.errors import UnsupportedFormat, WalCorrupted
+from coord.server.storage.files import SECTOR, Files
+from coord.server.storage.wal.format import (
+    FORMAT,
+    HEADER_SIZE,
+    MAGIC,
+    VERSIONED_MAGIC,
+    Frame,
+    InvalidRecord,
+    Metadata,
+    count_matching_fields,
+    is_body_intact,
+    parse_header,
+    read_first_frame,
+    read_records,
+)
+from coord.server.storage.wal.segments import Segment
+
+
+@dataclass(slots=True)
+class Recovered:
+    """The contents of a log.
+
+    Attributes:
+        metadata: The cluster and the member that the log belongs to.
+        hard_state: The last one. Its commit index is at least the index of the mark.
+        mark: The newest snapshot mark; index 0 if there is none.
+        entries: The entries after the mark, without gaps.
+        torn_bytes: The length of the incomplete write that was removed from the end.
+    """
+
+    metadata: Metadata
+    hard_state: HardState = field(default_factory=HardState)
+    mark: SnapshotMetadata = field(default_factory=lambda: SnapshotMetadata(0, 0))
+    entries: list[Entry] = field(default_factory=list)
+    torn_bytes: int = 0
+
+    @property
+    def last_index(self) -> int:
+        return self.entries[-1].index if self.entries else self.mark.index
+
+
+@dataclass(slots=True)
+class Tail:
+    """Where writing continues in the last segment."""
+
+    size: int = 0  # bytes the file holds, preallocated ones included
+    position: int = 0
+    last_crc: int = 0  # of the last frame
+    torn: int = 0  # bytes after `position` that must be overwritten with zeros
+
+
+class LogReader:
+    """Reads a log after a restart.
+
+    A write is one frame, and the next write starts only after the last one was synced. So a crash can damage only the
+    last frame, and only in a specific way: some of its sectors were not written and are still zero. Such a torn write
+    was never acknowledged and is removed. Any other damage may affect acknowledged writes, so the log is refused and
+    never repaired. The format does not record which sectors were zero from the start, so later damage to a last frame
+    with such a sector is mistaken for a torn write.
+    """
+
+    def __init__(self, files: Files) -> None:
+        self._files = files
+        self._path = Path()
+        self._offset = 0
+        self._metadata: Metadata | None = None
+        self._hard_state = HardState()
+        self._mark = SnapshotMetadata(0, 0)
+        self._entries: list[Entry] = []
+        self._tail = Tail()
+
+    def read(self, segments: list[Segment]) -> tuple[Recovered, Tail]:
+        """Read all segments.
+
+        Raises:
+            WalCorrupted: If something is missing or damaged in a way that a crash cannot explain.
+            UnsupportedFormat: If another version wrote it.
+        """
+        for number, segment in enumerate(segments):
+            self._path, self._offset = segment.path, 0
+            if number and segment.sequence != segments[number - 1].sequence + 1:
+                raise self._corrupted(f"segment {segment.sequence - 1:016x} before this file is missing")
+            self._read_segment(segment, first=number == 0, last=number == len(segments) - 1)
+        return self._result(), self._tail
+
+    def _read_segment(self, segment: Segment, first: bool, last: bool) -> None:
+        data = self._files.read(segment.path)
+        opening, metadata = self._read_opening(data, segment)
+        if self._metadata is not None and metadata != self._metadata:
+            raise self._corrupted("this file belongs to another log")
+        self._metadata = metadata
+        if not first and opening.previous != self._tail.last_crc:
+            raise self._corrupted("this file does not continue the one before it")
+        self._tail = Tail(size=len(data))
+        frame: Frame | None = opening
+        while frame is not None:
+            self._read_frame(data, frame)
+            frame = self._next_frame(data, segment, metadata.salt)
+        self._check_end(data, segment, metadata.salt, last)
+
+    def _read_opening(self, data: bytes, segment: Segment) -> tuple[Frame, Metadata]:
+        version = data[len(MAGIC)] if data.startswith(MAGIC) and len(data) > len(MAGIC) else FORMAT
+        if version != FORMAT:
+            age = "a newer version of coord; run that version" if version > FORMAT else "an unknown version of coord"
+            raise UnsupportedFormat(
+                f"{segment.path}: log format {version} was written by {age} (this one reads {FORMAT})"
+            )
+        opened = read_first_frame(data, segment.sequence)
+        if opened is None:
+            # A segment gets its name only after its first frame was synced, so a crash cannot cause this.
+            raise self._corrupted("the segment does not begin with its metadata")
+        return opened
+
+    def _read_frame(self, data: bytes, frame: Frame) -> None:
+        self._offset = frame.offset
+        try:
+            for record in read_records(data, frame):
+                self._apply_record(record)
+        except InvalidRecord as error:
+            raise self._corrupted(str(error)) from error
+        self._tail.position, self._tail.last_crc = frame.end, frame.crc
+
+    def _apply_record(self, record: object) -> None:
+        if isinstance(record, Entry):
+            self._apply_entry(record)
+        elif isinstance(record, HardState):
+            self._hard_state = record
+        elif isinstance(record, SnapshotMetadata):
+            self._apply_mark(record)
+
+    def _apply_entry(self, entry: Entry) -> None:
+        entries = self._entries
+        if entries:
+            keep = entry.index - entries[0].index
+            if keep > len(entries):
+                raise self._corrupted(f"entry {entry.index} follows entry {entries[-1].index}")
+            del entries[max(keep, 0) :]  # entries of a new leader replace uncommitted ones
+        entries.append(entry)
+
+    def _apply_mark(self, mark: SnapshotMetadata) -> None:
+        if mark.index < self._mark.index:
+            return
+        self._mark = mark
+        entries = self._entries
+        behind = mark.index + 1 - entries[0].index if entries else 0
+        if 0 < behind <= len(entries) and entries[behind - 1].term == mark.term:
+            del entries[:behind]
+        elif behind > 0:
+            entries.clear()  # the snapshot came from a leader with a different log
+
+    def _next_frame(self, data: bytes, segment: Segment, salt: int) -> Frame | None:
+        frame = parse_header(data, self._tail.position, segment.sequence, salt)
+        if frame is None or not is_body_intact(data, frame):
+            return None
+        if frame.previous != self._tail.last_crc:
+            self._offset = frame.offset
+            raise self._corrupted("a frame does not continue the one before it")
+        return frame
+
+    def _check_end(self, data: bytes, segment: Segment, salt: int, last: bool) -> None:
+        """Check the bytes after the last intact frame: there must be none, or a torn write."""
+        position = self._offset = self._tail.position
+        rest = len(data[position:].rstrip(b"\0"))
+        if rest == 0:
+            return
+        if not last:
+            raise self._corrupted("a frame is damaged and a later segment exists")
+        if _has_later_frame(data, position, segment.sequence, salt):
+            raise self._corrupted("a frame is damaged and later ones were written after it was synced")
+        if not _is_torn_write(data, position, segment.sequence, salt, self._tail.last_crc):
+            raise self._corrupted("the last frame is complete but its checksum is wrong")
+        self._tail.torn = rest
+
+    def _result(self) -> Recovered:
+        mark, state = self._mark, self._hard_state
+        if self._entries and self._entries[0].index <= mark.index:
+            del self._entries[: mark.index + 1 - self._entries[0].index]
+        if self._entries and self._entries[0].index != mark.index + 1:
+            raise self._corrupted(f"entries {mark.index + 1} to {self._entries[0].index - 1} are missing")
+        if self._metadata is None:
+            raise self._corrupted("there is no segment")
+        if state.commit > (self._entries[-1].index if self._entries else mark.index):
+            raise self._corrupted(f"entries up to {state.commit} were committed and the log ends before")
+        # Everything up to the mark was applied, so it was committed, even if the hard state was not written since.
+        state = HardState(max(state.term, mark.term), state.vote, max(state.commit, mark.index))
+        return Recovered(self._metadata, state, mark, self._entries, self._tail.torn)
+
+    def _corrupted(self, why: str) -> WalCorrupted:
+        return WalCorrupted(self._path, self._offset, why)
+
+
+def _has_later_frame(data: bytes, position: int, segment: int, salt: int) -> bool:
+    # Clients choose the bytes of a body, so it is skipped. If the header that gives its length is lost too, only the
+    # salt, which clients never see, tells a frame from a value that imitates one.
+    damaged = parse_header(data, position, segment, salt)
+    found = data.find(VERSIONED_MAGIC, position + 1 if damaged is None else damaged.end)
+    while found >= 0:
+        if parse_header(data, found, segment, salt) is not None:
+            return True
+        found = data.find(VERSIONED_MAGIC, found + 1)
+    return False
+
+
+def _is_torn_write(data: bytes, position: int, segment: int, salt: int, last_crc: int) -> bool:
+    """Return True if the bytes at `position` can be the result of a write that a crash interrupted."""
+    frame = parse_header(data, position, segment, salt)
+    if frame is not None:
+        return frame.end > len(data) or data[frame.end - 1] == 0 or _has_lost_sector(data, position, frame.end)
+    header_end = position + HEADER_SIZE
+    if _has_lost_sector(data, position, min(header_end, len(data))) or not data[header_end:].strip(b"\0"):
+        return True
+    # The header is neither intact nor lost, but a body follows. Check whether it was a header of this log.
+    return count_matching_fields(data, position, segment, last_crc) < 2
+
+
+def _has_lost_sector(data: bytes, start: int, end: int) -> bool:
+    while start < end:
+        stop = min(end, (start // SECTOR + 1) * SECTOR)
+        if not data[start:stop].strip(b"\0"):
+            return True
+        start = stop
+    return False

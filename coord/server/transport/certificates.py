@@ -1,0 +1,295 @@
+"""TLS certificates: loading, reloading, revocation and name checks."""
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from pathlib import Path
+from typing import Any
+
+from coord.errors import CoordError
+from coord.server.config.security import CIPHER_SUITES, Security, TlsLimits
+from coord.server.config.urls import Url
+from coord.server.runtime.logs import logger
+
+_log = logger(__name__)
+
+_LOOKUPS = ThreadPoolExecutor(4, "coord-dns")
+"""In the threads of the loop, a slow DNS server delayed snapshots by seconds."""
+
+
+def certificate_names(transport: Any) -> Mapping[str, Sequence[bytes]]:
+    """Common name of the client's certificate, in gRPC's form; empty without a certificate."""
+    name = _common_name(transport.get_extra_info("peercert") or {})
+    return {"x509_common_name": [name.encode()]} if name else {}
+
+
+def _common_name(certificate: Mapping[str, Any]) -> str:
+    """Of several common names the last one counts, as in Go. It is the one that a CA written in Go has checked."""
+    subject = dict(pair for part in certificate.get("subject", ()) for pair in part)
+    return str(subject.get("commonName", ""))
+
+
+def _alternative_names(certificate: Mapping[str, Any], kind: str) -> list[str]:
+    return [value for each, value in certificate.get("subjectAltName", ()) if each == kind]
+
+
+class CertificateError(CoordError):
+    """A certificate or key file cannot be used; the message says which and why."""
+
+
+class Certificates:
+    """TLS settings for listeners and for connections to other servers."""
+
+    def __init__(self, security: Security, limits: TlsLimits | None = None) -> None:
+        """`limits` apply to connections that are accepted."""
+        self._security = security
+        self._limits = limits or TlsLimits()
+        self._server = PemFiles(security.cert_file, security.key_file, security.trusted_ca_file, self._new_server)
+        cert, key = security.client_cert_file or security.cert_file, security.client_key_file or security.key_file
+        ca = security.server_ca_file or security.trusted_ca_file
+        self._clients = {protocol: PemFiles(cert, key, ca, self._new_client) for protocol in ("h2", "http/1.1")}
+
+    def server_context(self) -> ssl.SSLContext:
+        """Return the context for the next connection that is accepted.
+
+        Raises:
+            CertificateError: A file cannot be used, and no earlier version could.
+        """
+        # A resumed session has no chain to compare with the revocation list, and a new context resumes none.
+        return self._server.latest(reuse=not self._security.crl_file)
+
+    def client_context(self, protocol: str = "h2") -> ssl.SSLContext:
+        """Return the context for the next connection to another server.
+
+        Raises:
+            CertificateError: A file cannot be used, and no earlier version could.
+        """
+        return self._clients[protocol].latest()
+
+    def dial_options(self, url: Url, protocol: str) -> dict[str, Any]:
+        """Return the arguments of `asyncio.open_connection` for TLS with an application protocol.
+
+        Raises:
+            CertificateError: A file cannot be used, and no earlier version could.
+        """
+        context = self.client_context(protocol)
+        context.set_alpn_protocols([protocol])
+        # A Unix socket has no host name that a certificate could contain.
+        return {"ssl": context, "server_hostname": self._security.server_name or url.host or "localhost"}
+
+    def rejection(self, transport: Any) -> str:
+        """Return why a client may not connect, although its certificate is valid. Empty if it may.
+
+        Source: etcd client/pkg/transport/listener.go baseConfig, listener_tls.go checkCRL.
+        """
+        security, certificate = self._security, transport.get_extra_info("peercert")
+        if not certificate:
+            return ""  # no TLS, or no certificate is required
+        common = _common_name(certificate)
+        hosts = _alternative_names(certificate, "DNS") + _alternative_names(certificate, "IP Address")
+        if security.allowed_cns and common not in security.allowed_cns:
+            return f"client certificate authentication failed: common name {common or '(none)'}"
+        if security.allowed_hostnames and not any(matches_host(hosts, name) for name in security.allowed_hostnames):
+            return f"client certificate authentication failed: host names {', '.join(hosts) or '(none)'}"
+        try:
+            return _revocation(security.crl_file, transport.get_extra_info("ssl_object")) if security.crl_file else ""
+        except CertificateError as error:
+            return str(error)
+
+    def _new_server(self) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.verify_mode = ssl.CERT_REQUIRED if self._security.verifies_clients else ssl.CERT_NONE
+        # The first one that the client offers counts. gRPC clients offer only h2. curl and browsers offer both and have
+        # to get HTTP/1.1, because HTTP/2 is served for gRPC alone.
+        context.set_alpn_protocols(["http/1.1", "h2"])
+        _limit(context, self._limits)
+        return context
+
+    def _new_client(self) -> ssl.SSLContext:
+        security, context = self._security, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.hostname_checks_common_name = False  # as in Go
+        if security.skip_server_verification:
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        elif not (security.server_ca_file or security.trusted_ca_file):
+            context.load_default_certs()
+        return context
+
+
+def matches_host(names: Sequence[str], host: str) -> bool:
+    """Whether a certificate with these names is valid for `host`. A wildcard stands for the first label."""
+    host = host.lower()
+    _, dot, domain = host.partition(".")
+    known = {name.lower() for name in names}
+    return host in known or (bool(dot) and f"*.{domain}" in known)
+
+
+async def address_mismatch(transport: Any) -> str:
+    """Return why the caller's certificate is not valid for its IP address. Empty if it is, or if it names no host.
+
+    The check makes a stolen certificate useless on other machines.
+
+    Source: etcd client/pkg/transport/listener_tls.go checkCertSAN.
+    """
+    certificate = transport.get_extra_info("peercert") or {}
+    addresses, names = _alternative_names(certificate, "IP Address"), _alternative_names(certificate, "DNS")
+    caller = transport.get_extra_info("peername")
+    if not (addresses or names) or not isinstance(caller, tuple):  # a Unix socket has no address
+        return ""
+    address = parse_ip(caller[0])
+    if address in map(parse_ip, addresses):
+        return ""
+    if len(names) > 0 and await asyncio.wrap_future(_LOOKUPS.submit(_has_name, address, names)):
+        return ""
+    return (
+        f"the certificate is valid for {', '.join(addresses + names)}, not {address}; "
+        "add this address to it, or use --peer-skip-client-san-verification"
+    )
+
+
+def parse_ip(text: str) -> IPv4Address | IPv6Address:
+    """Parse an address without its zone. A socket for IPv4 and IPv6 reports 10.0.0.1 as ``::ffff:10.0.0.1``."""
+    address = ip_address(text.partition("%")[0])
+    return getattr(address, "ipv4_mapped", None) or address
+
+
+def _has_name(address: IPv4Address | IPv6Address, names: Sequence[str]) -> bool:
+    """Whether a reverse or a forward lookup connects the address with one of the names. Blocks.
+
+    As in etcd, a wildcard stands for any number of labels here.
+    """
+    exact = [name.lower() for name in names if not name.startswith("*.")]
+    suffixes = tuple(name[1:].lower() for name in names if name.startswith("*."))
+    with contextlib.suppress(OSError):  # the address has no name
+        first, aliases, _ = socket.gethostbyaddr(str(address))
+        if any(name in exact or name.endswith(suffixes) for name in map(str.lower, (first, *aliases))):
+            return True
+    for name in exact:
+        with contextlib.suppress(OSError, UnicodeError):  # the name is unknown or invalid
+            if any(parse_ip(str(found[4][0])) == address for found in socket.getaddrinfo(name, None)):
+                return True
+    return False
+
+
+def _revocation(path: str, tls: Any) -> str:
+    """Return which certificate in the chain of a connection is revoked; empty if none. The list is read each time.
+
+    Raises:
+        CertificateError: The file cannot be used, or the package `cryptography` is missing.
+    """
+    try:
+        from cryptography import x509
+
+        revoked = x509.load_der_x509_crl(_read(path))
+    except ImportError as error:
+        raise CertificateError("revocation lists need the package cryptography: coord[tls]") from error
+    except ValueError as error:
+        raise CertificateError(f"{path}: no revocation list in DER format") from error
+    connection = tls._sslobj  # the chains are public only from Python 3.13
+    presented, verified = (
+        [x509.load_pem_x509_certificate(each.public_bytes().encode()) for each in chain or ()]
+        for chain in (connection.get_unverified_chain(), connection.get_verified_chain())
+    )
+    if not verified:
+        return "a resumed TLS session cannot be checked against the revocation list"
+    # etcd checks only what the client presents, so leaving out a revoked CA that is in the CA file gets past it.
+    omitted = [each for each in verified if each.issuer == revoked.issuer != each.subject]
+    for each in presented + omitted:
+        if revoked.get_revoked_certificate_by_serial_number(each.serial_number) is not None:
+            return f"the certificate {each.subject.rfc4514_string()}, serial number {each.serial_number:X}, is revoked"
+    return ""
+
+
+class PemFiles:
+    """A TLS context that follows the files of a certificate, its key and the trusted authorities."""
+
+    def __init__(self, cert: str, key: str, ca: str, new_context: Callable[[], ssl.SSLContext]) -> None:
+        """An empty path stands for no file. `new_context` returns a context to load the files into."""
+        self._cert, self._key, self._ca = cert, key, ca
+        self._new_context = new_context
+        self._context: ssl.SSLContext | None = None
+        self._loaded: list[bytes] = []
+        self._logged = ""  # the last warning
+
+    def latest(self, *, reuse: bool = True) -> ssl.SSLContext:
+        """Return a context with the last usable contents of the files. `reuse` keeps it while they do not change.
+
+        Raises:
+            CertificateError: They have never been usable.
+        """
+        try:
+            contents = self._contents()
+            if self._context is None or contents != self._loaded or not reuse:
+                context = self._load()
+                if self._contents() != contents:
+                    raise CertificateError("the files are being changed")
+                self._context, self._loaded = context, contents
+            self._logged = ""
+        except CertificateError as error:
+            if self._context is None:
+                raise
+            if str(error) != self._logged:
+                self._logged = str(error)
+                _log.warning("cannot load certificates; still using the previous ones", error=str(error))
+        return self._context
+
+    def _contents(self) -> list[bytes]:
+        return [_read(path) for path in (self._cert, self._key, self._ca) if path]
+
+    def _load(self) -> ssl.SSLContext:
+        context = self._new_context()
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in Go, a trusted CA need not be a root
+        if self._cert:
+            try:
+                context.load_cert_chain(self._cert, self._key, password=_no_password)
+            except OSError as error:
+                raise CertificateError(
+                    f"{self._cert} and {self._key}: {_reason(error, 'no PEM certificate and unencrypted private key')}"
+                ) from error
+        if self._ca:
+            try:
+                context.load_verify_locations(self._ca)
+            except OSError as error:
+                raise CertificateError(f"{self._ca}: {_reason(error, 'no PEM certificate')}") from error
+        return context
+
+
+def _limit(context: ssl.SSLContext, limits: TlsLimits) -> None:
+    names = [name for suite in limits.cipher_suites if (name := CIPHER_SUITES[suite])]
+    only_newest = limits.min_version == "TLS1.3" or (limits.cipher_suites and not names)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3 if only_newest else ssl.TLSVersion.TLSv1_2
+    if limits.max_version == "TLS1.2":
+        context.maximum_version = ssl.TLSVersion.TLSv1_2
+    if names:
+        context.set_ciphers(":".join(names))
+
+
+def _read(path: str) -> bytes:
+    try:
+        return Path(path).read_bytes()
+    except OSError as error:
+        raise CertificateError(f"open {path}: {(error.strerror or str(error)).lower()}") from error
+
+
+_REASONS = {
+    "KEY_VALUES_MISMATCH": "private key does not match public key",
+    "CA_MD_TOO_WEAK": "a certificate is signed with a weak digest, such as SHA-1",
+    "EE_KEY_TOO_SMALL": "the key is too small; RSA needs 2048 bits",
+    "CA_KEY_TOO_SMALL": "the key of a CA is too small; RSA needs 2048 bits",
+    "NO_CERTIFICATE_ASSIGNED": "private key does not match public key",  # they are of different types
+}
+
+
+def _reason(error: OSError, unparsable: str) -> str:
+    reason = getattr(error, "reason", None)
+    if reason in (None, "PEM_LIB", "NO_CERTIFICATE_OR_CRL_FOUND"):
+        return unparsable if isinstance(error, ssl.SSLError) else str(error)
+    return _REASONS.get(str(reason), str(error))
+
+
+def _no_password() -> str:
+    """Without this function OpenSSL would ask for the password of an encrypted key on the terminal."""
+    return ""

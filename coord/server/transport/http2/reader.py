@@ -1,0 +1,327 @@
+"""Parses and validates the frames that a client sends."""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from itertools import takewhile
+from time import perf_counter
+from typing import Any
+
+from coord._wire import frames
+from coord._wire.frames import (
+    ACK,
+    END_HEADERS,
+    END_STREAM,
+    FRAME_BYTES,
+    ID_MASK,
+    PADDED,
+)
+from coord._wire.hpack import LIST_BYTES, Decoder, Header
+from coord.server.transport.http2.keepalive import KeepaliveMonitor, KeepalivePolicy
+from coord.server.transport.http2.stream import CONNECTION_WINDOW, DRAIN_PING, ProtocolError, Stream, ignore
+from coord.server.transport.http2.writer import FrameWriter
+
+_DEFERRED_BYTES = 16 << 20
+"""Deferred requests of one connection may have this many bytes; further requests are refused."""
+
+_DEFERRED_OVERHEAD_BYTES = 1 << 10
+"""Counted for each deferred request in addition to its payload."""
+
+
+class FrameReader:
+    """Parses the frames of one client.
+
+    Attributes:
+        streams: the open streams by id.
+        last_stream_id: the highest id that the client used.
+        goaway_acknowledged: the client has received GOAWAY, and all requests that it sent before have arrived.
+    """
+
+    def __init__(
+        self,
+        keepalive: KeepalivePolicy,
+        parse_headers: Callable[[Sequence[Header]], Any],
+        open_stream: Callable[[int, Any], None],
+        writer: FrameWriter,
+        monitor: KeepaliveMonitor,
+    ) -> None:
+        """`open_stream` is called with the id and the parsed headers of a request, and adds it to `streams`."""
+        self.streams: dict[int, Stream] = {}
+        self.last_stream_id = 0
+        self.goaway_acknowledged = False
+        self._keepalive = keepalive
+        self._open_stream = open_stream
+        self._writer = writer
+        self._monitor = monitor
+        self._decoder = Decoder(lambda headers: parse_headers(headers) if _is_well_formed(headers) else None)
+        self._header_block: bytearray | None = None  # waits for CONTINUATION frames
+        self._header_block_start = (0, 0)  # its stream id and flags
+        self._consumed = 0  # bytes for which the connection window was not updated yet
+        self._deferred: deque[tuple[Stream, bytes]] = deque()  # requests that wait until the client reads responses
+        self._deferred_bytes = 0
+
+    def process(self, data: bytes, deadline: float) -> tuple[int, bool]:
+        """Handle the complete frames in `data` until `deadline`, an instant of `perf_counter`.
+
+        Returns:
+            The number of bytes that were handled, and whether work is left because the time was over.
+
+        Raises:
+            ProtocolError: The client violated the protocol.
+            BadHeaders: The headers cannot be decoded.
+            OverflowError: A flow-control window became too large.
+        """
+        position, unfinished = self._read_frames(data, deadline)
+        if self._deferred and not unfinished:
+            unfinished = self._process_deferred(deadline)
+        return position, unfinished
+
+    def cancel_streams(self, limit: int) -> bool:
+        """Cancel up to `limit` streams of a closed connection; returns whether any are left."""
+        self._deferred.clear()
+        self._open_stream = ignore
+        for _ in range(min(limit, len(self.streams))):
+            _, stream = self.streams.popitem()
+            self._writer.discard(stream)
+            stream.cancelled()
+        return bool(self.streams)
+
+    def _read_frames(self, data: bytes, deadline: float) -> tuple[int, bool]:
+        position, size = 0, len(data)
+        unpack, streams, writer = frames.HEAD.unpack_from, self.streams, self._writer
+        while size - position >= FRAME_BYTES:
+            high, low, kind, flags, stream_id = unpack(data, position)
+            begin = position + FRAME_BYTES
+            end = begin + (high << 8 | low)
+            if end - begin > frames.PAYLOAD_MAX:
+                raise ProtocolError(frames.FRAME_SIZE_ERROR, "the frame is larger than SETTINGS_MAX_FRAME_SIZE")
+            if end > size:
+                break
+            if position and perf_counter() > deadline:
+                return position, True
+            position = end
+            payload = data[begin:end]
+            if self._header_block is not None and kind != frames.CONTINUATION:
+                raise ProtocolError(frames.PROTOCOL_ERROR, "expected a CONTINUATION frame")
+            if kind != frames.DATA:
+                self._control_frame(kind, flags, stream_id & ID_MASK, payload)
+                continue
+            stream = streams.get(stream_id)
+            self._consumed += end - begin
+            if self._consumed > CONNECTION_WINDOW // 2:
+                consumed, self._consumed = self._consumed, 0
+                writer.send_window_update(0, consumed)
+            if stream is None or stream.complete:
+                self._late_data(flags, stream_id, payload)
+                continue
+            if flags & PADDED:
+                payload = _unpadded(payload)
+                writer.send_window_update(stream_id, end - begin - len(payload))
+            if flags & END_STREAM:
+                self._complete(stream, payload)
+            else:
+                stream.data_received(payload)
+        return position, False
+
+    def _complete(self, stream: Stream, payload: bytes) -> None:
+        """Pass on the end of a request. It is deferred or refused if the client does not read its responses."""
+        stream.complete = True
+        if not stream.deferrable or not self._writer.congested:
+            stream.data_received(payload)
+        elif self._deferred_bytes < _DEFERRED_BYTES:
+            self._deferred.append((stream, payload))
+            self._deferred_bytes += len(payload) + _DEFERRED_OVERHEAD_BYTES
+        else:
+            self._reset_stream(stream.stream_id, frames.REFUSED_STREAM)
+
+    def _process_deferred(self, deadline: float) -> bool:
+        """Handle deferred requests if the client has read enough; returns whether the time was over before the end."""
+        while self._deferred and not self._writer.congested:
+            if perf_counter() > deadline:
+                return True
+            stream, payload = self._deferred.popleft()
+            self._deferred_bytes -= len(payload) + _DEFERRED_OVERHEAD_BYTES
+            if stream.stream_id in self.streams:
+                stream.data_received(payload)
+        return False
+
+    def _late_data(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Discard data for a stream whose request has ended, or which was answered before its end."""
+        self._check_opened(stream_id)
+        if flags & PADDED:
+            _unpadded(payload)
+        self._reset_stream(stream_id, frames.STREAM_CLOSED)
+
+    def _check_opened(self, stream_id: int) -> None:
+        """Accept a frame for a stream that has ended, since the client may not know that yet.
+
+        Raises:
+            ProtocolError: The stream was never opened.
+        """
+        if stream_id & ID_MASK > self.last_stream_id or not stream_id:
+            raise ProtocolError(frames.PROTOCOL_ERROR, f"stream {stream_id} was not opened")
+
+    def _reset_stream(self, stream_id: int, code: int) -> None:
+        """End a stream with an error; the other streams of the connection go on."""
+        self._writer.reset_stream(stream_id, code)
+        self._cancel_stream(stream_id)
+
+    def _cancel_stream(self, stream_id: int) -> None:
+        stream = self.streams.pop(stream_id, None)
+        if stream is not None:
+            self._writer.discard(stream)
+            stream.cancelled()
+
+    # Frames other than DATA
+
+    def _control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        known = _CONTROL_FRAMES.get(kind)
+        if known is None:
+            return
+        handle, on_stream, size = known
+        if on_stream is not None and on_stream != bool(stream_id):
+            raise ProtocolError(frames.PROTOCOL_ERROR, f"frame of type {kind} on stream {stream_id}")
+        if size and len(payload) != size:
+            raise ProtocolError(frames.FRAME_SIZE_ERROR, f"payload of {len(payload)} bytes, expected {size}")
+        handle(self, flags, stream_id, payload)
+
+    def _headers(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if flags & PADDED:
+            payload = _unpadded(payload)
+        if flags & frames.PRIORITISED:
+            payload = payload[5:]
+        if flags & END_HEADERS:
+            self._request(stream_id, payload, flags)
+        else:
+            self._header_block, self._header_block_start = bytearray(payload), (stream_id, flags)
+
+    def _continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if self._header_block is None or stream_id != self._header_block_start[0]:
+            raise ProtocolError(frames.PROTOCOL_ERROR, "unexpected CONTINUATION frame")
+        self._header_block += payload
+        if len(self._header_block) > LIST_BYTES:
+            raise ProtocolError(frames.ENHANCE_YOUR_CALM, "the headers are too large")
+        if flags & END_HEADERS:
+            block, self._header_block = bytes(self._header_block), None
+            self._request(stream_id, block, self._header_block_start[1])
+
+    def _request(self, stream_id: int, block: bytes, flags: int) -> None:
+        headers = self._decoder.decode(block)
+        stream = self.streams.get(stream_id)
+        if stream is None:
+            self._open(stream_id, headers)
+            stream = self.streams.get(stream_id)
+        elif stream.complete or not flags & END_STREAM:
+            # On an open stream only trailers are allowed, and they end it. As in grpc-go, they may not come late.
+            raise ProtocolError(frames.STREAM_CLOSED, f"unexpected headers on stream {stream_id}")
+        if flags & END_STREAM and stream is not None:
+            self._complete(stream, b"")
+
+    def _open(self, stream_id: int, headers: Any) -> None:
+        if not stream_id & 1:
+            raise ProtocolError(frames.PROTOCOL_ERROR, f"stream {stream_id} cannot be opened by a client")
+        if stream_id <= self.last_stream_id:
+            raise ProtocolError(frames.STREAM_CLOSED, f"stream {stream_id} is closed")
+        self.last_stream_id = stream_id
+        if len(self.streams) >= self._keepalive.max_concurrent_streams:
+            self._writer.reset_stream(stream_id, frames.REFUSED_STREAM)
+        elif headers is None:
+            self._writer.reset_stream(stream_id, frames.PROTOCOL_ERROR)
+        else:
+            self._open_stream(stream_id, headers)
+
+    def _reset(self, flags: int, stream_id: int, payload: bytes) -> None:
+        self._check_opened(stream_id)
+        self._cancel_stream(stream_id)
+
+    def _settings(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if len(payload) % frames.SETTING.size or (flags & ACK and payload):
+            raise ProtocolError(frames.FRAME_SIZE_ERROR, f"SETTINGS frame with {len(payload)} bytes")
+        if flags & ACK:
+            return
+        # The acknowledgement goes first: a larger window may release data at once, and the client accepts that data
+        # only after the acknowledgement.
+        self._writer.write(frames.frame(frames.SETTINGS, ACK, 0))
+        settings = dict(frames.SETTING.iter_unpack(payload))
+        window = settings.get(frames.INITIAL_WINDOW_SIZE, self._writer.initial_window)
+        payload_max = settings.get(frames.MAX_FRAME_SIZE, self._writer.payload_max)
+        if window > frames.WINDOW_MAX:
+            raise ProtocolError(frames.FLOW_CONTROL_ERROR, f"SETTINGS_INITIAL_WINDOW_SIZE {window} is too large")
+        if not frames.PAYLOAD_MAX <= payload_max < 1 << 24:
+            raise ProtocolError(frames.PROTOCOL_ERROR, f"SETTINGS_MAX_FRAME_SIZE {payload_max} is invalid")
+        if settings.get(frames.ENABLE_PUSH, 0) > 1:
+            raise ProtocolError(frames.PROTOCOL_ERROR, "SETTINGS_ENABLE_PUSH is neither 0 nor 1")
+        self._writer.payload_max = min(payload_max, _PAYLOAD_MAX)
+        if window != self._writer.initial_window:
+            self._writer.set_initial_window(window)
+
+    def _window_update(self, flags: int, stream_id: int, payload: bytes) -> None:
+        increment = frames.NUMBER.unpack(payload)[0] & ID_MASK
+        if not stream_id:
+            if not increment:
+                raise ProtocolError(frames.PROTOCOL_ERROR, "WINDOW_UPDATE with an increment of 0")
+            self._writer.grow_window(increment)
+            return
+        stream = self.streams.get(stream_id)
+        if not increment:
+            self._check_opened(stream_id)
+            self._reset_stream(stream_id, frames.PROTOCOL_ERROR)
+        elif stream is not None:
+            self._writer.grow_stream_window(stream, increment)
+        elif stream_id > self.last_stream_id:
+            self._check_opened(stream_id)
+
+    def _ping(self, flags: int, stream_id: int, payload: bytes) -> None:
+        if flags & ACK:
+            self.goaway_acknowledged = self.goaway_acknowledged or payload == DRAIN_PING
+            return
+        sent_data, self._writer.sent_data = self._writer.sent_data, False
+        if self._monitor.pings_too_often(has_streams=bool(self.streams), sent_data=sent_data):
+            raise ProtocolError(frames.ENHANCE_YOUR_CALM, "too_many_pings")
+        self._writer.write(frames.frame(frames.PING, ACK, 0, payload))
+
+
+_PSEUDO_HEADERS = ([b":authority", b":method", b":path", b":scheme"], [b":method", b":path", b":scheme"])
+_CONNECTION_HEADERS = frozenset((b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"))
+
+
+def _is_well_formed(headers: Sequence[Header]) -> bool:
+    """Whether a request may have these headers. Source: RFC 9113 sections 8.2 and 8.3."""
+    values = dict(headers)
+    valid = values.get(b":path") != b"" and values.get(b"te", b"trailers") == b"trailers"
+    return valid and _are_allowed(tuple([name for name, _ in headers]))
+
+
+@lru_cache(maxsize=100)  # clients repeat the names of their headers, even if a value is new in each request
+def _are_allowed(names: tuple[bytes, ...]) -> bool:
+    pseudo = sorted(takewhile(lambda name: name.startswith(b":"), names))
+    return pseudo in _PSEUDO_HEADERS and not any(
+        name.startswith(b":") or name != name.lower() or name in _CONNECTION_HEADERS for name in names[len(pseudo) :]
+    )
+
+
+def _unpadded(payload: bytes) -> bytes:
+    if not payload or payload[0] >= len(payload):
+        raise ProtocolError(frames.PROTOCOL_ERROR, "the padding is larger than the payload")
+    return payload[1 : len(payload) - payload[0]]
+
+
+def _refuse_push(reader: FrameReader, flags: int, stream_id: int, payload: bytes) -> None:
+    raise ProtocolError(frames.PROTOCOL_ERROR, "clients cannot push")
+
+
+# By frame type: the handler, whether the frame belongs to a stream (None for either), and its size if that is fixed.
+_CONTROL_FRAMES: dict[int, tuple[Callable[[FrameReader, int, int, bytes], None], bool | None, int]] = {
+    frames.HEADERS: (FrameReader._headers, True, 0),
+    frames.PRIORITY: (ignore, True, 5),
+    frames.RST_STREAM: (FrameReader._reset, True, 4),
+    frames.SETTINGS: (FrameReader._settings, False, 0),
+    frames.PUSH_PROMISE: (_refuse_push, None, 0),
+    frames.PING: (FrameReader._ping, False, 8),
+    frames.GOAWAY: (ignore, False, 0),
+    frames.WINDOW_UPDATE: (FrameReader._window_update, None, 4),
+    frames.CONTINUATION: (FrameReader._continuation, True, 0),
+}
+
+_PAYLOAD_MAX = 1 << 18
+"""Larger frames are not sent even if the client allows them."""

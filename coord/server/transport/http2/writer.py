@@ -1,0 +1,245 @@
+"""Sends responses within the client's flow-control windows."""
+
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
+
+from coord._wire import frames
+from coord._wire.frames import (
+    DATA,
+    DEFAULT_WINDOW,
+    PREFIX,
+    PREFIX_BYTES,
+    WINDOW_MAX,
+)
+from coord.server.transport.http2.stream import Stream, ignore
+
+_BACKLOG_BYTES = 16 << 20
+_BACKLOG_RESPONSES = 10_000
+
+_SEND_BYTES = 1 << 20
+_SEND_FRAMES = 500
+"""How much queued data is sent before other connections get their turn, if the client reads as fast as we write."""
+
+
+class FrameWriter:
+    """Sends the frames of one connection.
+
+    A message that fits into the flow-control windows is written at once, which is the usual case. Other messages are
+    queued, and the streams with queued data take turns, one frame each.
+
+    Attributes:
+        window: send window of the connection.
+        initial_window: initial send window of every stream.
+        payload_max: maximum payload of a frame.
+        paused: the transport's write buffer is full.
+        sent_data: headers or data were sent since this was last set to False.
+        backlog: bytes of complete responses that wait until the client reads them.
+    """
+
+    __slots__ = (
+        *("_backlog_responses", "_blocked", "_ready", "_response_sent", "_schedule", "_write"),
+        *("backlog", "initial_window", "paused", "payload_max", "sent_data", "window"),
+    )
+
+    def __init__(
+        self, write: Callable[[bytes], None], response_sent: Callable[[Stream], None], schedule: Callable[[], None]
+    ) -> None:
+        """Start with the default windows.
+
+        Args:
+            write: Writes bytes to the transport.
+            response_sent: Called with each stream whose last frame was written.
+            schedule: Called when `send_queued` should be called again soon.
+        """
+        self._write = write
+        self._response_sent = response_sent
+        self._schedule = schedule
+        self._ready: OrderedDict[Stream, None] = OrderedDict()  # streams with queued data
+        self._blocked: dict[Stream, None] = {}  # the same, but their own window is used up
+        self.window = DEFAULT_WINDOW
+        self.initial_window = DEFAULT_WINDOW
+        self.payload_max = frames.PAYLOAD_MAX
+        self.paused = False
+        self.sent_data = False
+        self.backlog = 0
+        self._backlog_responses = 0
+
+    @property
+    def congested(self) -> bool:
+        """The client reads so few of its responses that further requests must wait.
+
+        Without this, 250 KB of requests produced 4 GB of waiting responses. A single response may have any size.
+        Messages of open streams are not counted, because their senders wait for the window themselves.
+        """
+        return self._backlog_responses > 1 and (
+            self.backlog >= _BACKLOG_BYTES or self._backlog_responses > _BACKLOG_RESPONSES
+        )
+
+    def respond(self, stream: Stream, message: bytes) -> None:
+        """Send a complete response with status OK, and end the stream."""
+        size = len(message) + PREFIX_BYTES
+        fits = size <= self.window and size <= stream.window_offset + self.initial_window and size <= self.payload_max
+        if fits and not self.paused:
+            self.sent_data = True
+            self.window -= size
+            self._write(frames.answer(stream.stream_id, message))
+            self._response_sent(stream)
+            return
+        self.respond_parts(stream, [message])
+
+    def respond_parts(self, stream: Stream, parts: Sequence[bytes]) -> None:
+        """Like `respond`, for a message that consists of several byte strings."""
+        self.sent_data = True
+        self._write(frames.start(stream.stream_id))
+        self._queue(stream, parts)
+        self.end(stream, frames.end(stream.stream_id, 0, "", started=True))
+
+    def send(self, stream: Stream, message: bytes, headers: bytes = b"") -> bool:
+        """Send one message of a stream, after a frame with `headers` if there is one.
+
+        Returns:
+            False if part of the message is queued. `Stream.on_sent` is then called when all of it was sent.
+        """
+        self.sent_data = True
+        size = len(message) + PREFIX_BYTES
+        window = min(self.window, stream.window_offset + self.initial_window, self.payload_max)
+        if self.paused or size > window:
+            if headers:
+                self._write(headers)
+            self._queue(stream, [message])
+            return not stream.unsent
+        self.window -= size
+        stream.window_offset -= size
+        start = frames.HEAD.pack(size >> 8, size & 0xFF, DATA, 0, stream.stream_id)
+        self._write(b"".join((headers, start, PREFIX.pack(0, size - PREFIX_BYTES), message)))
+        return True
+
+    def send_all(self, stream: Stream, messages: Sequence[bytes], headers: bytes = b"") -> bool:
+        """Like `send`, for several small messages in one write."""
+        if len(messages) == 1:
+            return self.send(stream, messages[0], headers)
+        self.sent_data = True
+        if headers:
+            self._write(headers)
+        stream.unsent = deque([memoryview(b"".join([PREFIX.pack(0, len(each)) + each for each in messages]))])
+        self._ready[stream] = None
+        self.send_queued()
+        return not stream.unsent
+
+    def end(self, stream: Stream, last_frame: bytes) -> None:
+        """End a stream with this frame, after its queued data."""
+        if stream.unsent:
+            stream.last_frame = last_frame
+            self._backlog_responses += 1
+            self.backlog += sum(map(len, stream.unsent))
+        else:
+            self._write(last_frame)
+            self._response_sent(stream)
+
+    def write(self, frame: bytes) -> None:
+        """Write a frame that is not subject to flow control."""
+        self._write(frame)
+
+    def reset_stream(self, stream_id: int, code: int) -> None:
+        """Send RST_STREAM."""
+        self._write(frames.frame(frames.RST_STREAM, 0, stream_id, frames.NUMBER.pack(code)))
+
+    def send_window_update(self, stream_id: int, increment: int) -> None:
+        """Let the client send more on a stream, or on the connection if `stream_id` is 0."""
+        self._write(frames.frame(frames.WINDOW_UPDATE, 0, stream_id, frames.NUMBER.pack(increment)))
+
+    def discard(self, stream: Stream) -> None:
+        """Drop the queued data of a cancelled stream."""
+        if not stream.unsent:
+            return
+        if stream.last_frame is not None:
+            self._backlog_responses -= 1
+            self.backlog -= sum(map(len, stream.unsent))
+        stream.unsent = None
+        self._blocked.pop(stream, None)
+        self._ready.pop(stream, None)
+
+    def close(self) -> None:
+        """The connection is closed: ignore everything that is sent from now on."""
+        self._write = self._response_sent = self._schedule = ignore
+        self._ready.clear()
+        self._blocked.clear()
+
+    # Flow control
+
+    def grow_window(self, increment: int) -> None:
+        """Enlarge the send window of the connection.
+
+        Raises:
+            OverflowError: The window became larger than HTTP/2 allows.
+        """
+        self.window += increment
+        if self.window > WINDOW_MAX:
+            raise OverflowError
+        if self._ready:
+            self.send_queued()
+
+    def grow_stream_window(self, stream: Stream, increment: int) -> None:
+        """Enlarge the send window of one stream.
+
+        Raises:
+            OverflowError: The window became larger than HTTP/2 allows.
+        """
+        stream.window_offset += increment
+        if stream.window_offset + self.initial_window > WINDOW_MAX:
+            raise OverflowError
+        if stream in self._blocked:
+            del self._blocked[stream]
+            self._ready[stream] = None
+            self.send_queued()
+
+    def set_initial_window(self, window: int) -> None:
+        """Change the initial send window, which also changes the windows of all open streams."""
+        self.initial_window = window
+        self._ready.update(self._blocked)
+        self._blocked.clear()
+        self.send_queued()
+
+    def send_queued(self) -> None:
+        """Send queued data as far as the windows allow, up to a limit for each call."""
+        ready, window_at_limit, frames_left = self._ready, self.window - _SEND_BYTES, _SEND_FRAMES
+        while ready and self.window > 0 and not self.paused:
+            if self.window < window_at_limit or not frames_left:
+                self._schedule()
+                return
+            frames_left -= 1
+            stream, _ = ready.popitem(last=False)
+            window = min(stream.window_offset + self.initial_window, self.window, self.payload_max)
+            if window > 0 and stream.unsent:
+                self._send_part(stream, stream.unsent, window)
+            else:
+                self._blocked[stream] = None
+
+    def _send_part(self, stream: Stream, unsent: deque[memoryview], window: int) -> None:
+        self.sent_data = True
+        part = unsent.popleft()
+        if len(part) > window:
+            unsent.appendleft(part[window:])
+            part = part[:window]
+        self.window -= len(part)
+        stream.window_offset -= len(part)
+        if stream.last_frame is not None:
+            self.backlog -= len(part)
+        self._write(frames.frame(DATA, 0, stream.stream_id, part))
+        if unsent:
+            self._ready[stream] = None
+            return
+        on_sent, stream.on_sent = stream.on_sent, None
+        if stream.last_frame is not None:
+            self._backlog_responses -= 1
+            self._write(stream.last_frame)
+            self._response_sent(stream)
+        if on_sent is not None:
+            on_sent()
+
+    def _queue(self, stream: Stream, parts: Sequence[bytes]) -> None:
+        prefix, first = PREFIX.pack(0, sum(map(len, parts))), parts[0]
+        start = (prefix + first,) if len(first) < frames.PAYLOAD_MAX else (prefix, first)
+        stream.unsent = deque(memoryview(part) for part in (*start, *parts[1:]) if part)
+        self._ready[stream] = None
+        self.send_queued()

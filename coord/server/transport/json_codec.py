@@ -1,0 +1,118 @@
+"""Converts between JSON and protobuf messages, as etcd's gateway does."""
+
+import json
+import math
+import re
+from contextlib import suppress
+from decimal import Decimal
+from typing import Any
+
+from google.protobuf import json_format
+from google.protobuf.descriptor import Descriptor, FieldDescriptor
+
+from coord._wire import statuses
+from coord._wire.statuses import Refused, Status
+
+_VALUES_MAX = 20_000
+"""JSON values in a request. A megabyte of ``{},{},…`` took ten seconds to convert."""
+
+
+def dump_json(value: Any) -> bytes:
+    """Encode a value as compact JSON."""
+    # Errors may quote half of a surrogate pair, which has no UTF-8 but an escape sequence.
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
+
+
+def error_json(status: Status) -> dict[str, Any]:
+    """Return the JSON object for an error."""
+    return {"code": status.code, "message": status.text}
+
+
+def to_json(kind: Any, raw: bytes, wrap: bool) -> bytes:
+    """Convert an encoded response to JSON."""
+    value = json_format.MessageToDict(kind.FromString(raw), preserving_proto_field_name=True)
+    return dump_json({"result": value} if wrap else value)
+
+
+_SPACE = re.compile(r"[ \t\r\n]*")
+_FRACTION_OR_EXPONENT = re.compile("[.eE]")
+_INTEGER_DIGITS_MAX = 20
+_INTEGER_TYPES = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
+
+
+def _exact_number(text: str) -> int | float:
+    """Parse an integer such as ``7.5e18`` without rounding it to 53 bits. Returns NaN for any other text."""
+    with suppress(ArithmeticError):
+        number = Decimal(text)
+        if number.is_finite() and number.adjusted() < _INTEGER_DIGITS_MAX and number == int(number):
+            return int(number)
+    return math.nan
+
+
+def _next_value(text: str, position: int) -> tuple[Any, int] | None:
+    """Return the JSON value at a position and the position after it, None if it is incomplete or invalid."""
+    begin = _SPACE.match(text, position).end()  # type: ignore[union-attr]  # it matches everywhere
+    try:
+        return json.JSONDecoder(parse_float=_exact_number).raw_decode(text, begin) if begin < len(text) else None
+    except (ValueError, RecursionError):
+        return None
+
+
+def next_message(kind: Any, text: str, position: int) -> tuple[Any, int] | None:
+    """Like `_next_value`, with the value as a message."""
+    found = _next_value(text, position)
+    return found and (_to_message(kind, found[0]), found[1])
+
+
+def parse_first(kind: Any, body: bytes) -> bytes:
+    """Return the first JSON value of a body in protobuf's encoding. What follows it is ignored, as in etcd."""
+    if body.count(b",") + body.count(b"{") > _VALUES_MAX:
+        raise Refused(Status(statuses.RESOURCE_EXHAUSTED, f"the request has more than {_VALUES_MAX} JSON values"))
+    text = body.decode("utf-8", "replace")
+    found = _next_value(text, 0)
+    if found is None and text.strip():
+        raise Refused(Status(statuses.INVALID_ARGUMENT, "the body is not valid JSON"))
+    return bytes(_to_message(kind, found[0] if found else {}).SerializeToString())
+
+
+def _to_message(kind: Any, value: Any) -> Any:
+    """Convert a JSON value to a message.
+
+    Raises:
+        Refused: It does not fit the message.
+    """
+    try:
+        _check(kind.DESCRIPTOR, value)
+        return json_format.ParseDict(value, kind(), ignore_unknown_fields=True)
+    except (json_format.ParseError, RecursionError, SystemError) as error:  # the last one for a name like "\ud800"
+        raise Refused(Status(statuses.INVALID_ARGUMENT, str(error))) from None
+
+
+_BASE64 = re.compile(r"[\w+/-]*={0,2}", re.ASCII)
+
+
+def _is_base64(text: str) -> bool:
+    """Whether a string is base64, with or without padding, for URLs or not."""
+    text = text.replace("\r", "").replace("\n", "")  # the command `base64` breaks long lines
+    return _BASE64.fullmatch(text) is not None and (len(text) % 4 == 0 or not text.endswith("="))
+
+
+def _check(descriptor: Descriptor, value: Any) -> None:
+    """Refuse what Python's protobuf accepts by mistake: messages that are no objects, and strings that are no base64.
+
+    It skips characters that do not belong to base64: ``{"key": "key 1"}`` would write another key. It also rounds
+    integers such as ``"7.5e18"`` to a float, which would name another lease; they are replaced by their exact value.
+    """
+    if not isinstance(value, dict):
+        raise json_format.ParseError(f"{descriptor.name} must be a JSON object")
+    for field in descriptor.fields:
+        for name in {field.name, field.json_name} & value.keys():
+            if field.type in _INTEGER_TYPES and isinstance(text := value[name], str):
+                value[name] = _exact_number(text) if _FRACTION_OR_EXPONENT.search(text) else text
+            for each in value[name] if isinstance(value[name], list) else [value[name]]:
+                if field.message_type is not None and each is not None:
+                    _check(field.message_type, each)
+                elif isinstance(each, float):  # no request has such a field
+                    raise json_format.ParseError(f"invalid value for field {name}: not a 64-bit integer")
+                elif field.type == FieldDescriptor.TYPE_BYTES and isinstance(each, str) and not _is_base64(each):
+                    raise json_format.ParseError(f"invalid value for bytes field {name}: {json.dumps(each)}")

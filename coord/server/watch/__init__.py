@@ -1,0 +1,1 @@
+"""Watchers of the store. Start with `hub.py`."""

@@ -1,0 +1,122 @@
+"""Reads the events that a lagging watcher has missed from the store."""
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable
+from itertools import groupby
+from typing import Final
+
+from coord.server.mvcc.records import REVISION_KEY_LEN, main_revision, revision_key
+from coord.server.mvcc.store import Change, Store
+from coord.server.runtime.steps import UNIT_BYTES, Steps
+from coord.server.watch.events import encode_change
+from coord.server.watch.stream import Watcher
+
+REVISIONS_PER_RESPONSE: Final = 1000
+BYTES_PER_RESPONSE: Final = 1 << 20
+_SMALL_BATCH_BYTES: Final = 1 << 12
+_FEW_KEYS: Final = 16
+_MIN_REVISIONS_PER_KEY: Final = 4
+
+
+def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
+    """Read missed events into the batch of `watcher`, until the batch is full or the budget is spent.
+
+    There are two ways to find the events: the history of the watched keys, or all changes of each revision. This uses
+    the first unless the second gets further. It stops after a complete revision and advances `watcher.next_revision`.
+
+    Source: etcd server/storage/mvcc/watcher_group.go (eventBatch), watchable_store.go (syncWatchers).
+    """
+    behind = store.revision - watcher.next_revision + 1
+    keys = 1 if watcher.end == b"" else store.index.count_with_deleted(watcher.start, watcher.end)
+    # A compaction in progress may still remove records of the compact revision, which the history would list.
+    if keys <= max(_FEW_KEYS, min(behind, budget)) and watcher.next_revision > store.compact_revision:
+        found, end = _read_key_history(store, watcher, budget)
+        is_useful = end > store.revision or end - watcher.next_revision >= budget
+        yield keys + len(found) // 4
+        if is_useful:
+            history = ((main, map(store.load_change, rev_keys)) for main, rev_keys in found)
+            return (yield from _add_to_batch(store, watcher, history, end, budget))
+    up_to = min(store.revision, watcher.next_revision + budget - 1)
+    log = ((main, store.changes_in(main)) for main in range(watcher.next_revision, up_to + 1))
+    return (yield from _add_to_batch(store, watcher, log, up_to + 1, budget))
+
+
+def is_batch_full(watcher: Watcher) -> bool:
+    """Return True if the batch should be sent now."""
+    return watcher.batch_revisions >= REVISIONS_PER_RESPONSE or watcher.batch_bytes >= BYTES_PER_RESPONSE
+
+
+def is_batch_small(watcher: Watcher) -> bool:
+    """Return True if the batch may be kept in memory while other watchers are served."""
+    return watcher.batch_bytes <= _SMALL_BATCH_BYTES
+
+
+def send_batch(watcher: Watcher, header: Callable[[], bytes]) -> bool:
+    """Queue the batch. Return False if the stream has no room.
+
+    Without room, the batch is discarded and read again later. Otherwise thousands of watchers of one stuck client would
+    hold a batch each. As in etcd, the header contains the current revision, not that of the batch.
+    """
+    if not watcher.batch:
+        return True
+    queued = watcher.stream.enqueue_events(watcher, header(), watcher.batch)
+    if not queued:
+        watcher.next_revision = watcher.batch_first_revision
+    watcher.batch = []
+    watcher.batch_revisions = watcher.batch_bytes = 0
+    return queued
+
+
+def _add_to_batch(
+    store: Store, watcher: Watcher, found: Iterable[tuple[int, Iterable[Change]]], end: int, budget: int
+) -> Steps[None]:
+    """Add the events of (revision, changes) pairs to the batch.
+
+    After the last pair, `watcher.next_revision` is set to `end`.
+    """
+    cost = 0
+    for main, changes in found:
+        selected = []
+        cost += 1
+        for change in changes:
+            size = len(change[1])
+            if watcher.matches(change[0]) and not (watcher.no_delete if change[2] else watcher.no_put):
+                selected.append(encode_change(store, main, change, watcher.prev_kv))
+                size += len(selected[-1])
+            cost += 1 + size // UNIT_BYTES
+            yield 2 + size // UNIT_BYTES
+        watcher.next_revision = main + 1
+        if selected:
+            if not watcher.batch:
+                watcher.batch_first_revision = main
+            watcher.batch.extend(selected)
+            watcher.batch_revisions += 1
+            watcher.batch_bytes += sum(map(len, selected))
+        if is_batch_full(watcher) or cost >= budget:
+            return
+    watcher.next_revision = end
+
+
+def _read_key_history(store: Store, watcher: Watcher, budget: int) -> tuple[list[tuple[int, list[bytes]]], int]:
+    """Return the next revisions of the watched keys with their revision keys, and where the result ends.
+
+    The number of revisions per key is limited, so that the total stays near the budget. If a key may have more
+    revisions, the result ends at its last one: other keys may have changes after it that were not read.
+    """
+    index = store.index
+    keys = [watcher.start] if watcher.end == b"" else index.select_with_deleted(watcher.start, watcher.end)
+    limit = max(_MIN_REVISIONS_PER_KEY, budget // max(1, len(keys)))
+    end = store.revision + 1
+    rev_keys: list[bytes] = []
+    for key in keys:
+        of_key = index.revisions(key, watcher.next_revision, limit)
+        if len(of_key) >= limit:
+            end = min(end, main_revision(of_key[-1]) + 1)
+        rev_keys += of_key
+    rev_keys.sort(key=_without_tombstone_mark)
+    complete = rev_keys[: bisect_left(rev_keys, revision_key(end, 0))]
+    return [(main, list(group)) for main, group in groupby(complete, main_revision)], end
+
+
+def _without_tombstone_mark(rev_key: bytes) -> bytes:
+    return rev_key[:REVISION_KEY_LEN]

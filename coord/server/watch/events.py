@@ -1,0 +1,50 @@
+"""Encodes the events of a revision once for all watchers."""
+
+from coord.server.mvcc.records import encode_event, is_creation
+from coord.server.mvcc.store import Change, Store
+from coord.server.runtime.steps import UNIT_BYTES, Steps
+from coord.server.watch.stream import Watcher
+
+
+class RevisionEvents:
+    """The encoded events of one revision, shared by all watchers.
+
+    Each event is encoded at most once with and once without the previous value.
+
+    Source: etcd server/etcdserver/api/v3rpc/watch.go (sendLoop).
+    """
+
+    def __init__(self, store: Store, revision: int, changes: list[Change]) -> None:
+        self._store = store
+        self._revision = revision
+        self._changes = changes
+        self._plain: dict[int, bytes] = {}
+        self._with_previous: dict[int, bytes] = {}
+
+    def select(self, watcher: Watcher, positions: list[int]) -> Steps[list[bytes]]:
+        """Return the events that `watcher` wants, from the changes at `positions`."""
+        selected = []
+        cache = self._with_previous if watcher.prev_kv else self._plain
+        for at in positions:
+            yield 1
+            if watcher.no_delete if self._changes[at][2] else watcher.no_put:
+                continue
+            event = cache.get(at)
+            if event is None:
+                event = cache[at] = encode_change(self._store, self._revision, self._changes[at], watcher.prev_kv)
+                if len(event) > UNIT_BYTES:
+                    yield len(event) // UNIT_BYTES
+            selected.append(event)
+        return selected
+
+
+def encode_change(store: Store, revision: int, change: Change, with_previous: bool) -> bytes:
+    """Return one encoded event.
+
+    The previous value is left out if the change created the key or if the previous revision is compacted.
+    """
+    key, record, deleted = change
+    previous = None
+    if with_previous and (deleted or not is_creation(record)):
+        previous = store.get_at(key, revision - 1)
+    return encode_event(record, revision, deleted, previous)

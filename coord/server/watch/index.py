@@ -1,0 +1,178 @@
+"""An interval tree that finds the watchers of a key."""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+from zlib import crc32
+
+from coord.server.runtime.invariant import invariant
+
+W = TypeVar("W")
+
+
+class _Node(Generic[W]):
+    """One distinct range in the treap. Nodes are sorted by (start, end) and heap-ordered by `priority`."""
+
+    __slots__ = ("end", "left", "max_end", "priority", "right", "start", "watchers")
+
+    def __init__(self, start: bytes, end: bytes | None) -> None:
+        self.start = start
+        self.end = end  # None for no upper bound
+        self.max_end = end  # the largest end of this subtree
+        # A treap needs priorities that are independent of the sort order. A checksum is as good as a random number and
+        # reproducible.
+        self.priority = crc32(start + b"\0" + (end or b"\xff"))
+        self.left: _Node[W] | None = None
+        self.right: _Node[W] | None = None
+        self.watchers: dict[W, None] = {}
+
+    def sort_key(self) -> tuple[bytes, bool, bytes]:
+        return self.start, self.end is None, self.end or b""
+
+
+class WatcherIndex(Generic[W]):
+    """Finds the watchers of a key.
+
+    A watcher covers a single key (end b""), a range, or all keys from `start` on (end None). Single keys are in a
+    dictionary, ranges in an interval tree (a treap). The cost depends on the number of matching watchers: with ten
+    thousand watchers of other keys, a lookup is one dictionary miss and one descent of logarithmic depth.
+    """
+
+    def __init__(self) -> None:
+        self._single_keys: dict[bytes, dict[W, None]] = {}
+        self._root: _Node[W] | None = None
+        self._nodes: dict[tuple[bytes, bytes | None], _Node[W]] = {}
+        self.count = 0
+
+    def add(self, watcher: W, start: bytes, end: bytes | None) -> None:
+        """Add a watcher."""
+        if end == b"":
+            watchers = self._single_keys.setdefault(start, {})
+        else:
+            node = self._nodes.get((start, end))
+            if node is None:
+                node = self._nodes[start, end] = _Node(start, end)
+                self._root = _insert(self._root, node)
+            watchers = node.watchers
+        invariant(watcher not in watchers, "a watcher was added twice")
+        watchers[watcher] = None
+        self.count += 1
+
+    def remove(self, watcher: W, start: bytes, end: bytes | None) -> None:
+        """Remove a watcher that was added with the same range."""
+        if end == b"":
+            watchers = self._single_keys[start]
+            del watchers[watcher]
+            if not watchers:
+                del self._single_keys[start]
+        else:
+            node = self._nodes[start, end]
+            del node.watchers[watcher]
+            if not node.watchers:
+                del self._nodes[start, end]
+                self._root = _remove(self._root, node)
+        self.count -= 1
+
+    def matching(self, key: bytes) -> list[dict[W, None]]:
+        """Return the watchers of `key`, in one group for each distinct range."""
+        found = [self._single_keys[key]] if key in self._single_keys else []
+        if self._root is None:
+            return found
+        pending: list[_Node[W]] = [self._root]
+        while pending:
+            node = pending.pop()
+            max_end, end = node.max_end, node.end
+            if max_end is not None and max_end <= key:
+                continue
+            if node.left is not None:
+                pending.append(node.left)
+            if node.start <= key:
+                if end is None or key < end:
+                    found.append(node.watchers)
+                if node.right is not None:
+                    pending.append(node.right)
+        return found
+
+    def check(self) -> None:
+        """Check the order, the heap order and the maximum ends of the tree, and the count.
+
+        Raises:
+            InvariantBroken: If one is wrong.
+        """
+        nodes = _check_subtree(self._root)
+        invariant(set(map(id, nodes)) == set(map(id, self._nodes.values())), "tree and table of ranges differ")
+        count = sum(map(len, self._single_keys.values())) + sum(len(node.watchers) for node in nodes)
+        invariant(count == self.count, "watchers miscounted", counted=count, kept=self.count)
+
+
+def _update_max_end(node: _Node[W]) -> _Node[W]:
+    max_end = node.end
+    for child in (node.left, node.right):
+        if child is None or max_end is None:
+            continue
+        max_end = None if child.max_end is None else max(max_end, child.max_end)
+    node.max_end = max_end
+    return node
+
+
+def _split(tree: _Node[W] | None, at: tuple[bytes, bool, bytes]) -> tuple[_Node[W] | None, _Node[W] | None]:
+    """Return the parts of the tree below and above `at`, which is not in the tree."""
+    if tree is None:
+        return None, None
+    if tree.sort_key() < at:
+        tree.right, above = _split(tree.right, at)
+        return _update_max_end(tree), above
+    below, tree.left = _split(tree.left, at)
+    return below, _update_max_end(tree)
+
+
+def _insert(tree: _Node[W] | None, node: _Node[W]) -> _Node[W]:
+    if tree is None:
+        return node
+    if node.priority > tree.priority:
+        node.left, node.right = _split(tree, node.sort_key())
+        return _update_max_end(node)
+    if node.sort_key() < tree.sort_key():
+        tree.left = _insert(tree.left, node)
+    else:
+        tree.right = _insert(tree.right, node)
+    return _update_max_end(tree)
+
+
+def _merge(below: _Node[W] | None, above: _Node[W] | None) -> _Node[W] | None:
+    if below is None or above is None:
+        return below or above
+    if below.priority > above.priority:
+        below.right = _merge(below.right, above)
+        return _update_max_end(below)
+    above.left = _merge(below, above.left)
+    return _update_max_end(above)
+
+
+def _remove(tree: _Node[W] | None, node: _Node[W]) -> _Node[W] | None:
+    invariant(tree is not None, "removed a range that is not in the tree", start=node.start)
+    assert tree is not None
+    if tree is node:
+        return _merge(node.left, node.right)
+    if node.sort_key() < tree.sort_key():
+        tree.left = _remove(tree.left, node)
+    else:
+        tree.right = _remove(tree.right, node)
+    return _update_max_end(tree)
+
+
+def _check_subtree(tree: _Node[W] | None) -> list[_Node[W]]:
+    """Check a subtree and return its nodes in order."""
+    if tree is None:
+        return []
+    left, right = _check_subtree(tree.left), _check_subtree(tree.right)
+    for child in (tree.left, tree.right):
+        invariant(child is None or child.priority <= tree.priority, "a treap out of heap order")
+    nodes = [*left, tree, *right]
+    sort_keys = [node.sort_key() for node in nodes]
+    invariant(sort_keys == sorted(sort_keys), "a treap out of key order")
+    ends = [node.end for node in nodes]
+    max_end = None if None in ends else max(end for end in ends if end is not None)
+    invariant(tree.max_end == max_end, "the maximum end of a subtree is wrong", start=tree.start)
+    invariant(tree.watchers, "a range without watchers was kept", start=tree.start)
+    return nodes

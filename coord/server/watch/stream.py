@@ -1,0 +1,359 @@
+"""The watchers of one client stream, and its bounded queue of responses."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol
+
+from coord._wire.statuses import WATCH_COMPACTED, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE
+from coord.server.mvcc.records import varint
+
+QUEUE_RESPONSES: Final = 128
+QUEUE_BYTES: Final = 8 << 20
+"""The queue is also limited in bytes, because a single response can be large."""
+QUOTA_QUEUE_BYTES: Final = 128 << 20
+QUOTA_WATCHER_BYTES: Final = 128 << 20
+_WATCHER_OVERHEAD_BYTES: Final = 512
+TOO_MANY_WATCHERS: Final = "coord: too many watchers on this connection"
+INVALID_ID: Final = -1
+_AUTO_ID: Final = 0
+_CREATED: Final = b"\x18\x01"
+_CANCELED: Final = b"\x20\x01"
+_FRAGMENT: Final = b"\x38\x01"
+_NO_EVENTS: Final[list[bytes]] = []
+
+
+class Watcher:
+    """One watch of a client: what it covers, and how far it has been served."""
+
+    __slots__ = (
+        "batch",
+        "batch_bytes",
+        "batch_first_revision",
+        "batch_revisions",
+        "end",
+        "fragment",
+        "id",
+        "idle",
+        "next_revision",
+        "no_delete",
+        "no_put",
+        "prev_kv",
+        "progress",
+        "start",
+        "start_revision",
+        "stream",
+        "synced",
+    )
+
+    def __init__(self, stream: WatchStream, watch_id: int, start: bytes, end: bytes | None) -> None:
+        self.stream = stream
+        self.id = watch_id
+        self.start = start
+        self.end = end  # exclusive; b"" for a single key, None for no upper bound
+        self.start_revision = 0
+        self.next_revision = 0  # the first revision still to be delivered; does not advance while synced
+        self.synced = False
+        self.no_put = self.no_delete = False
+        self.prev_kv = self.fragment = False
+        self.progress = False
+        self.idle = True  # no events since the last progress notification was due
+        # Events read while catching up that are not queued yet. They belong to complete revisions, all below
+        # `next_revision`.
+        self.batch: list[bytes] = []
+        self.batch_first_revision = 0
+        self.batch_revisions = 0
+        self.batch_bytes = 0
+
+    @property
+    def size(self) -> int:
+        """An estimate of its memory in bytes."""
+        return _WATCHER_OVERHEAD_BYTES + len(self.start) + len(self.end or b"")
+
+    def matches(self, key: bytes) -> bool:
+        """Return True if `key` is in the watched range."""
+        if self.end == b"":
+            return key == self.start
+        return self.start <= key and (self.end is None or key < self.end)
+
+
+class CreateRequest(Protocol):
+    """The fields of a create request that `WatchStream.create` reads, as in a `WatchCreateRequest` message."""
+
+    @property
+    def key(self) -> bytes: ...
+    @property
+    def range_end(self) -> bytes: ...
+    @property
+    def start_revision(self) -> int: ...
+    @property
+    def progress_notify(self) -> bool: ...
+    @property
+    def filters(self) -> Iterable[int]: ...
+    @property
+    def prev_kv(self) -> bool: ...
+    @property
+    def watch_id(self) -> int: ...
+    @property
+    def fragment(self) -> bool: ...
+
+
+NO_PUT: Final = 0
+NO_DELETE: Final = 1
+
+
+class WatchQuota:
+    """The memory of all streams of one connection. Without it, each request of a few bytes could fill another queue.
+
+    Attributes:
+        watcher_bytes: The size of their watchers.
+        queued_bytes: The size of their responses that are queued or being sent.
+        waiting: Idle streams whose watchers wait for the quota, oldest first. Busy streams retry by themselves.
+    """
+
+    def __init__(self) -> None:
+        self.watcher_bytes = 0
+        self.queued_bytes = 0
+        self.waiting: dict[WatchStream, None] = {}
+
+
+class Hub(Protocol):
+    """What a stream needs from its `WatchHub`."""
+
+    @property
+    def revision(self) -> int: ...
+    @property
+    def fragment_bytes(self) -> int: ...
+    @property
+    def header(self) -> Callable[[], bytes]: ...
+    def start(self, watcher: Watcher) -> None: ...
+    def stop(self, watcher: Watcher) -> None: ...
+    def resume(self, stream: WatchStream) -> None: ...
+    def remove_stream(self, stream: WatchStream) -> None: ...
+
+
+class WatchStream:
+    """The watchers of one client stream and the queue of its responses. Created by `WatchHub.open`.
+
+    This is a state machine without I/O. Requests are method calls. `pop` returns the encoded responses in order, and
+    `wake` is called when there is one. Events that do not fit into the queue are read from the store later.
+
+    Source: etcd server/etcdserver/api/v3rpc/watch.go, server/storage/mvcc/watcher.go.
+    """
+
+    def __init__(self, hub: Hub, wake: Callable[[], None], quota: WatchQuota) -> None:
+        self.quota = quota
+        self.watchers: dict[int, Watcher] = {}
+        self.blocked: dict[Watcher, None] = {}  # have missed events and wait for room in the queue
+        self.closed = False
+        self._hub = hub
+        self._wake = wake
+        # Header fields and events of each response. They are joined by `pop`, so that waiting streams share the encoded
+        # events.
+        self._queue: deque[tuple[bytes, list[bytes]]] = deque()
+        self._bytes = 0  # in the queue
+        self._sending_bytes = 0  # of the response that `pop` returned last
+        self._next_id = 0
+
+    # --- requests
+
+    def create(self, request: CreateRequest) -> int:
+        """Start a watcher and return its id. If the request is refused, queue the reason and return `INVALID_ID`."""
+        start = request.key or b"\0"
+        end: bytes | None = request.range_end
+        if end == b"\0":
+            end = None
+        if request.start_revision < 0:
+            return self.refuse(WATCH_COMPACTED)
+        if end and end <= start:
+            return self.refuse(WATCH_EMPTY_RANGE)
+        watch_id = request.watch_id
+        # Clients cannot distinguish the id -1 from "no watcher", so a request for it is treated as a request for any
+        # id.
+        if watch_id in (_AUTO_ID, INVALID_ID):
+            watch_id = self._free_id()
+        elif watch_id in self.watchers:
+            return self.refuse(WATCH_DUPLICATE_ID)
+        if self.quota.watcher_bytes >= QUOTA_WATCHER_BYTES:
+            return self.refuse(TOO_MANY_WATCHERS)
+        watcher = Watcher(self, watch_id, start, end)
+        self.quota.watcher_bytes += watcher.size
+        filters = list(request.filters)
+        watcher.no_put, watcher.no_delete = NO_PUT in filters, NO_DELETE in filters
+        watcher.prev_kv, watcher.fragment = request.prev_kv, request.fragment
+        watcher.progress = request.progress_notify
+        watcher.start_revision = request.start_revision
+        self.watchers[watch_id] = watcher
+        self._enqueue(self._hub.header() + _field_id(watch_id) + _CREATED)
+        self._hub.start(watcher)
+        return watch_id
+
+    def refuse(self, reason: str) -> int:
+        """Queue a response that refuses a create request. Also used for refusals that the caller decides."""
+        text = reason.encode()
+        self._enqueue(
+            b"%b%b%b%b2%b%b" % (self._hub.header(), _field_id(INVALID_ID), _CREATED, _CANCELED, varint(len(text)), text)
+        )
+        return INVALID_ID
+
+    def cancel(self, watch_id: int) -> bool:
+        """Stop a watcher; no events follow the response. An unknown id is ignored, as in etcd."""
+        watcher = self.watchers.get(watch_id)
+        if watcher is None:
+            return False
+        self._remove_watcher(watcher)
+        self._enqueue(self._hub.header() + _field_id(watch_id) + _CANCELED)
+        return True
+
+    def progress(self) -> bool:
+        """Queue a progress response if all watchers have seen the current revision. Return whether they have."""
+        revision = self._hub.revision
+        all_synced = self.watchers and all(
+            watcher.synced and watcher.start_revision <= revision for watcher in self.watchers.values()
+        )
+        if all_synced:
+            self._enqueue(self._hub.header() + _field_id(INVALID_ID))
+        return bool(all_synced)
+
+    def tick_progress(self) -> None:
+        """Send progress notifications; called once per interval.
+
+        They go to watchers that asked for them and received no event since the last call.
+        """
+        revision = self._hub.revision
+        for watcher in self.watchers.values():
+            if not watcher.progress:
+                continue
+            if watcher.idle and watcher.synced and watcher.start_revision <= revision and not self.full:
+                self._enqueue(self._hub.header() + _field_id(watcher.id))
+            watcher.idle = True
+
+    def close(self) -> None:
+        """Stop all watchers because the client has disconnected."""
+        if self.closed:
+            return
+        for watcher in list(self.watchers.values()):
+            self._remove_watcher(watcher)
+        self._queue.clear()
+        self.quota.waiting.pop(self, None)
+        self._release(self._bytes + self._sending_bytes)
+        self._bytes = self._sending_bytes = 0
+        self.closed = True
+        self._hub.remove_stream(self)
+
+    # --- responses
+
+    def pop(self) -> bytes | None:
+        """Return the next encoded `WatchResponse`, or None if there is none. The previous one must have been sent."""
+        self._release(self._sending_bytes)
+        self._sending_bytes = 0
+        if not self._queue:
+            if self.blocked:
+                self._hub.resume(self)
+            return None
+        header_fields, events = self._queue.popleft()
+        self._sending_bytes = len(header_fields) + sum(map(len, events))
+        self._bytes -= self._sending_bytes
+        # Wait until the queue is half empty: resuming for each single response would cost a lookup each time.
+        if self.blocked and len(self._queue) <= QUEUE_RESPONSES // 2 and self._bytes <= QUEUE_BYTES // 2:
+            self._hub.resume(self)
+        return b"".join((header_fields, *events)) if events else header_fields
+
+    def __len__(self) -> int:
+        return len(self._queue)
+
+    @property
+    def full(self) -> bool:
+        """True if events must wait.
+
+        Responses to requests are queued even then, so the caller should stop reading requests while this is true.
+        """
+        return len(self._queue) >= QUEUE_RESPONSES or self._bytes >= QUEUE_BYTES
+
+    @property
+    def has_room(self) -> bool:
+        """True if the queue and the quota accept events.
+
+        Most of the quota is reserved for idle streams, so that streams which are not read do not block the others.
+        """
+        used = self.quota.queued_bytes
+        return not self.full if used < QUOTA_QUEUE_BYTES // 4 else used < QUOTA_QUEUE_BYTES and not self._busy
+
+    @property
+    def _busy(self) -> bool:
+        return bool(self._bytes or self._sending_bytes)
+
+    def enqueue_events(self, watcher: Watcher, header: bytes, events: list[bytes]) -> bool:
+        """Queue a response with events. Return False if there is no room."""
+        if not self.has_room:
+            return False
+        watcher.idle = False
+        header_fields = header + _field_id(watcher.id)
+        if watcher.fragment and len(events) > 1:
+            for part in _fragments(header_fields, events, self._hub.fragment_bytes):
+                self._enqueue(*part)
+        else:
+            self._enqueue(header_fields, events)
+        return True
+
+    def block(self, watcher: Watcher) -> None:
+        """Let a watcher wait until there is room for its events."""
+        self.blocked[watcher] = None
+        if not self._busy:
+            self.quota.waiting[self] = None
+
+    def cancel_compacted(self, watcher: Watcher, header: bytes, revision: int) -> None:
+        """Cancel a watcher whose next revision is compacted. The response is queued even if the queue is full."""
+        self._remove_watcher(watcher)
+        self._enqueue(b"%b%b%b\x28%b" % (header, _field_id(watcher.id), _CANCELED, varint(revision)))
+
+    def _enqueue(self, header_fields: bytes, events: list[bytes] = _NO_EVENTS) -> None:
+        self._queue.append((header_fields, events))
+        size = len(header_fields) + sum(map(len, events))
+        self._bytes += size
+        self.quota.queued_bytes += size
+        if len(self._queue) == 1:
+            self._wake()
+
+    def _release(self, size: int) -> None:
+        quota = self.quota
+        quota.queued_bytes -= size
+        # Wait for room for many responses: waking thousands of streams for each one took quadratic time.
+        if quota.waiting and quota.queued_bytes <= QUOTA_QUEUE_BYTES * 3 // 4:
+            waiting, quota.waiting = quota.waiting, {}
+            for stream in waiting:
+                self._hub.resume(stream)
+
+    def _remove_watcher(self, watcher: Watcher) -> None:
+        self.quota.watcher_bytes -= watcher.size
+        self._hub.stop(watcher)
+        del self.watchers[watcher.id]
+
+    def _free_id(self) -> int:
+        while self._next_id in self.watchers:
+            self._next_id += 1
+        self._next_id += 1
+        return self._next_id - 1
+
+
+def _field_id(watch_id: int) -> bytes:
+    return b"\x10" + varint(watch_id) if watch_id else b""
+
+
+def _fragments(header_fields: bytes, events: list[bytes], limit: int) -> list[tuple[bytes, list[bytes]]]:
+    """Split `events` into responses smaller than `limit`. A single event may exceed it.
+
+    Source: etcd watch.go sendFragments.
+    """
+    if len(header_fields) + sum(map(len, events)) < limit:
+        return [(header_fields, events)]
+    parts: list[list[bytes]] = [[]]
+    size = base = len(header_fields) + len(_FRAGMENT)
+    for event in events:
+        if parts[-1] and size + len(event) >= limit:
+            parts.append([])
+            size = base
+        parts[-1].append(event)
+        size += len(event)
+    return [*((header_fields + _FRAGMENT, part) for part in parts[:-1]), (header_fields, parts[-1])]
