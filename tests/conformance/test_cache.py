@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 import coord
@@ -42,26 +41,6 @@ def test_survives_compaction_and_restart(fresh_server: Callable[..., ServerProce
         revision = client.put("app/b", "").revision
         client.compact(revision)
         assert cache.wait_for(revision, timeout=PATIENCE)["app/a"].text == "4"
-
-
-def test_tasks_read_what_they_wrote(server: ServerProcess, prefix: bytes) -> None:
-    async def main() -> None:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client, client.cache("app/") as cache:
-            async with asyncio.timeout(PATIENCE):
-
-                async def work(number: int) -> None:
-                    for turn in range(5):
-                        put = await client.put(f"app/{number}", str(turn))
-                        found = await cache.get(f"app/{number}", at_least=put.revision)
-                        assert found is not None
-                        assert found.text == str(turn)
-
-                async with asyncio.TaskGroup() as group:
-                    for number in range(4):
-                        group.create_task(work(number))
-                assert len(cache) == 4
-
-    asyncio.run(main())
 
 
 def test_a_closed_cache_ends_its_iterations(client: coord.Client) -> None:

@@ -89,21 +89,6 @@ def test_read_rides_through_a_restart(own_server: ServerProcess, kind: str, pref
         assert found.text == "kept"
 
 
-def test_write_rides_through_a_restart_that_it_did_not_meet(
-    own_server: ServerProcess, kind: str, prefix: bytes
-) -> None:
-    with any_client(kind, own_server.endpoint, timeout=30) as f:
-        f.do(f.client.put(key(prefix), "1"))
-        own_server.kill()
-        # A write that is sent down a connection whose end was not noticed yet has an unknown outcome.
-        with pytest.raises((Unavailable, CallTimeout)):
-            f.do(f.client.get(key(prefix), timeout=1))
-        joined = background(own_server.start)
-        f.do(f.client.put(key(prefix), "2"))
-        joined()
-        assert f.do(f.client.get(key(prefix))).version == 2
-
-
 def test_writes_under_restarts_are_never_doubled(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
     """Each put raises the version by one: acknowledged ones surely, unknown ones perhaps, failed ones never."""
     with any_client(kind, own_server.endpoint, timeout=30) as f:

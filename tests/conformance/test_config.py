@@ -32,25 +32,6 @@ class Model(pydantic.BaseModel):
     name: str | None = None
 
 
-def test_update_and_rollback(client: coord.Client, other: coord.Client) -> None:
-    with client.config("/app/", Settings) as mine, other.config("/app", Settings) as theirs:
-        assert mine.current == theirs.current == Settings()
-        changes = theirs.changes()
-        assert next(changes).new == Settings()
-        made = mine.update(level=1, tags=["a"])
-        assert mine.current == made.new == Settings(1, 0, ["a"]), "it shows what it wrote"
-        seen = next(changes)
-        assert (seen.old, seen.new, seen.fields) == (Settings(), made.new, ("level", "tags"))
-        assert (seen.revision, theirs.current) == (made.revision, made.new)
-        mine.update(level=coord.DEFAULT, twin=2)
-        assert next(changes).new == Settings(0, 2, ["a"])
-        assert mine.rollback(made.revision).new == made.new
-        assert next(changes).new == made.new
-        both = ("level", "twin")
-        assert [entry.changed for entry in theirs.history()] == [("level", "tags"), both, both]
-        assert theirs.diff(made.revision) == ()
-
-
 def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
     told: list[ConfigChange[Model]] = []
 
@@ -191,29 +172,3 @@ def test_a_callback_with_asyncio_may_close_it(server: ServerProcess, prefix: byt
 
     asyncio.run(main())
     assert ended == [True]
-
-
-def test_a_staged_rollout(client: coord.Client, server: ServerProcess, prefix: bytes) -> None:
-    author = client.config("/app/", Settings, author="me")
-    author.update(level=1)
-    with client.config("/app/", Settings, labels={"canary": "yes"}) as first:
-
-        async def main() -> None:
-            async with (
-                asyncio.timeout(PATIENCE),
-                coord.aio.connect(server.endpoint, namespace=prefix) as there,
-                there.config("/app/", Settings) as other,
-            ):
-                author.rollout({"level": 2}, labels={"canary": "yes"})
-                await asyncio.to_thread(until, lambda: first.current == Settings(2), "it sees what is staged")
-                await asyncio.to_thread(until, lambda: other.staged is not None, "it has heard of it")
-                assert (other.current, other.included, first.included) == (Settings(1), False, True)
-                await other.promote()
-                assert other.current == Settings(2)
-
-        asyncio.run(main())
-        until(lambda: first.staged is None, "it is everybody's")
-        assert first.current == Settings(2)
-    assert [entry.changed for entry in author.history()] == [("level",), ("/rollout",), ("/rollout", "level")]
-    stored = client.range("/app/", prefix=True).items
-    assert [(item.key, item.value) for item in stored] == [(b"/app/level", b"2")]

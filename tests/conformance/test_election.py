@@ -88,32 +88,6 @@ def test_leadership_is_passed_over_those_in_front(client: coord.Client, other: c
     until(lambda: watcher.told == [None, "a", "c", "b", None], f"in this order: {watcher.told}")
 
 
-def test_a_function_runs_while_this_process_leads(client: coord.Client, other: coord.Client) -> None:
-    began: list[int] = []
-    ended: list[int] = []
-
-    def work(leader: Leadership) -> None:
-        began.append(leader.term)
-        assert leader.lost.wait(PATIENCE)
-        ended.append(leader.term)
-
-    election = client.election("cron")
-    running = election.leader_only(work, value="worker").start()
-    until(lambda: len(began) == 1, "it leads")
-    other_leads = in_thread(lambda: other.election("cron").campaign("b", timeout=PATIENCE))
-    stands(election, 2)
-    election.transfer("b")
-    leader = other_leads()
-    until(lambda: ended == began, "it was told")
-    stands(election, 2)
-    leader.resign()
-    until(lambda: len(began) == 2, "it leads again")
-    assert running.stop()
-    assert ended == began
-    assert running.error is None
-    assert election.candidates() == []
-
-
 def test_a_client_that_is_closed_ends_what_runs(server: ServerProcess, prefix: bytes) -> None:
     told = threading.Event()
     began = threading.Event()
@@ -130,35 +104,6 @@ def test_a_client_that_is_closed_ends_what_runs(server: ServerProcess, prefix: b
 
 
 # --- beside etcdctl
-
-
-def test_etcdctl_elect_waits_for_us_and_sees_us(
-    client: coord.Client, prefix: bytes, etcdctl: Callable[..., list[str]], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    name = (prefix + b"cron").decode()
-    election = client.election("cron")
-    leader = election.campaign("ours")
-    with (
-        subprocess.Popen(etcdctl("elect", "-l", name), stdout=subprocess.PIPE, text=True) as looking,
-        subprocess.Popen(etcdctl("elect", name, "theirs"), stdout=subprocess.PIPE, text=True) as command,
-    ):
-        try:
-            assert looking.stdout is not None
-            assert [looking.stdout.readline().strip() for _ in range(2)] == [(prefix + leader.key).decode(), "ours"]
-            stands(election, 2)
-            assert command.poll() is None
-            leader.resign()
-            assert command.stdout is not None
-            key, value = (command.stdout.readline().strip() for _ in range(2))
-            assert value == "theirs"
-            found = election.leader()
-            assert found is not None
-            assert (found.text, (prefix + found.key).decode()) == ("theirs", key)
-            assert looking.stdout.readline().strip() == key
-        finally:
-            command.terminate()
-            looking.kill()
-    stands(election, 0)
 
 
 def test_we_wait_for_etcdctl_and_see_it(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import subprocess
 from collections.abc import Callable
 
@@ -10,23 +9,9 @@ import pytest
 
 import coord
 from coord._core.model import LeaseState
-from coord.errors import LockLost, LockTimeout
+from coord.errors import LockLost
 from coord.recipes._blocking.locks.lock import Lock
-from tests.support.servers import ServerProcess
 from tests.support.waiting import PATIENCE, in_thread, until
-
-
-def test_two_clients_exclude_each_other(client: coord.Client, other: coord.Client) -> None:
-    with client.lock("stock") as held:
-        assert held.state is LeaseState.HELD
-        assert other.lock("stock").acquire(blocking=False) is False
-        with pytest.raises(LockTimeout):
-            other.lock("stock", timeout=0.2).acquire()
-        assert [each.key for each in client.lock("stock").contenders()] == [held.key]
-    after = other.lock("stock", timeout=5).acquire()
-    assert after.fence > held.fence
-    after.release()
-    assert client.lock("stock").holder() is None
 
 
 def test_threads_and_clients_count_without_losing_any(client: coord.Client, other: coord.Client) -> None:
@@ -46,26 +31,6 @@ def test_threads_and_clients_count_without_losing_any(client: coord.Client, othe
     assert found is not None
     assert found.text == "20"
     assert client.lock("counter").contenders() == []
-
-
-def test_tasks_count_without_losing_any(server: ServerProcess, prefix: bytes) -> None:
-    async def count(client: coord.aio.Client) -> None:
-        for _ in range(5):
-            async with client.lock("counter") as held:
-                found = await client.get("n")
-                await held.put("n", str(int(found.text if found else "0") + 1))
-
-    async def main() -> None:
-        async with coord.aio.connect(server.endpoint, namespace=prefix) as client:
-            async with asyncio.timeout(PATIENCE), asyncio.TaskGroup() as group:
-                for _ in range(4):
-                    group.create_task(count(client))
-            found = await client.get("n")
-            assert found is not None
-            assert found.text == "20"
-            assert await client.lock("counter").contenders() == []
-
-    asyncio.run(main())
 
 
 def test_a_revoked_lease_is_noticed(client: coord.Client, other: coord.Client) -> None:

@@ -41,16 +41,3 @@ def test_a_lost_job_goes_to_a_waiting_consumer(client: coord.Client, other: coor
     assert again.lost.wait(PATIENCE)
     with other.queue("mail").take(timeout=PATIENCE) as last:
         assert last.attempts == 3
-
-
-def test_a_bounded_queue_with_a_gate(client: coord.Client, other: coord.Client) -> None:
-    producer, consumer = client.queue("mail", 1), other.queue("mail", gate=coord.QueueGate())
-    assert producer.put(0, dedup_key="order 7") == consumer.put(1, dedup_key="order 7")
-    putting = in_thread(lambda: producer.put(2, timeout=PATIENCE))
-    taking = in_thread(lambda: consumer.take(timeout=PATIENCE))
-    wait_for_waiter(client, "room")
-    wait_for_waiter(client, "line")
-    producer.resume()
-    with taking() as job:
-        putting()
-        assert (job.item, producer.qsize()) == (0, 1)

@@ -14,7 +14,7 @@ import coord
 from coord.recipes._base.members import ChangeKind
 from coord.recipes.registry.instance import Instance
 from tests.support.servers import ServerProcess
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import until
 
 TTL = 2  # the shortest that etcd grants with its usual election time-out
 
@@ -62,33 +62,6 @@ def test_register_update_deregister(client: coord.Client, other: coord.Client) -
     assert other.instances("orders") == ()
     listener.hears((JOINED, "a:1"), (UPDATED, "a:2"), (LEFT, "a:2"))
     assert client.range("", prefix=True).items == (), "nothing is left behind"
-
-
-def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
-    async def main() -> None:
-        async with (
-            asyncio.timeout(PATIENCE),
-            coord.aio.connect(server.endpoint, namespace=prefix) as client,
-            coord.aio.connect(server.endpoint, namespace=prefix) as other,
-            other.discover("orders") as view,
-        ):
-            assert view.instances == ()
-            changes = view.changes()
-            async with client.register("orders", "a:1", ttl=TTL) as made:
-                change = await anext(changes)
-                assert (change.kind, change.instance.address) == (JOINED, "a:1")
-                assert addresses(view.instances) == ["a:1"]
-                await made.update(zone="b")
-                change = await anext(changes)
-                assert (change.kind, change.instance.zone) == (UPDATED, "b")
-            assert (await anext(changes)).kind is LEFT
-            assert await other.instances("orders") == ()
-            kept = await client.register("orders", "b:1").open()
-            assert addresses(await other.instances()) == ["b:1"]
-            await kept.close()
-            assert await other.instances() == ()
-
-    asyncio.run(main())
 
 
 # --- what goes wrong

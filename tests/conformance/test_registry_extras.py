@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import threading
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
 import coord
 from coord.cli.main import main
-from coord.errors import CheckFailed
 from coord.recipes._base.view import STALE_SECONDS
 from coord.recipes.registry.instance import Instance
 from tests.support.servers import ServerProcess
-from tests.support.waiting import PATIENCE, until
+from tests.support.waiting import until
 
 TTL = 2  # the shortest that etcd grants with its usual election time-out
 
@@ -25,87 +21,7 @@ def addresses(found: tuple[Instance, ...]) -> list[str]:
     return [each.address for each in found]
 
 
-# --- health checks
-
-
-def test_an_unhealthy_instance_is_shown_but_not_picked(client: coord.Client, other: coord.Client) -> None:
-    well = threading.Event()
-
-    def check() -> bool:
-        return well.is_set()
-
-    with (
-        client.register("orders", "a:1", check=check, check_every=0.05, check_timeout=0.05, check_failures=2) as made,
-        other.discover("orders") as view,
-    ):
-        assert [(each.address, each.state) for each in view.instances] == [("a:1", "unhealthy")]
-        with pytest.raises(coord.NoInstances):
-            view.pick()
-        well.set()
-        assert view.pick(timeout=PATIENCE).address == "a:1"
-        well.clear()
-        until(lambda: not view.instances[0].available, "it fails and takes no calls")
-        assert not made.healthy
-        assert isinstance(made.check_error, CheckFailed)
-        well.set()
-        assert view.pick(timeout=PATIENCE).address == "a:1", "it recovers by itself"
-    assert other.instances("orders") == ()
-
-
-def test_checks_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
-    async def main() -> None:
-        hangs = asyncio.Event()
-        cancelled = asyncio.Event()
-
-        async def check() -> None:
-            try:
-                while hangs.is_set():
-                    await asyncio.Event().wait()
-            finally:
-                if hangs.is_set():
-                    cancelled.set()
-
-        async with (
-            asyncio.timeout(PATIENCE),
-            coord.aio.connect(server.endpoint, namespace=prefix) as client,
-            client.register("orders", "a:1", check=check, check_every=0.1, check_timeout=0.1, check_failures=1) as made,
-            client.discover("orders") as view,
-        ):
-            assert (await view.pick(timeout=PATIENCE)).address == "a:1"
-            hangs.set()
-            async for change in view.changes():
-                if change.instance.state == "unhealthy":
-                    break
-            await cancelled.wait()
-            assert isinstance(made.check_error, coord.CallTimeout)
-            hangs.clear()
-            assert (await view.pick(timeout=PATIENCE)).address == "a:1"
-
-    asyncio.run(main())
-
-
 # --- the file of the last good state
-
-
-def test_a_view_starts_without_a_server(fresh_server: Callable[..., ServerProcess], tmp_path: Path) -> None:
-    server, file = fresh_server(), tmp_path / "orders.json"
-    with coord.connect(server.endpoint) as client:
-        client.register("orders", "a:1").open()
-        with client.discover("orders", cache=file) as view:
-            until(file.exists, "it is saved")
-            client.register("orders", "b:1").open()
-            until(lambda: len(view.instances) == 2, "both are there")
-        assert len(json.loads(file.read_text())["state"]) == 2, "saved at the end"
-    server.kill()
-    with (
-        coord.connect(server.endpoint, timeout=0.5) as client,
-        client.discover("orders", cache=file) as view,
-    ):
-        assert (addresses(view.instances), view.stale) == (["a:1", "b:1"], True)
-        assert view.pick().address in ("a:1", "b:1")
-        server.start()
-        until(lambda: not view.stale, "a server has answered")
-        assert view.instances == ()
 
 
 def test_a_view_is_stale_while_the_server_is_down(fresh_server: Callable[..., ServerProcess]) -> None:

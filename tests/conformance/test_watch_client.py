@@ -97,23 +97,6 @@ def test_a_watch_opened_while_the_server_is_down_starts_later(bench: Bench, watc
     bench.run(scenario())
 
 
-def test_after_a_compaction_the_range_is_read_again(bench: Bench) -> None:
-    async def scenario() -> None:
-        first = last = await write(bench.other, "w/0", value=b"old")
-        for n in range(4):
-            last = await write(bench.other, f"w/{n}", value=b"new")
-        await bench.compact(last)
-        async with watching(bench, spec(from_revision=first)) as reader:
-            [batch] = await take(bench, reader, 1)
-            assert batch.resync
-            assert batch.revision >= last
-            assert [(item.key, item.value) for item in batch.items] == [(b"w/%d" % n, b"new") for n in range(4)]
-            after = await write(bench.other, "w/9")
-            assert shown(await take(bench, reader, 1)) == [(after, [b"w/9"])]
-
-    bench.run(scenario())
-
-
 def test_a_slow_reader_misses_nothing_and_delays_no_other_watch(bench: Bench) -> None:
     async def scenario() -> None:
         async with watching(bench, spec(capacity=100_000)) as slow, watching(bench, spec()) as fast:

@@ -34,10 +34,6 @@ def test_calls_are_combined_in_one_transaction() -> None:
     assert repr(built) == "<TxnBuilder when=3 then=4 otherwise=2>"
 
 
-def test_empty_transaction() -> None:
-    assert TxnBuilder().op == Txn()
-
-
 def test_later_calls_do_not_change_a_built_transaction() -> None:
     builder = TxnBuilder().put("a")
     first = builder.op

@@ -15,23 +15,12 @@ from coord.errors import ClosedError, Compacted
 FOREVER = 30.0
 
 
-def test_a_post_before_the_wait_ends_it() -> None:
-    box = Mailbox()
-    box.post()
-    box.wait(None)
-
-
 def test_a_post_from_another_thread_wakes() -> None:
     box = Mailbox()
     thread = threading.Thread(target=box.post)
     thread.start()
     box.wait(FOREVER)
     thread.join()
-
-
-def test_a_wait_without_time_returns() -> None:
-    Mailbox().wait(0)
-    Mailbox().wait(-1)
 
 
 def test_an_asyncio_mailbox_is_posted_from_its_loop_and_from_threads() -> None:

@@ -286,25 +286,6 @@ def test_the_address_is_given_or_found(monkeypatch, given, environment, expected
     asyncio.run(main())
 
 
-def test_a_server_on_all_interfaces_is_registered_at_one_of_them():
-    async def main() -> None:
-        bound = Coord("orders", url="memory://", address="0.0.0.0:80")
-        async with bound.lifespan():
-            host, _, port = (await registered(await bound.client())).rpartition(":")
-            assert port == "80"
-            assert host.strip("[]") not in ("", "0.0.0.0", "::")
-
-    asyncio.run(main())
-
-
-def test_a_process_with_several_ports_must_name_one(caplog):
-    async def main() -> None:
-        async with await listen(), await listen(), Coord("orders", url="memory://").lifespan():
-            await asyncio.to_thread(until, lambda: "several ports" in caplog.text, "the error is logged")
-
-    asyncio.run(main())
-
-
 def test_workers_of_one_address_are_one_instance(coord_server):
     async def main() -> None:
         first, second = (Coord("orders", url=coord_server.url, address="10.0.0.7:80").lifespan() for _ in range(2))

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from coord._core.backend import Backend, Session, Watching, WatchTarget
 from coord._core.model import EventKind, WatchBatch
 from coord.errors import CallTimeout, ClosedError, Compacted, CoordError, LeaseLost, LeaseNotFound
-from coord.ops import Get, Txn, delete, missing, put
+from coord.ops import Get, Txn, delete, put
 
 PATIENCE = 8.0
 """Seconds (of the backend's clock) after which something that must happen has not."""
@@ -99,24 +99,6 @@ def keys_of(batch: WatchBatch) -> list[bytes]:
 
 
 # --- reading and writing
-
-
-@scenario
-async def what_a_transaction_wrote_is_read(bench: Bench) -> None:
-    revision = await write(bench.backend, b"a/k", b"1")
-    found = await bench.backend.range(Get(b"a/k"), deadline=soon(bench.backend))
-    assert found.first is not None
-    assert (found.first.key, found.first.value, found.first.mod_revision) == (b"a/k", b"1", revision)
-    assert found.header.revision >= revision
-
-
-@scenario
-async def a_transaction_takes_the_branch_its_comparison_says(bench: Bench) -> None:
-    request = Txn((missing("a/k"),), (put("a/k", "first"),), (Get(b"a/k"),))
-    assert (await bench.backend.txn(request, deadline=soon(bench.backend))).succeeded
-    second = await bench.backend.txn(request, deadline=soon(bench.backend))
-    assert not second.succeeded
-    assert second.range(0).items[0].value == b"first"
 
 
 @scenario

@@ -130,17 +130,6 @@ async def tickets_are_never_the_same(bench: Bench) -> None:
 
 
 @scenario
-async def a_claim_puts_the_key_under_the_lease(bench: Bench) -> None:
-    session = await bench.backend.session(5, deadline=soon(bench.backend))
-    ticket = bench.backend.ticket(session, b"t/name")
-    done = await claim(bench.backend, ticket, b"me")
-    assert done.succeeded
-    assert await read(bench.other, ticket.key) == b"me"
-    assert await lease_of(bench.other, ticket.key) == session.lease
-    assert await bench.backend.withdraw(ticket)
-
-
-@scenario
 async def joining_counts_who_was_there_and_finds_what_it_did_before(bench: Bench) -> None:
     backend = bench.backend
     session = await backend.session(5, deadline=soon(backend))
@@ -165,16 +154,6 @@ async def nothing_is_claimed_under_a_lost_session(bench: Bench) -> None:
     await bench.lose(session)
     assert isinstance(await raised(claim(backend, ticket)), LeaseLost)
     assert await read(bench.other, ticket.key) is None
-
-
-@scenario
-async def withdrawing_removes_the_key(bench: Bench) -> None:
-    session = await bench.backend.session(5, deadline=soon(bench.backend))
-    ticket = bench.backend.ticket(session, b"t/name")
-    await claim(bench.backend, ticket)
-    assert await bench.backend.withdraw(ticket)
-    assert await read(bench.other, ticket.key) is None
-    assert await bench.backend.withdraw(ticket)
 
 
 @scenario

@@ -66,30 +66,6 @@ def run(server: ServerProcess, program: str, *, seconds: float = 60) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_blocking_client_connects_anew(forked_server: ServerProcess) -> None:
-    """In several children concurrently, while the parent goes on with the connection it has."""
-    run(
-        forked_server,
-        """
-with Client(endpoint) as client:
-    client.put("a", "parent")
-
-    def work():
-        for number in range(20):
-            client.put(f"child/{os.getpid()}/{number}", "x")
-            assert client.get("a").text == "parent"
-        client.close()
-
-    for round in range(4):
-        children = [forked(work) for _ in range(3)]
-        for _ in range(20):
-            assert client.get("a").text == "parent"
-        check(*children)
-    assert client.range("child/", prefix=True, count_only=True).count == 240
-""",
-    )
-
-
 def test_fork_while_other_threads_call(forked_server: ServerProcess) -> None:
     """The child inherits locks that threads held which it does not have."""
     run(

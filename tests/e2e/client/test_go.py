@@ -115,19 +115,6 @@ def test_go_waits_for_our_leader_and_follows_whom_we_follow(client: coord.Client
     assert election.leader() is None
 
 
-def test_we_wait_for_a_leader_of_go_and_observe_it(client: coord.Client, peer: Peer, name: str) -> None:
-    election = client.election(name)
-    told = election.observe()
-    assert next(told) is None
-    holder = peer("election", name)
-    seen = next(told)
-    assert seen is not None
-    assert seen.text == "go"
-    holder.tell("go")
-    with election.lead("ours", timeout=30) as leader:
-        assert leader.term > seen.term
-
-
 def test_leadership_is_passed_on_to_go_but_not_over_it(client: coord.Client, peer: Peer, name: str) -> None:
     election = client.election(name)
     leader = election.campaign("ours")

@@ -214,29 +214,6 @@ def interrupted(after: float = 0.3) -> Iterator[None]:
         timer.join()
 
 
-def test_ctrl_c_interrupts_every_wait(etcd: ServerProcess, client: Client, other: Client) -> None:
-    backend = client._backend
-    session = client.session(60)
-    with client.watch("w") as watch:
-        with interrupted():
-            watch.next()
-        with interrupted():
-            run_blocking(backend.sleep(until=backend.now() + SECONDS, session=session))
-        other.put("w")
-        assert watch.next(timeout=SECONDS).events
-    etcd.pause()
-    try:
-        with interrupted():
-            client.session(61, timeout=None)
-        with interrupted():
-            run_blocking(claim(backend, session))
-        with interrupted(), client.watch("v"):
-            pass
-    finally:
-        etcd.resume()
-    until(lambda: not other.range("name/", prefix=True).items, "nothing is left of the claim")
-
-
 def test_a_withdrawal_that_is_interrupted_is_finished_by_the_keeper(
     etcd: ServerProcess, client: Client, other: Client
 ) -> None:

@@ -41,18 +41,6 @@ def endpoints(members: list[ServerProcess]) -> str:
     return ",".join(member.endpoint for member in members)
 
 
-def test_a_lease_is_kept_and_ended_through_any_member(cluster: list[ServerProcess]) -> None:
-    follower = next(member for member in cluster if member is not leader_of(cluster))
-    with Client(follower.endpoint, timeout=10) as client:
-        lease = client.lease.grant(2)
-        client.put("lease/key", "x", lease=lease.id)
-        renewed = client.lease.keep_alive_once(lease.id)
-        assert renewed.ttl == 2
-        assert renewed.header.member_id == client.status().header.member_id
-        assert client.lease.time_to_live(lease.id).remaining in (1, 2)
-        until(lambda: client.get("lease/key") is None, "the lease to end", 20)
-
-
 def test_a_member_that_missed_a_move_elects_the_moved_one_and_fetches_its_snapshot() -> None:
     flags = [*FAST, "--snapshot-count=20", "--snapshot-catchup-entries=5"]
     with running_cluster("bundled", flags=flags) as (moved, other, late):

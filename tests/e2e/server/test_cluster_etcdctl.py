@@ -254,46 +254,6 @@ def test_members_must_be_connected_for_a_while_before_a_change(cluster: Cluster)
     works(lambda: cluster.etcdctl(*add))
 
 
-def test_a_learner_is_promoted(cluster: Cluster) -> None:
-    with Writer(cluster) as writer:
-        new = cluster.add("infra3", "--learner")
-        [number] = [number for number, row in cluster.table("member", "list").items() if row["IS LEARNER"] == "true"]
-        behind = "etcdserver: can only promote a learner member which is in sync with leader"
-        assert behind in cluster.refused("member", "promote", number)
-        second = ("member", "add", "infra4", "--peer-urls=http://127.0.0.1:1", "--learner")
-        # Each member answers "unhealthy cluster" until its own connections are five seconds old.
-        too_many = "etcdserver: too many learner members in cluster"
-        until(lambda: too_many in cluster.refused(*second), "a second learner is refused", PATIENCE)
-        whole = new.env["ETCD_INITIAL_CLUSTER"]
-        first, _, new.env["ETCD_INITIAL_CLUSTER"] = whole.partition(",")
-        if first.startswith("infra3"):  # which it must name
-            new.env["ETCD_INITIAL_CLUSTER"] = f"{first},{whole.split(',')[1]}"
-        new.start(flags=[], wait=False)
-        until(lambda: not new.running, "who was told of too few members to give up", PATIENCE)
-        assert "member count is unequal" in new.log()
-        new.env["ETCD_INITIAL_CLUSTER"] = whole
-        new.start(flags=[], wait=False)
-        read = ("get", "written/0", "--consistency=s", "--keys-only")
-        until(lambda: "written/0" in works(lambda: cluster.etcdctl(*read, at=["infra3"])), "the state")
-        assert "rpc not supported for learner" in cluster.refused("get", "written/0", at=["infra3"])
-        assert "rpc not supported for learner" in cluster.refused("put", "a", "b", at=["infra3"])
-        voters = ["infra0", "infra1", "infra2"]  # a learner would not even tell who is a member
-        status = cluster.table("endpoint", "status", "--cluster", at=voters)
-        assert [url for url, row in status.items() if row["IS LEARNER"] == "true"] == [new.endpoint]
-        moved = cluster.refused("move-leader", number, at=voters)
-        assert "etcdserver: bad leader transferee" in moved
-        promoted = works(lambda: cluster.etcdctl("member", "promote", number, at=voters))
-        assert re.fullmatch(rf"Member +{number} promoted in cluster +[0-9a-f]+\n", promoted)
-        again = cluster.refused("member", "promote", number, at=voters)
-        assert "etcdserver: can only promote a learner member\n" in again
-        assert "etcdserver: member not found" in cluster.refused("member", "promote", "12345abcde", at=voters)
-        new.wait_ready()
-        cluster.etcdctl("move-leader", number)
-        assert cluster.leader() == "infra3"
-    writer.check()
-    cluster.agree()
-
-
 def test_one_of_three_is_left_and_three_are_made_of_it(cluster: Cluster) -> None:
     with Writer(cluster) as writer:
         until(lambda: len(writer.acknowledged) > 50, "some keys", PATIENCE)

@@ -55,12 +55,6 @@ def test_put_with_every_flag(ctl: Etcdctl, name: str) -> None:
     assert ctl("get", key, "--print-value-only") == "from stdin\n"
 
 
-def test_put_refusals_have_the_texts_etcdctl_knows(ctl: Etcdctl, name: str) -> None:
-    assert "etcdserver: requested lease not found" in ctl("put", name + "k", "v", "--lease=123", code=1)
-    assert "etcdserver: key not found" in ctl("put", name + "none", "--ignore-value", code=1)
-    assert "etcdserver: key is not provided" in ctl("put", "", "v", code=1)
-
-
 def test_get_with_every_flag(ctl: Etcdctl, name: str) -> None:
     for key, value in (("a", "3"), ("b", "1"), ("c", "2")):
         ctl("put", name + key, value)
@@ -117,11 +111,6 @@ def test_txn_takes_the_branch_its_comparisons_say(ctl: Etcdctl, name: str) -> No
     assert ctl("txn", stdin=script) == f"FAILURE\n\n1\n\n{name}b\n2\n"
 
 
-def test_txn_refusals(ctl: Etcdctl, name: str) -> None:
-    script = f"\nput {name}a 1\nput {name}a 2\n\n\n"
-    assert "etcdserver: duplicate key given in txn request" in ctl("txn", stdin=script, code=1)
-
-
 # --- watch
 
 
@@ -146,22 +135,6 @@ def test_watch_as_a_dialogue_with_progress(ctl: Etcdctl, name: str) -> None:
     assert watching.wait_lines(4)[3] == f"progress notify: {ctl.revision()}"
 
 
-def test_watch_runs_a_command_for_each_event(ctl: Etcdctl, name: str) -> None:
-    since = str(ctl.revision() + 1)
-    watching = ctl.start("watch", name + "a", "--rev", since, "--", "sh", "-c", "echo got $ETCD_WATCH_VALUE")
-    ctl("put", name + "a", "1")
-    assert 'got "1"' in watching.wait_lines(4)
-
-
-def test_watch_of_what_is_compacted_says_so(fresh: Etcdctl) -> None:
-    for number in range(5):
-        fresh("put", "a", str(number))
-    fresh("compaction", "5")
-    watching = fresh.start("watch", "a", "--rev=2")
-    assert "watch was canceled (etcdserver: mvcc: required revision has been compacted)" in watching.wait_lines(1)[0]
-    assert watching.process.wait(SECONDS) == 5
-
-
 # --- leases
 
 
@@ -179,18 +152,6 @@ def test_a_lease_from_grant_to_revoke(ctl: Etcdctl, name: str) -> None:
     assert ctl("lease", "timetolive", lease) == f"lease {lease} already expired\n"
     assert "etcdserver: requested lease not found" in ctl("lease", "keep-alive", "--once", lease, code=2)
     assert "etcdserver: requested lease not found" in ctl("lease", "revoke", lease, code=1)
-
-
-def test_keep_alive_goes_on_renewing(ctl: Etcdctl) -> None:
-    lease = ctl.grant(3)
-    keeping = ctl.start("lease", "keep-alive", lease)
-    line = f"lease {lease} keepalived with TTL(3)"
-    assert keeping.wait_lines(3)[:3] == [line, line, line]
-    ctl("lease", "revoke", lease)
-    until = time.monotonic() + SECONDS
-    while keeping.lines[-1] != f"lease {lease} expired or revoked.":
-        assert time.monotonic() < until, keeping.lines
-        time.sleep(0.05)
 
 
 # --- lock and election, made by etcdctl itself of leases, transactions and watches

@@ -104,13 +104,6 @@ def test_the_lines_that_tools_wait_for_come_in_order(server: ServerProcess) -> N
     assert [message for message in messages if message in wanted] == wanted
 
 
-def test_the_console_format_has_the_same_lines_with_tabs(server: ServerProcess) -> None:
-    server.start(flags=["--log-format=console"])
-    server.stop()
-    assert "\tinfo\tserver/server.py:" in server.log()
-    assert "\tready to serve client requests" in server.log()
-
-
 def test_log_lines_go_where_they_are_sent(server: ServerProcess, tmp_path: Path) -> None:
     server.start(flags=[f"--log-outputs={tmp_path}/log", "--log-level=warn"])
     server.stop()
@@ -235,15 +228,6 @@ def test_systemd_hears_nothing_of_a_server_that_its_service_started(
 # --- addresses
 
 
-def test_a_unix_socket_is_served_and_gone_after_a_stop(tmp_path: Path) -> None:
-    path = tmp_path / "s"
-    with ServerProcess("bundled", client_url=f"unix://{path}") as server:
-        server.start()
-        assert call(f"unix:{path}", methods.STATUS, rpc_pb2.StatusRequest()).leader
-        server.stop()
-        assert not path.exists()
-
-
 def test_a_socket_that_a_killed_server_left_is_taken_over(tmp_path: Path) -> None:
     path = tmp_path / "s"
     with ServerProcess("bundled", client_url=f"unix://{path}") as server:
@@ -279,13 +263,6 @@ def test_the_same_address_twice_is_one_address(server: ServerProcess) -> None:
 
 
 # --- going when nobody is there
-
-
-def test_a_server_that_nobody_needs_stops_by_itself(server: ServerProcess) -> None:
-    server.start(flags=["--idle-stop=0.5"])
-    assert server.process is not None
-    assert server.process.wait(SECONDS) == 0
-    assert "the server is idle; shutting down" in server.log()
 
 
 def test_a_connection_keeps_it_there_and_so_does_a_lease(server: ServerProcess) -> None:

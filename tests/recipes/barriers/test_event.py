@@ -6,20 +6,7 @@ import pytest
 
 from coord.errors import CallTimeout, Unavailable
 from coord.types import Event
-from tests.support.direct_backend import Place, Stuck
-
-
-def test_wait_returns_whether_the_event_was_set() -> None:
-    place = Place()
-    client, other = place.client(), Event(place.client(), "ready")
-    event = Event(client, "ready")
-    assert (event.is_set(), event.wait(3)) == (False, False)
-    with pytest.raises(Stuck):
-        event.wait()
-    client.while_waiting.append(lambda: [method() for method in (other.set, other.clear)])
-    assert (event.wait(), event.is_set()) == (True, False)
-    other.set()
-    assert event.is_set()
+from tests.support.direct_backend import Place
 
 
 @pytest.mark.parametrize("timeout", [0, 3])

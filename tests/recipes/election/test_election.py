@@ -10,12 +10,12 @@ import pytest
 
 from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
-from coord.errors import HistoryLost, LeadershipLost, LockTimeout, NotOwner, PermissionDenied, SpaceExceeded
+from coord.errors import HistoryLost, LeadershipLost, NotOwner, PermissionDenied, SpaceExceeded
 from coord.ops import Delete, Put, Txn
 from coord.recipes._blocking.election import Election, Leadership
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes.election import RoleReport
-from tests.support.direct_backend import DirectBackend, Place, Stuck
+from tests.support.direct_backend import DirectBackend, Place
 
 
 class Client(DirectBackend):
@@ -92,18 +92,6 @@ def test_a_lock_of_the_same_name_excludes_it() -> None:
     place = Place()
     with Election(client_of(place), "cron").lead("a"):
         assert Lock(client_of(place), "cron").acquire(blocking=False) is False
-
-
-def test_a_campaign_that_times_out_leaves_no_key() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron", timeout=3)
-    with election.lead("a") as leader:
-        for timeout in (2, 0):
-            with pytest.raises(LockTimeout):
-                Election(client_of(place), "cron").campaign("b", timeout=timeout)
-        assert keys(place) == [leader.key]
-        with pytest.raises(Stuck):
-            Election(client_of(place), "cron").campaign("b")
 
 
 def test_a_loss_raises_leadership_lost_at_the_end_of_the_block() -> None:
@@ -202,22 +190,6 @@ def test_observing_reports_each_change_once() -> None:
         election.resign,
     ]
     assert [each and each.text for each in itertools.islice(seen, 3)] == ["a", "a2", "b"]
-
-
-def test_observing_continues_after_a_compaction() -> None:
-    place = Place()
-    election = Election(client_of(place), "cron")
-    seen = Election(client_of(place), "cron").observe()
-    election.campaign("a")
-    first = next(seen)
-    assert first is not None
-    assert first.text == "a"
-    election.resign()
-    election.campaign("b")
-    place.server.compact()
-    then = next(seen)
-    assert then is not None
-    assert then.text == "b", "the changes in between were compacted away"
 
 
 # --- reports

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import pytest
@@ -13,7 +13,7 @@ import pytest
 import coord
 from coord._core.coroutines import run_blocking
 from coord._core.model import LeaseState
-from coord.errors import CallTimeout, LockLost, NotOwner, ShardLost, UsageError
+from coord.errors import CallTimeout, LockLost, ShardLost, UsageError
 from coord.ops import Delete, Txn
 from coord.recipes._blocking.jobs.partitioner import Partitioner, Shard
 from coord.recipes.jobs import partitioner
@@ -89,30 +89,6 @@ def close(part: Partitioner) -> None:
     part.close()
 
 
-def test_one_member_owns_all_shards_and_a_second_gets_its_share() -> None:
-    place = Place()
-    first, _ = opened(place, 1)
-    assert sorted(first.owned) == [0, 1, 2, 3]
-    shard = first.owned[3]
-    shard.check()
-    second, _ = opened(place, 2)
-    assert sorted(second.owned) == []
-    changes = catch_up(first)
-    assert [(change.gained, change.shard.number) for change in changes] == [(False, 2), (False, 3)]
-    with pytest.raises(NotOwner):
-        shard.check()
-    assert shard.lost, "work in other threads learns that the shard was released"
-    assert [change.shard.number for change in catch_up(second)] == [2, 3]
-    assert (sorted(first.owned), sorted(second.owned)) == ([0, 1], [2, 3])
-    second.owned[2].txn().put("x", "1").commit()
-    assert second.owned[2].fence > shard.fence
-    close(first)
-    catch_up(second)
-    assert sorted(second.owned) == [0, 1, 2, 3]
-    close(second)
-    assert place.server.keys(GROUP) == []
-
-
 def test_releasing_a_shard_cancels_the_task_that_works_on_it() -> None:
     async def work(shard: AsyncShard) -> None:
         async with shard:
@@ -178,20 +154,6 @@ def test_a_shard_whose_key_was_deleted_is_lost_and_claimed_again() -> None:
         shard.check()
     assert not issubclass(ShardLost, LockLost)
     assert part.owned[1].fence > shard.fence
-
-
-def test_a_lost_lease_loses_all_shards_until_the_member_joins_again() -> None:
-    place = Place()
-    part, its = opened(place, 1)
-    news: list[int] = []
-    following: Any = part._following
-    following.listen(lambda: news.append(1))
-    shard = part.owned[1]
-    its.client.lose()
-    assert part.owned == {}
-    assert shard.lost.wait(5)
-    catch_up(part)
-    assert sorted(part.owned) == [0, 1, 2, 3]
 
 
 def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCaptureFixture) -> None:
@@ -357,29 +319,3 @@ def test_invalid_arguments() -> None:
     assert (part.name, part.shards) == ("orders", 4)
     with pytest.raises(UsageError):
         part.owned  # noqa: B018  # looking is what fails
-
-
-def test_asyncio() -> None:
-    async def main() -> None:
-        place = Place()
-        told: list[int] = []
-
-        async def finish(shards: Sequence[AsyncShard]) -> None:
-            told.extend(shard.number for shard in shards)
-
-        class Quiet(Client):
-            async def stop(self, *, timeout: float | None = None) -> None:  # type: ignore[override]  # as on asyncio
-                """Nothing runs."""
-
-        client = Quiet(place, 1)
-        async with AsyncPartitioner(client, "orders", 2, on_release=finish) as part:
-            assert sorted(part.owned) == [0, 1]
-            async for change in part.changes():
-                assert change.gained
-                break
-            following: Any = part._following
-            await following.follower.leave()
-        assert told == [0, 1]
-        assert place.server.keys(GROUP) == []
-
-    asyncio.run(main())

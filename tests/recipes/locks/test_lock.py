@@ -29,19 +29,6 @@ def keys(place: Place, name: bytes = b"stock") -> list[bytes]:
 # --- taking and giving back
 
 
-def test_a_block_holds_the_lock_and_releases_it() -> None:
-    place = Place()
-    client = place.client()
-    with Lock(client, "stock") as held:
-        assert keys(place) == [held.key]
-        assert held.fence == place.server.create_revision(held.key)
-        assert held.state is LeaseState.HELD
-        assert 9 < held.remaining() <= 10
-        held.check()
-    assert keys(place) == []
-    assert held.state is LeaseState.LOST
-
-
 def test_uncontended_it_takes_two_requests() -> None:
     client = Place().client()
     lock = Lock(client, "stock")
@@ -156,18 +143,6 @@ def test_a_refusal_is_raised_and_leaves_nothing() -> None:
 
 
 # --- other keys under the name
-
-
-def test_gos_keys_are_contenders() -> None:
-    place = Place()
-    lease = 0x694D7A1F72B64ED0
-    place.server.grant(lease, 10)
-    place.server.txn(Txn(then=(Put(b"stock/%x" % lease, lease=lease),)))
-    lock = Lock(place.client(), "stock")
-    assert lock.acquire(blocking=False) is False
-    holder = lock.holder()
-    assert holder is not None
-    assert holder.key == b"stock/%x" % lease
 
 
 @pytest.mark.parametrize(

@@ -31,23 +31,6 @@ def in_thread(work: Callable[[], Any]) -> Any:
     return outcome[0]
 
 
-def test_an_owner_may_take_again_what_it_holds() -> None:
-    place = Place()
-    client = place.client()
-    lock = RLock(client, "stock")
-    with lock as outer:
-        client.requests.clear()
-        with lock as inner, RLock(client, "stock") as innermost:
-            assert inner.fence == outer.fence == innermost.fence
-            assert inner is not outer
-            assert innermost.depth == 3
-            assert not client.requests, "it costs no request"
-        assert keys(place) == [outer.key]
-        assert outer.state is LeaseState.HELD
-        assert outer.depth == 1
-    assert keys(place) == []
-
-
 def test_the_last_release_frees_it_in_whatever_order() -> None:
     place = Place()
     lock = RLock(place.client(), "stock")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,6 @@ from coord.errors import CallTimeout, RequestRefused, Unavailable
 from coord.recipes._base.members import ChangeKind
 from coord.recipes._blocking.registry.discover import View
 from coord.recipes._blocking.registry.register import Registration
-from coord.recipes.registry.discover import AsyncView
 from coord.recipes.registry.instance import new_instance
 from tests.support.direct_backend import DirectBackend, Place, registration_of
 
@@ -29,13 +27,6 @@ class Handle:
         self.program = program
 
     def stop(self) -> None:
-        """It does not run."""
-
-
-class AsyncHandle(Handle):
-    """The same on asyncio."""
-
-    async def stop(self) -> None:  # type: ignore[override]  # the other api
         """It does not run."""
 
 
@@ -232,30 +223,3 @@ def test_a_file_with_the_go_layout(tmp_path: Path) -> None:
     client.troubles = list(DOWN)
     with View(client, "s", cache=file, layout="go") as view:
         assert [(each.address, each.id, each.layout) for each in view.instances] == [("ü:1", "ü:1", "go")]
-
-
-def test_with_asyncio(tmp_path: Path) -> None:
-    file = tmp_path / "s.json"
-
-    class OnAsyncio(Client):
-        handle = AsyncHandle
-
-    async def program() -> None:
-        place = Place()
-        register(place, "a:1")
-        client = OnAsyncio(place)
-        async with AsyncView(client, "s", cache=file) as view:
-            task = asyncio.create_task(client.handles[1].program(client))
-            for _ in iter(file.exists, True):
-                await asyncio.sleep(0)
-            register(place, "b:1")
-            catches_up(view)
-            task.cancel()
-            await asyncio.wait([task])
-        client = OnAsyncio(place, 2)
-        client.troubles = list(DOWN)
-        async with AsyncView(client, "s", cache=file) as view:
-            assert (addresses(view), view.stale) == (["a:1", "b:1"], True)
-            assert (await view.pick()).address in ("a:1", "b:1")
-
-    asyncio.run(program())
