@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from hypothesis import settings
 
-from tests.support.cluster_runs import Misfortune
+from tests.support.cluster_runs import FaultInjector
 from tests.support.faulty_cluster import FaultyCluster
 from tests.support.servers import CLUSTER, ETCD, KINDS, ServerMissing, ServerProcess, newest_etcd
 
@@ -41,7 +41,7 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
-    config.pluginmanager.register(Misfortune())
+    config.pluginmanager.register(FaultInjector())
 
 
 def chosen_kinds(config: pytest.Config) -> list[str]:

@@ -21,7 +21,7 @@ background=
 trap '[ -z "$background" ] || kill -- "-$background"; rm -rf "$logs"' EXIT
 
 # Tests that fail get one more run, alone: on a busy machine a process can starve for longer than a lease lives. The
-# table names them as unsteady. More than four failures are no accident and are not repeated.
+# table names them as flaky. More than four failures are no accident and are not repeated.
 pytest() {
     local cache=(-o "cache_dir=$logs/cache.$name") code=0
     "$bin/python" -m pytest -q --timeout="$limit" --dist worksteal "${cache[@]}" "$@" || code=$?
@@ -31,7 +31,7 @@ pytest() {
     [ "$(wc -l <"$logs/failed.$name")" -le 4 ] || return "$code"
     echo "=== once more, alone ==="
     "$bin/python" -m pytest -q --timeout="$limit" "${cache[@]}" "$@" --last-failed -n 0 || return
-    cat "$logs/failed.$name" >>"$logs/unsteady"
+    cat "$logs/failed.$name" >>"$logs/flaky"
 }
 
 # --- make test
@@ -157,7 +157,7 @@ other_python() {
 # etcd-tests would build them, too. As a check of its own, this can run in the background.
 check_etcd-build() { "$bin/python" -m tests.e2e.etcd_suites --build; }
 
-check_etcd-tests() { "$bin/python" -m tests.e2e.etcd_suites --jobs "$jobs" --unsteady "$logs/unsteady"; }
+check_etcd-tests() { "$bin/python" -m tests.e2e.etcd_suites --jobs "$jobs" --flaky "$logs/flaky"; }
 
 # --- the table
 
@@ -198,8 +198,8 @@ cat "$logs/background"
 echo
 echo "=== summary ==="
 cat "$logs/rows"
-if [ -e "$logs/unsteady" ]; then
-    echo "unsteady (failed beside others, passed alone; the first failure stands above):"
-    cat "$logs/unsteady"
+if [ -e "$logs/flaky" ]; then
+    echo "flaky (failed in the parallel run, passed alone; see the first failure above):"
+    cat "$logs/flaky"
 fi
 exit "$status"

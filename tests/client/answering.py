@@ -51,8 +51,8 @@ class Connection:
         if not self._server.greets:
             self._server.gone.acquire()
             return None
-        at_once = {h2.settings.SettingCodes.MAX_CONCURRENT_STREAMS: self._server.at_once}
-        self._h2.local_settings = h2.settings.Settings(client=False, initial_values=at_once)
+        max_streams = {h2.settings.SettingCodes.MAX_CONCURRENT_STREAMS: self._server.max_streams}
+        self._h2.local_settings = h2.settings.Settings(client=False, initial_values=max_streams)
         self._h2.initiate_connection()
         if self._server.goes:
             self._socket.sendall(self._h2.data_to_send() + frame(frames.GOAWAY, 0, 0, bytes(8)))
@@ -145,7 +145,7 @@ class Answering:
         goes: True for one that says goodbye with its greeting.
         converses: True for one that responds each message, and not the end of a request.
         deaf: True for one that reads and does nothing with it.
-        at_once: calls that it takes on one connection.
+        max_streams: calls that it takes on one connection.
         asked: posted after each request, and each that is given up.
         connections: all of them so far.
     """
@@ -156,7 +156,7 @@ class Answering:
         self.answer = answer
         self.greets = True
         self.goes = self.deaf = self.converses = False
-        self.at_once = 100
+        self.max_streams = 100
         self.asked = Mailbox()
         self.connections: list[Connection] = []
         self.gone = threading.Semaphore(0)

@@ -111,7 +111,7 @@ def test_a_task_that_ends_with_the_process_is_no_error(
 
 
 @pytest.mark.parametrize("ends", [True, False])
-def test_a_task_that_does_not_stop_is_logged_unless_theis_exiting(
+def test_a_task_that_does_not_stop_is_logged_unless_the_process_is_exiting(
     backend: BlockingBackend, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, ends: bool
 ) -> None:
     monkeypatch.setattr(background, "is_exiting", lambda: ends)

@@ -42,10 +42,10 @@ def test_a_wait_that_blocks_a_loop_warns_once(backend: BlockingBackend) -> None:
 
     async def main() -> None:
         wait(backend, LONG / 2)  # not long enough to be worth a word
-        with pytest.warns(RuntimeWarning, match=r"use coord\.aio") as told:
+        with pytest.warns(RuntimeWarning, match=r"use coord\.aio") as reported:
             wait(backend, LONG * 2)
         if sys.version_info >= (3, 12):
-            assert told[0].filename == __file__, "the line that is shown is the user's"
+            assert reported[0].filename == __file__, "the line that is shown is the user's"
         wait(backend, LONG * 2)
 
     with warnings.catch_warnings():
@@ -64,7 +64,7 @@ def test_waits_that_time_out_report_the_cause(backend: BlockingBackend) -> None:
     with pytest.raises(CallTimeout, match=refused):
         run_blocking(backend.session(10, deadline=backend.now() + 1))
     watch = backend.watch([WatchTarget(b"k")], from_revision=1)
-    until(backend._hub.trouble, "the stream could not be opened")
+    until(backend._hub.failure, "the stream could not be opened")
     with pytest.raises(CallTimeout, match=refused):
         run_blocking(watch.next(deadline=backend.now() + LONG))
     with pytest.raises(CallTimeout, match=refused):

@@ -74,9 +74,9 @@ def test_a_loss_during_its_own_report_is_reported_once() -> None:
         known = History()
         answer(known, known.mark, 5)
         sent = known.mark
-        told: list[HistoryLost] = []
+        reported: list[HistoryLost] = []
         raised: list[HistoryLost] = []
-        known.on_lost(told.append)
+        known.on_lost(reported.append)
 
         def another(known: History = known, sent: Mark = sent, raised: list[HistoryLost] = raised) -> None:
             try:
@@ -85,7 +85,7 @@ def test_a_loss_during_its_own_report_is_reported_once() -> None:
                 raised.append(error)
 
         interrupt.during(another, another)
-        assert (len(told), len(raised), known.mark) == (1, 1, Mark(1, 2, 3, 2))
+        assert (len(reported), len(raised), known.mark) == (1, 1, Mark(1, 2, 3, 2))
 
 
 def test_an_endpoint_that_fails_while_it_is_being_chosen() -> None:

@@ -160,7 +160,7 @@ def test_cancelling_a_close_closes_all_the_same(server: ServerProcess, prefix: b
     asyncio.run(main())
 
 
-def test_programs_of_a_loop_that_ends_are_no_trouble(server: ServerProcess, prefix: bytes) -> None:
+def test_background_tasks_end_cleanly_with_their_loop(server: ServerProcess, prefix: bytes) -> None:
     """`asyncio.run` cancels what is left, ours too, and nothing of it may hang or complain."""
     complaints: list[dict[str, Any]] = []
 

@@ -290,7 +290,7 @@ def test_repr(f: AnyClient, server: ServerProcess, prefix: bytes) -> None:
     assert prefix.decode() in repr(f.client)
 
 
-def test_forgotten_clients_are_told_of(endpoint: str) -> None:
+def test_unclosed_clients_are_reported(endpoint: str) -> None:
     with pytest.warns(ResourceWarning, match="was not closed"):
         Client(endpoint)
     with warnings.catch_warnings():

@@ -211,7 +211,7 @@ def test_what_is_built_on_the_new_history_stays(server_kind: str, kind: str) -> 
             assert session.state is LeaseState.HELD
 
 
-def test_close_ends_calls_under_way(own_server: ServerProcess, prefix: bytes) -> None:
+def test_close_ends_calls_in_flight(own_server: ServerProcess, prefix: bytes) -> None:
     with any_client("blocking", own_server.endpoint, timeout=None) as f:
         f.do(f.client.put(key(prefix), "x"))
         sent: list[bool] = []
@@ -300,7 +300,7 @@ def test_after_close(own_server: ServerProcess, kind: str) -> None:
         assert other.client.closed
 
 
-def test_close_ends_tasks_under_way(own_server: ServerProcess) -> None:
+def test_close_ends_tasks_in_flight(own_server: ServerProcess) -> None:
     """Closing a channel of grpc.aio cancels the tasks that wait for it; they must not look cancelled."""
 
     async def program() -> list[BaseException | KeyValue | None]:

@@ -33,11 +33,11 @@ class Model(pydantic.BaseModel):
 
 
 def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
-    told: list[ConfigChange[Model]] = []
+    reported: list[ConfigChange[Model]] = []
 
     async def on_change(change: ConfigChange[Model]) -> None:
         await asyncio.sleep(0)
-        told.append(change)
+        reported.append(change)
 
     async def main() -> None:
         async with (
@@ -56,10 +56,10 @@ def test_with_asyncio(server: ServerProcess, prefix: bytes) -> None:
                 await mine.update(level=100)
             await mine.rollback(made.revision)
             assert (await mine.diff(made.revision), len(await mine.history())) == ((), 7)
-            await asyncio.to_thread(until, lambda: told and told[-1].new == made.new, "the callback was told")
+            await asyncio.to_thread(until, lambda: reported and reported[-1].new == made.new, "the callback was told")
 
     asyncio.run(main())
-    assert told[0].old == Model.model_validate({})
+    assert reported[0].old == Model.model_validate({})
 
 
 def test_etcdctl_reads_and_writes_it(

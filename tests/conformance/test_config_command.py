@@ -22,8 +22,8 @@ def run(server: ServerProcess, prefix: bytes, capsys: pytest.CaptureFixture[str]
     def start(*words: str) -> tuple[int, str, str]:
         with pytest.raises(SystemExit) as end:
             main(["config", *words, "--endpoints", server.endpoint, "--namespace", prefix.decode()])
-        told = capsys.readouterr()  # not capfd: threads of grpc in this process have their own to say
-        return int(end.value.code or 0), told.out, told.err
+        reported = capsys.readouterr()  # not capfd: threads of grpc in this process have their own to say
+        return int(end.value.code or 0), reported.out, reported.err
 
     return start
 
@@ -62,8 +62,8 @@ def test_what_is_stored_is_what_was_given(run: Run, client: coord.Client) -> Non
     assert [item.value for item in client.range("/app/", prefix=True).items] == [b"", b'{"a": 1}', b"5"]
     client.put("/app/bytes", b"\xff")
     assert run("get", "/app/", "bytes") == (0, "\\xff\n", "")
-    code, _, told = run("set", "/app/", "text=6")
-    assert (code, "not UTF-8" in told) == (1, True)
+    code, _, reported = run("set", "/app/", "text=6")
+    assert (code, "not UTF-8" in reported) == (1, True)
     assert run("set", "/app/", "text=6", "--unset", "bytes")[0] == 0
 
 
@@ -86,9 +86,9 @@ def test_the_history_is_kept_as_long_as_asked(run: Run, client: coord.Client) ->
         (("diff", "/app/", "7777"), 1, "the history has no revision 7777"),
     ],
 )
-def test_mistakes_are_told(run: Run, client: coord.Client, words: tuple[str, ...], code: int, says: str) -> None:
-    ended, _, told = run(*words)
-    assert (ended, says in told) == (code, True), told
+def test_mistakes_are_reported(run: Run, client: coord.Client, words: tuple[str, ...], code: int, says: str) -> None:
+    ended, _, reported = run(*words)
+    assert (ended, says in reported) == (code, True), reported
     assert client.range("", prefix=True).items == ()
 
 

@@ -20,14 +20,14 @@ class Watcher:
     """What an observer is told, by a thread of its own."""
 
     def __init__(self, client: coord.Client) -> None:
-        self.told: list[str | None] = []
+        self.reported: list[str | None] = []
         self._thread = threading.Thread(target=self._look, args=(client.election("cron"),))
         self._thread.start()
 
     def _look(self, election: Election) -> None:
         try:
             for leader in election.observe():
-                self.told.append(None if leader is None else leader.text)
+                self.reported.append(None if leader is None else leader.text)
         except coord.ClosedError:
             return
 
@@ -40,7 +40,7 @@ class Watcher:
 def watcher(server: ServerProcess, prefix: bytes) -> Iterator[Watcher]:
     with coord.connect(server.endpoint, namespace=prefix) as third:
         made = Watcher(third)
-        until(lambda: made.told == [None], "the observer looks")
+        until(lambda: made.reported == [None], "the observer looks")
         yield made
     made.end()
 
@@ -64,7 +64,7 @@ def test_leaders_follow_each_other_and_are_observed(
     after = waiting()
     assert after.term > leader.term
     assert rival.resign() is True
-    until(lambda: watcher.told == [None, "a", "a2", "b", None], f"everybody is told of: {watcher.told}")
+    until(lambda: watcher.reported == [None, "a", "a2", "b", None], f"everybody is told of: {watcher.reported}")
     assert client.election("cron").leader() is None
 
 
@@ -85,22 +85,22 @@ def test_leadership_is_passed_over_those_in_front(client: coord.Client, other: c
     stands(election, 2)  # who was in front stands again
     leads.resign()
     waiting[0]().resign()
-    until(lambda: watcher.told == [None, "a", "c", "b", None], f"in this order: {watcher.told}")
+    until(lambda: watcher.reported == [None, "a", "c", "b", None], f"in this order: {watcher.reported}")
 
 
 def test_a_client_that_is_closed_ends_what_runs(server: ServerProcess, prefix: bytes) -> None:
-    told = threading.Event()
+    reported = threading.Event()
     began = threading.Event()
 
     def work(leader: Leadership) -> None:
         began.set()
         if leader.lost.wait(PATIENCE):
-            told.set()
+            reported.set()
 
     with coord.connect(server.endpoint, namespace=prefix) as client:
         client.election("cron").leader_only(work).start()
         assert began.wait(PATIENCE)
-    assert told.is_set()
+    assert reported.is_set()
 
 
 # --- beside etcdctl
@@ -119,13 +119,13 @@ def test_we_wait_for_etcdctl_and_see_it(
         try:
             assert command.stdout is not None
             assert command.stdout.readline().strip().startswith(name + "/")
-            until(lambda: watcher.told == [None, "theirs"], "etcdctl leads")
+            until(lambda: watcher.reported == [None, "theirs"], "etcdctl leads")
             waiting = in_thread(lambda: election.campaign("ours", timeout=PATIENCE))
             stands(election, 2)
             command.terminate()
             leader = waiting()
             assert leader.state is LeaseState.HELD
-            until(lambda: watcher.told[1:] == ["theirs", "ours"], "we lead")
+            until(lambda: watcher.reported[1:] == ["theirs", "ours"], "we lead")
             leader.resign()
         finally:
             command.kill()

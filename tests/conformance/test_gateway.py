@@ -317,8 +317,8 @@ def test_a_client_that_disconnects_ends_its_watch(server, prefix):
 def test_malformed_request_of_a_stream(server, expected):
     with connected(server.target) as gateway:
         response = gateway.send("/v3/lease/keepalive", {"ID": "one"})
-        told = "refused" if response.status == 400 else "ignored"
-        assert told == expected("http: malformed request of a stream")
+        reported = "refused" if response.status == 400 else "ignored"
+        assert reported == expected("http: malformed request of a stream")
 
 
 def test_large_request_of_a_stream(server, expected):

@@ -109,13 +109,13 @@ def test_empty_key_is_refused(wire):
         wire.put(b"", b"v")
 
 
-def test_value_beside_ignore_value_is_refused(wire, prefix):
+def test_value_with_ignore_value_is_refused(wire, prefix):
     wire.put(prefix, b"v")
     with refused(VALUE_PROVIDED):
         wire.put(prefix, b"other", ignore_value=True)
 
 
-def test_lease_beside_ignore_lease_is_refused(wire, prefix, lease):
+def test_lease_with_ignore_lease_is_refused(wire, prefix, lease):
     wire.put(prefix, b"v")
     with refused(LEASE_PROVIDED):
         wire.put(prefix, b"v", lease=lease(), ignore_lease=True)

@@ -54,8 +54,8 @@ def test_etcdctl_waits_for_us(
             until(lambda: len(client.lock("stock").contenders()) == 2, "etcdctl stands in the queue")
             assert command.poll() is None
             held.release()
-            told, _ = command.communicate(timeout=PATIENCE)
-            assert told == "mine\n"
+            reported, _ = command.communicate(timeout=PATIENCE)
+            assert reported == "mine\n"
         finally:
             command.kill()
     until(lambda: not client.lock("stock").contenders(), "etcdctl leaves")

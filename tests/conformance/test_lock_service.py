@@ -67,7 +67,7 @@ def test_lock_without_a_lease_gets_one_of_a_minute(wire, prefix):
 
 
 @pytest.mark.parametrize("kind", ["lock", "campaign"])
-def test_who_gives_up_leaves_no_key_behind(wire, prefix, lease, kind):
+def test_a_waiter_that_gives_up_leaves_no_key(wire, prefix, lease, kind):
     holder = lock(wire, prefix, lease()).result()
     waiting = lock(wire, prefix, lease()) if kind == "lock" else campaign(wire, prefix, lease(), b"value")
     until(lambda: len(contenders(wire, prefix)) == 2, "it waits")

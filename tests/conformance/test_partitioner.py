@@ -14,13 +14,13 @@ GROUP = "coord/partitions/orders/"
 
 def test_members_come_and_go(client: coord.Client, other: coord.Client) -> None:
     working = threading.Semaphore(0)
-    told: list[int] = []
+    reported: list[int] = []
 
     def finish(shards: Sequence[Shard]) -> None:
         assert working.acquire(timeout=PATIENCE)
         for shard in shards:
             shard.put(f"done/{shard.number}")
-            told.append(shard.number)
+            reported.append(shard.number)
 
     with client.partitioner("orders", shards=10, on_release=finish, grace=PATIENCE, timeout=PATIENCE) as first:
         until(lambda: sorted(first.owned) == list(range(10)), "who is alone has all")
@@ -31,7 +31,7 @@ def test_members_come_and_go(client: coord.Client, other: coord.Client) -> None:
             working.release()
             until(lambda: len(second.owned) == 5, "the second one has its part")
             assert not first.owned.keys() & second.owned.keys()
-            assert sorted(told) == sorted(second.owned)
+            assert sorted(reported) == sorted(second.owned)
             assert all(shard.fence > fences[number] for number, shard in second.owned.items())
             for shard in second.owned.values():
                 shard.put(f"done/{shard.number}", "by the second one")

@@ -72,7 +72,7 @@ def test_metadata_is_accepted(wire, prefix, metadata):
     assert wire.get(prefix).value == b"v"
 
 
-def test_many_calls_on_one_channel_at_once(wire, prefix):
+def test_many_concurrent_calls_on_one_channel(wire, prefix):
     put = wire.channel.unary_unary("/etcdserverpb.KV/Put", response_deserializer=rpc_pb2.PutResponse.FromString)
     calls = [
         put.future(rpc_pb2.PutRequest(key=prefix + b"%d" % number).SerializeToString(), timeout=10)

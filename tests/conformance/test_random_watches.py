@@ -17,7 +17,7 @@ from tests.server.state.machine import Machine
 
 STEPS = 500
 WATCHERS = 12
-Told = dict[int, list[Any]]
+Received = dict[int, list[Any]]
 """What a stream said of each of its watchers: events, and whatever it said without any."""
 
 
@@ -75,13 +75,13 @@ class Streams:
             self._ours.cancel(request.cancel_request.watch_id)
         self._theirs.send(request)
 
-    def hear(self) -> tuple[Told, Told]:
+    def hear(self) -> tuple[Received, Received]:
         """What both say now: all that the machine has to say, and as much of the server."""
         finish(self._hub.catch_up())
-        ours: Told = {}
+        ours: Received = {}
         while (response := self._ours.pop()) is not None:
             note(rpc_pb2.WatchResponse.FromString(response), ours)
-        theirs: Told = {}
+        theirs: Received = {}
         while size(theirs) < size(ours):
             note(self._theirs.receive(), theirs)
         return ours, theirs
@@ -91,20 +91,20 @@ def cancel(watch_id: int) -> rpc_pb2.WatchRequest:
     return rpc_pb2.WatchRequest(cancel_request=rpc_pb2.WatchCancelRequest(watch_id=watch_id))
 
 
-def note(response: rpc_pb2.WatchResponse, told: Told) -> None:
+def note(response: rpc_pb2.WatchResponse, reported: Received) -> None:
     """Add what a response says to what was said of its watcher."""
-    said = told.setdefault(response.watch_id, [])
+    said = reported.setdefault(response.watch_id, [])
     if not response.events:
         said.append((response.created, response.canceled, response.compact_revision, response.cancel_reason))
     said.extend(response.events)
 
 
-def size(told: Told) -> int:
-    return sum(map(len, told.values()))
+def size(reported: Received) -> int:
+    return sum(map(len, reported.values()))
 
 
 @pytest.mark.parametrize("seed", [30])
-def test_random_watchers_are_told_alike(server_kind: str, seed: int, expected: Callable[[str], Any]) -> None:
+def test_random_watchers_get_the_same_events(server_kind: str, seed: int, expected: Callable[[str], Any]) -> None:
     if expected("range: lease of a keys-only read") == "there":
         pytest.skip("the machine answers as the newest etcd does")
     machine = Machine()

@@ -25,7 +25,7 @@ class Listener:
     """Collects the changes of a service in a thread."""
 
     def __init__(self, client: coord.Client, service: str) -> None:
-        self.told: list[tuple[ChangeKind, str]] = []
+        self.reported: list[tuple[ChangeKind, str]] = []
         self._changes = client.discover(service).changes()
         self._thread = threading.Thread(target=self._listen, daemon=True)
         self._thread.start()
@@ -33,13 +33,13 @@ class Listener:
     def _listen(self) -> None:
         try:
             for change in self._changes:
-                self.told.append((change.kind, change.instance.address))
+                self.reported.append((change.kind, change.instance.address))
         except coord.ClosedError:
             pass  # the client of the test is closed
 
     def hears(self, *wanted: tuple[ChangeKind, str]) -> None:
-        until(lambda: len(self.told) >= len(wanted), f"{wanted}, heard {self.told}")
-        assert self.told == list(wanted)
+        until(lambda: len(self.reported) >= len(wanted), f"{wanted}, heard {self.reported}")
+        assert self.reported == list(wanted)
 
 
 def addresses(found: tuple[Instance, ...]) -> list[str]:
@@ -92,7 +92,7 @@ def test_registrations_survive_the_loss_of_all_data(
 
 
 def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess, prefix: bytes) -> None:
-    told: list[Any] = []
+    reported: list[Any] = []
 
     async def main() -> None:
         async with (
@@ -106,10 +106,10 @@ def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess, pref
                 # The loop can do nothing for three times the TTL.
                 while time.monotonic() < until:
                     assert addresses(other.instances("orders")) == ["a:1"]
-                told.extend(listener.told)
+                reported.extend(listener.reported)
 
     asyncio.run(main())
-    assert told == [(JOINED, "a:1")], "it never left"
+    assert reported == [(JOINED, "a:1")], "it never left"
 
 
 def test_closing_the_client_deregisters_its_instances(

@@ -11,7 +11,7 @@ from coord.errors import UsageError
 from tests.support.waiting import PATIENCE, in_thread, until
 
 
-def test_no_more_at_once_than_there_are_permits(client: coord.Client, other: coord.Client) -> None:
+def test_no_more_holders_than_permits(client: coord.Client, other: coord.Client) -> None:
     inside: list[str] = []
     most: list[int] = []
     guard = threading.Lock()

@@ -98,7 +98,7 @@ def test_put_of_a_deleted_key(wire, prefix, first, kind):
         wire.txn(success=[put, delete] if first == "put" else [delete, put])
 
 
-def test_put_beside_a_deleted_range(wire, prefix):
+def test_put_next_to_a_deleted_range(wire, prefix):
     response = wire.txn(success=[op_delete(prefix + b"a", prefix + b"c"), op_put(prefix + b"c")])
     assert response.succeeded
 

@@ -51,7 +51,7 @@ def test_a_call_is_reported_with_its_error(client, seen):
     assert failed.error is refused.value
 
 
-def test_failed_attempts_are_told(seen):
+def test_failed_attempts_are_reported(seen):
     with coord.connect("http://127.0.0.1:1", timeout=0.3) as client, pytest.raises(coord.Unavailable):
         client.get("k")
     attempts = [each for each in seen if getattr(each, "endpoint", "") == "127.0.0.1:1"]
@@ -124,7 +124,7 @@ def test_a_dropped_guard_is_reported(client, seen):
     until(lambda: ownership(seen)[1:] == [("released", "lock", "a", "dropped")], "the keeper deletes the key")
 
 
-def test_jobs_are_told_with_their_outcome(client, seen):
+def test_jobs_are_reported_with_their_outcome(client, seen):
     jobs = client.queue("mail")
     jobs.put("x")
     with pytest.raises(ZeroDivisionError), jobs.take():
@@ -134,7 +134,7 @@ def test_jobs_are_told_with_their_outcome(client, seen):
     assert [each[-1] for each in ownership(seen)] == ["mail", "returned", "mail", "done"]
 
 
-def test_shards_are_told(client, seen):
+def test_shards_are_reported(client, seen):
     with client.partitioner("rows", 2) as mine:
         until(lambda: len(mine.owned) == 2, "both shards")
     assert sorted(each[0] for each in ownership(seen)) == ["acquired", "acquired", "released", "released"]

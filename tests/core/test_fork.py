@@ -15,7 +15,7 @@ from coord._core import fork
 
 
 @pytest.fixture(autouse=True)
-def _nobody_uses_the_resolver() -> Iterator[None]:
+def _unused_resolver() -> Iterator[None]:
     assert fork._resolving_threads == set()
     yield
     assert fork._resolving_threads == set()

@@ -126,7 +126,7 @@ def main() -> int:
             print(f"=== {name}: the end of its output, then once more, alone ===\n{_output(name)[-2000:]}")
             results[name] = _run(suites[name], name, sources)
             if results[name] == "passed":
-                with open(options.unsteady, "a") as file:
+                with open(options.flaky, "a") as file:
                     print(f"{suites[name]}/{name}", file=file)
     counts = {suite: Counter(word for name, word in results.items() if suites[name] == suite) for suite in SUITES}
     print("; ".join(f"{suite}: {_rate(count)}" for suite, count in counts.items() if count))
@@ -139,7 +139,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--all", action="store_true", help="run every test that applies")
     parser.add_argument("--build", action="store_true", help="only build the tests")
     parser.add_argument("--jobs", type=int, default=int(os.environ.get("JOBS", "2")), help="tests at once")
-    parser.add_argument("--unsteady", default=os.devnull, metavar="FILE", help="add tests that needed a second run")
+    parser.add_argument("--flaky", default=os.devnull, metavar="FILE", help="add tests that needed a second run")
     return parser.parse_args()
 
 

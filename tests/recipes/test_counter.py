@@ -95,10 +95,10 @@ def test_a_timeout_means_that_nothing_was_changed() -> None:
     client = Place().client()
     counter = Counter(client, "stock")
     counter.add()
-    client.troubles = [CallTimeout("late")] * 200
+    client.failures = [CallTimeout("late")] * 200
     with pytest.raises(CallTimeout):
         counter.add(timeout=1)
-    client.troubles = []
+    client.failures = []
     assert counter.add() == 2
 
 

@@ -214,10 +214,10 @@ def test_a_commit_that_only_creates_keys_is_not_retried() -> None:
 def test_an_unavailable_server_is_retried_until_the_deadline() -> None:
     place = Place()
     client = Client(place, 1)
-    client.troubles.append(Unavailable("down"))
+    client.failures.append(Unavailable("down"))
     client.stm(lambda txn: txn.put("a", "1"))
     assert value(place, b"a") == b"1"
-    client.troubles += [Unavailable("down")] * 100
+    client.failures += [Unavailable("down")] * 100
     with pytest.raises(CallTimeout):
         client.stm(lambda txn: txn.put("a", "2"), timeout=2)
     assert value(place, b"a") == b"1"

@@ -230,7 +230,7 @@ def test_receive_without_waiting(client: Any) -> None:
 
 def test_close_ends_an_iteration_that_reads_kept_messages(place: Place, client: DirectBackend) -> None:
     subscription = Topic(client, "t").subscribe(from_revision=1).open()
-    client.troubles.append(Unavailable("the server restarts"))
+    client.failures.append(Unavailable("the server restarts"))
     client.while_waiting.append(subscription.close)
     assert list(subscription) == []
     assert client.hub.watchers == {}

@@ -92,21 +92,21 @@ async def _checked(session: Session) -> None:
 
 
 @scenario
-async def loss_is_told_once_and_can_be_untold(bench: Bench) -> None:
+async def loss_listeners_are_called_once_and_can_be_removed(bench: Bench) -> None:
     backend = bench.backend
-    told: list[str] = []
+    reported: list[str] = []
     session = await backend.session(5, deadline=soon(backend))
-    session.on_lost(lambda: told.append("before"))
-    forget = session.on_lost(lambda: told.append("never"))
+    session.on_lost(lambda: reported.append("before"))
+    forget = session.on_lost(lambda: reported.append("never"))
     forget()
     await bench.lose(session)
 
     async def condition() -> bool:
-        return told == ["before"]
+        return reported == ["before"]
 
     await eventually(bench, condition, "the loss is told")
-    session.on_lost(lambda: told.append("after"))
-    assert told == ["before", "after"]
+    session.on_lost(lambda: reported.append("after"))
+    assert reported == ["before", "after"]
 
 
 @scenario
@@ -212,12 +212,12 @@ async def a_guard_has_a_ticket_until_its_limit(bench: Bench) -> None:
     ticket, guard = backend.ticket(session, b"t/name"), Guard()
     await claim(backend, ticket)
     backend.hold(ticket, guard)
-    told: list[str] = []
-    assert backend.limit(ticket, backend.now() + 60, lambda: told.append("never"))
-    assert backend.limit(ticket, backend.now() + 0.3, lambda: told.append("over"))
+    reported: list[str] = []
+    assert backend.limit(ticket, backend.now() + 60, lambda: reported.append("never"))
+    assert backend.limit(ticket, backend.now() + 0.3, lambda: reported.append("over"))
     assert await read(bench.other, ticket.key) is not None
     await gone(bench, ticket.key)
-    assert told == ["over"]
+    assert reported == ["over"]
     assert not backend.limit(ticket, backend.now() + 60, lambda: None)
 
 
@@ -290,17 +290,17 @@ async def closing_takes_every_key_along(bench: Bench) -> None:
 
 
 @scenario
-async def a_close_is_told_once_and_afterwards_at_once(bench: Bench) -> None:
+async def close_listeners_are_called_once_and_late_ones_immediately(bench: Bench) -> None:
     backend = bench.backend
-    told: list[str] = []
-    backend.on_close(lambda: told.append("first"))
-    forget = backend.on_close(lambda: told.append("forgotten"))
+    reported: list[str] = []
+    backend.on_close(lambda: reported.append("first"))
+    forget = backend.on_close(lambda: reported.append("forgotten"))
     forget()
     await bench.close()
     await bench.close()
-    backend.on_close(lambda: told.append("late"))
-    assert [each for each in told if each != "first"] == ["late"]
-    assert "first" in told
+    backend.on_close(lambda: reported.append("late"))
+    assert [each for each in reported if each != "first"] == ["late"]
+    assert "first" in reported
 
 
 @scenario

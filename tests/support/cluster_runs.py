@@ -22,15 +22,15 @@ import pytest
 from _pytest.runner import call_and_report
 
 from coord.errors import OutcomeUnknown
-from tests.support.faulty_cluster import MISFORTUNES, FaultyCluster
+from tests.support.faulty_cluster import FAULTS, FaultyCluster
 from tests.support.servers import CLUSTER, ROOT
 
 REPLAYS: Final = 5
 
-LUCK: Final = 30
+MIN_TESTS_WITH_FAULTS: Final = 30
 """Tests that may be played between two kills: most take a fraction of a second."""
 
-_COUNTED: Final = {*MISFORTUNES, "troubled", "replays"}
+_COUNTED: Final = {*FAULTS, "with_faults", "replays"}
 
 _CONFORMANCE: Final = ROOT / "tests" / "conformance"
 _AS_USERS: Final = re.compile(r"^import coord$", re.MULTILINE)
@@ -59,12 +59,12 @@ def is_own_write(error: BaseException) -> bool:
     return isinstance(error, OutcomeUnknown) and (not recipes or bool(own))
 
 
-class Misfortune:
+class FaultInjector:
     """The plugin: chooses the tests, plays them again where a write had no response, and counts."""
 
     def __init__(self) -> None:
         self._raised: BaseException | None = None
-        self._told: Counter[str] = Counter()
+        self._reported: Counter[str] = Counter()
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         others = str(config.getoption("--servers")) != CLUSTER  # then what is for no server is asked for, too
@@ -113,44 +113,44 @@ class Misfortune:
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self, item: Any) -> Any:
         server = item.funcargs.get("server")
-        troubled = isinstance(server, FaultyCluster) and item.path.is_relative_to(_CONFORMANCE)
-        if troubled:
-            item.user_properties.append(("troubled", 1))
-            server.trouble()
+        with_faults = isinstance(server, FaultyCluster) and item.path.is_relative_to(_CONFORMANCE)
+        if with_faults:
+            item.user_properties.append(("with_faults", 1))
+            server.failure()
         try:
             return (yield)
         finally:
-            if troubled:
+            if with_faults:
                 server.peace()
             if kind_of(item) == CLUSTER:
-                item.user_properties.extend((FaultyCluster.suffered - self._told).items())
-                self._told = FaultyCluster.suffered.copy()
+                item.user_properties.extend((FaultyCluster.injected - self._reported).items())
+                self._reported = FaultyCluster.injected.copy()
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
-        """What the cluster suffered, and what passed in the meantime."""
+        """The faults that were injected, and what passed in the meantime."""
         counted = counts(terminalreporter.stats)
         if counted["passed"] or counted["failed"]:
-            suffered = ", ".join(f"{what} {counted[what]}" for what in MISFORTUNES)
+            injected = ", ".join(f"{what} {counted[what]}" for what in FAULTS)
             say = terminalreporter.write_line
             terminalreporter.section("cluster")
             say(f"{counted['passed']} tests passed, {counted['failed']} failed")
-            say(f"members killed: {kills(counted)} ({suffered})")
+            say(f"members killed: {kills(counted)} ({injected})")
             say(f"{counted['replays']} plays ended by an own write without an answer, and were repeated")
-            if too_lucky(counted):
+            if lacks_faults(counted):
                 say("FAILED: that many tests, and nobody was killed", red=True)
 
     @pytest.hookimpl(trylast=True)
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        """A cluster that has no misfortune proves nothing."""
+        """A cluster that has no fault proves nothing."""
         reporter: Any = session.config.pluginmanager.get_plugin("terminalreporter")
         if reporter is None or hasattr(session.config, "workerinput") or session.exitstatus:
             return
-        if too_lucky(counts(reporter.stats)):
+        if lacks_faults(counts(reporter.stats)):
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 
 def counts(stats: dict[str, list[Any]]) -> Counter[str]:
-    """Out of pytest's reports: outcomes, misfortunes and replays of tests on a cluster."""
+    """Out of pytest's reports: outcomes, faults and replays of tests on a cluster."""
     counted: Counter[str] = Counter()
     for outcome in ("passed", "failed"):
         for report in stats.get(outcome, []):
@@ -165,6 +165,6 @@ def kills(counted: Counter[str]) -> int:
     return sum(count for what, count in counted.items() if what.endswith("killed"))
 
 
-def too_lucky(counted: Counter[str]) -> bool:
+def lacks_faults(counted: Counter[str]) -> bool:
     """Whether so many tests were played in trouble without a kill that something must be wrong with the killing."""
-    return counted["troubled"] >= LUCK and not kills(counted)
+    return counted["with_faults"] >= MIN_TESTS_WITH_FAULTS and not kills(counted)

@@ -43,7 +43,7 @@ class DirectHub(SimHub):
         for watcher in list(self.watchers.values()):
             if not watcher.registered:
                 self.register(watcher)
-            while watcher.under_way:
+            while watcher.in_flight:
                 self.deliver(watcher)
 
 
@@ -66,7 +66,7 @@ class DirectBackend(BackendBase):
 
     Attributes:
         requests: everything asked of the server by calls, in order.
-        troubles: errors that the next requests end with, instead of being done.
+        failures: errors that the next requests end with, instead of being done.
         timeout: seconds that a call may take, as a client says it.
         while_waiting: called whenever a program waits, before the clock moves.
     """
@@ -75,11 +75,13 @@ class DirectBackend(BackendBase):
         self.place = place
         self.requests: list[Any] = []
         self.timeout: float | None = 5.0
-        self.troubles: list[CoordError] = []
+        self.failures: list[CoordError] = []
         self.while_waiting: list[Callable[[], object]] = []
         self.reachable = True
         self._hub = DirectHub(place.server)
-        self._own_keeper = Keeper(wake=_nobody, clock=place.clock.now, lease_ids=itertools.count(number << 16).__next__)
+        self._own_keeper = Keeper(
+            wake=_do_nothing, clock=place.clock.now, lease_ids=itertools.count(number << 16).__next__
+        )
         self._other_leases = itertools.count((number << 16) + (1 << 15))
         self._keeper = self
         self._closing = OneShotEvent()
@@ -119,8 +121,8 @@ class DirectBackend(BackendBase):
             if not self.reachable:
                 raise CallTimeout("cut off")
             result = self._do(request)
-        except CoordError as trouble:
-            error = trouble
+        except CoordError as failure:
+            error = failure
         self._own_keeper.on_done(request, result, error, self.now())
 
     def _do(self, request: Request) -> Any:
@@ -158,7 +160,7 @@ class DirectBackend(BackendBase):
         until: float | None,
         session: Session | None = None,
     ) -> T | None:
-        forget = listen(_nobody)
+        forget = listen(_do_nothing)
         try:
             for _ in range(50):
                 self.keep()
@@ -213,11 +215,11 @@ class DirectBackend(BackendBase):
             raise ClosedError("closed")
         if deadline is not None and self.now() >= deadline:
             raise CallTimeout("too late")
-        if self.troubles:
-            raise self.troubles.pop(0)
+        if self.failures:
+            raise self.failures.pop(0)
 
 
-def _nobody() -> None:
+def _do_nothing() -> None:
     """Whom the keeper wakes: every wait drives it anyway."""
 
 

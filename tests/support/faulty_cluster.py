@@ -23,7 +23,7 @@ BREATHS: Final = (1.0, 1.0, 5.0)
 A new leader gives leases their whole time again, so where leaders came and went all the time no lease would ever end.
 """
 
-MISFORTUNES: Final = {"leader killed": 3, "follower killed": 1, "leader stopped": 1, "leader frozen": 2}
+FAULTS: Final = {"leader killed": 3, "follower killed": 1, "leader stopped": 1, "leader frozen": 2}
 """What happens to a member, and how often beside the others. A stopped leader hands over, a killed one does not, and a
 frozen one (SIGSTOP) comes back believing that it still leads."""
 
@@ -41,10 +41,10 @@ class FaultyCluster(ServerProcess):
 
     Attributes:
         members: the processes.
-        suffered: how often each misfortune happened, to all clusters of this process.
+        injected: how often each fault happened, to all clusters of this process.
     """
 
-    suffered: ClassVar[Counter[str]] = Counter()
+    injected: ClassVar[Counter[str]] = Counter()
 
     def __init__(self, *, flags: Sequence[str] = ()) -> None:
         # Nothing of the base is set up but what its other methods read: there is no process here.
@@ -58,7 +58,7 @@ class FaultyCluster(ServerProcess):
         self._one_at_a_time = threading.Lock()
         self._on = threading.Event()
         self._closing = threading.Event()
-        self._trouble: LastingThread | None = None
+        self._injector: LastingThread | None = None
         self._failure: BaseException | None = None
 
     # --- the handle of a server
@@ -94,10 +94,10 @@ class FaultyCluster(ServerProcess):
         return max(member.kill() for member in self.members)
 
     def restart(self) -> None:
-        self.suffer("leader stopped")
+        self.inject("leader stopped")
 
     def crash(self) -> None:
-        self.suffer("leader killed")
+        self.inject("leader killed")
 
     def lose_data(self) -> None:
         for member in self.members:
@@ -109,20 +109,20 @@ class FaultyCluster(ServerProcess):
     def close(self) -> None:
         self._closing.set()
         self._on.set()
-        if self._trouble is not None:
-            self._trouble.join()  # the members that it started are gone with it
+        if self._injector is not None:
+            self._injector.join()  # the members that it started are gone with it
         for member in self.members:
             member.close()
         shutil.rmtree(self.home, ignore_errors=True)
 
-    # --- its misfortune
+    # --- its fault
 
-    def suffer(self, what: str) -> None:
-        """One misfortune; returns when the group is whole again: every member answers a linearizable read."""
+    def inject(self, what: str) -> None:
+        """One fault; returns when the group is whole again: every member answers a linearizable read."""
         with self._one_at_a_time:
             leader = leader_of(self.members)
             who = leader if what.startswith("leader") else random.choice([m for m in self.members if m is not leader])
-            self.suffered[what] += 1
+            self.injected[what] += 1
             if what.endswith("frozen"):
                 who.pause()
                 self._closing.wait(random.uniform(*FROZEN))
@@ -132,12 +132,12 @@ class FaultyCluster(ServerProcess):
                 who.start(wait=False)
             self.wait_ready()
 
-    def trouble(self) -> None:
-        """From now on it suffers one misfortune after the other."""
+    def failure(self) -> None:
+        """From now on it gets one fault after the other."""
         self._on.set()
-        if self._trouble is None:
-            self._trouble = LastingThread(target=self._suffer_on, name="misfortune", daemon=True)
-            self._trouble.start()
+        if self._injector is None:
+            self._injector = LastingThread(target=self._inject_faults, name="fault", daemon=True)
+            self._injector.start()
 
     def peace(self) -> None:
         """No more of that; what has begun goes on until the group is whole.
@@ -149,15 +149,15 @@ class FaultyCluster(ServerProcess):
         if self._failure is not None:
             raise self._failure
 
-    def _suffer_on(self) -> None:
-        kinds, weights = list(MISFORTUNES), list(MISFORTUNES.values())
+    def _inject_faults(self) -> None:
+        kinds, weights = list(FAULTS), list(FAULTS.values())
         try:
             for breath in itertools.cycle(BREATHS):
                 self._on.wait()
                 if self._closing.wait(breath if breath == max(BREATHS) else random.uniform(0.0, breath)):
                     return
                 if self._on.is_set():
-                    self.suffer(random.choices(kinds, weights)[0])
+                    self.inject(random.choices(kinds, weights)[0])
         except BaseException as error:
             self._failure = error
 

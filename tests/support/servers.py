@@ -217,8 +217,8 @@ class ServerProcess:
             f"--initial-advertise-peer-urls={self.peer_url}",
         ]
         given = {flag.partition("=")[0]: flag.partition("=")[2] for flag in self.flags}
-        told = "--initial-cluster" in given or "ETCD_INITIAL_CLUSTER" in self.env
-        if not told and self.kind != "bundled":  # which alone is not the first of a cluster
+        reported = "--initial-cluster" in given or "ETCD_INITIAL_CLUSTER" in self.env
+        if not reported and self.kind != "bundled":  # which alone is not the first of a cluster
             flags.append(f"--initial-cluster={given.get('--name', 'default')}={self.peer_url}")
         # 3.4 writes unstructured text by default
         return flags if self.kind == "bundled" else [*flags, "--logger=zap"]

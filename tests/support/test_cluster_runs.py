@@ -12,7 +12,14 @@ from coord.errors import CallTimeout, CoordError, OutcomeUnknown
 from coord.ops import Txn
 from coord.recipes._base.fencing import FencedTxnBase
 from coord.recipes._base.retry import Retrier
-from tests.support.cluster_runs import LUCK, counts, is_about_recipes, is_own_write, kills, too_lucky
+from tests.support.cluster_runs import (
+    MIN_TESTS_WITH_FAULTS,
+    counts,
+    is_about_recipes,
+    is_own_write,
+    kills,
+    lacks_faults,
+)
 from tests.support.servers import ROOT
 
 
@@ -54,15 +61,24 @@ def test_unknown_outcomes_of_recipes_are_not_excused() -> None:
 
 
 def test_runs_with_too_few_failures_are_rejected() -> None:
-    calm, troubled = (
-        {"passed": [SimpleNamespace(user_properties=[("server", "cluster"), ("troubled", 1), *told])] * LUCK}
-        for told in ([], [("leader killed", 1), ("replays", 2)])
+    calm, with_faults = (
+        {
+            "passed": [SimpleNamespace(user_properties=[("server", "cluster"), ("with_faults", 1), *reported])]
+            * MIN_TESTS_WITH_FAULTS
+        }
+        for reported in ([], [("leader killed", 1), ("replays", 2)])
     )
-    assert too_lucky(counts(calm))
-    counted = counts(troubled)
-    assert (counted["passed"], kills(counted), counted["replays"]) == (LUCK, LUCK, 2 * LUCK)
-    assert not too_lucky(counted)
-    assert not too_lucky(counts({"passed": [SimpleNamespace(user_properties=[("server", "bundled")])] * LUCK}))
+    assert lacks_faults(counts(calm))
+    counted = counts(with_faults)
+    assert (counted["passed"], kills(counted), counted["replays"]) == (
+        MIN_TESTS_WITH_FAULTS,
+        MIN_TESTS_WITH_FAULTS,
+        2 * MIN_TESTS_WITH_FAULTS,
+    )
+    assert not lacks_faults(counted)
+    assert not lacks_faults(
+        counts({"passed": [SimpleNamespace(user_properties=[("server", "bundled")])] * MIN_TESTS_WITH_FAULTS})
+    )
 
 
 def test_modules_are_selected_by_their_imports() -> None:

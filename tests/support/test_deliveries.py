@@ -16,18 +16,18 @@ A1, A2, B2, A4, B5 = (
 HISTORY = [A1, A2, B2, A4, B5]
 
 
-def told(start: int, *answers: Answer) -> Told:
+def stream(start: int, *answers: Answer) -> Told:
     return Told("somebody", start, list(answers))
 
 
 @pytest.mark.parametrize(
     "seen",
     [
-        told(1),
-        told(1, Answer(1, (A1,)), Answer(2, (A2, B2)), Answer(3), Answer(5, (A4, B5)), Answer(9)),
-        told(2, Answer(5, (A2, B2, A4))),
-        told(3, Answer(3), Answer(4, (A4,)), Answer(4)),
-        told(9, Answer(8)),
+        stream(1),
+        stream(1, Answer(1, (A1,)), Answer(2, (A2, B2)), Answer(3), Answer(5, (A4, B5)), Answer(9)),
+        stream(2, Answer(5, (A2, B2, A4))),
+        stream(3, Answer(3), Answer(4, (A4,)), Answer(4)),
+        stream(9, Answer(8)),
     ],
 )
 def test_valid_deliveries_are_accepted(seen: Told) -> None:
@@ -37,20 +37,20 @@ def test_valid_deliveries_are_accepted(seen: Told) -> None:
 @pytest.mark.parametrize(
     ("seen", "fault"),
     [
-        (told(1, Answer(2, (A2, B2)), Answer(2, (A1,))), "not ordered"),
-        (told(1, Answer(2, (A2, B2, A1))), "not ordered"),
-        (told(1, Answer(2, (A1, B2, A2))), "another order"),
-        (told(4, Answer(2, (A2, B2))), "not ordered"),
-        (told(1, Answer(1, (A1,)), Answer(2, (A1, A2, B2))), "not unique"),
-        (told(1, Answer(2, (A1, A2))), "not atomic"),
-        (told(1, Answer(2, (A1, A2)), Answer(2, (B2,))), "not ordered: 2 came in an answer after 2"),
-        (told(1, Answer(1, (A1,)), Answer(5, (A4,))), "not reliable"),
-        (told(2, Answer(5, (A4,))), "not reliable"),
-        (told(1, Answer(1, (Change(b"a", 1, b"other", 1, 1),))), "never happened"),
-        (told(1, Answer(1, (A1,)), Answer(3, (Change(b"a", 3, b"q", 1, 3),))), "never happened"),
-        (told(1, Answer(1, (A1,)), Answer(2), Answer(2, (A2, B2))), "a bookmark ahead"),
-        (told(3, Answer(4)), "a bookmark ahead"),
-        (told(1, Answer(0, (A1,))), "an answer of revision 0"),
+        (stream(1, Answer(2, (A2, B2)), Answer(2, (A1,))), "not ordered"),
+        (stream(1, Answer(2, (A2, B2, A1))), "not ordered"),
+        (stream(1, Answer(2, (A1, B2, A2))), "another order"),
+        (stream(4, Answer(2, (A2, B2))), "not ordered"),
+        (stream(1, Answer(1, (A1,)), Answer(2, (A1, A2, B2))), "not unique"),
+        (stream(1, Answer(2, (A1, A2))), "not atomic"),
+        (stream(1, Answer(2, (A1, A2)), Answer(2, (B2,))), "not ordered: 2 came in an answer after 2"),
+        (stream(1, Answer(1, (A1,)), Answer(5, (A4,))), "not reliable"),
+        (stream(2, Answer(5, (A4,))), "not reliable"),
+        (stream(1, Answer(1, (Change(b"a", 1, b"other", 1, 1),))), "never happened"),
+        (stream(1, Answer(1, (A1,)), Answer(3, (Change(b"a", 3, b"q", 1, 3),))), "never happened"),
+        (stream(1, Answer(1, (A1,)), Answer(2), Answer(2, (A2, B2))), "a bookmark ahead"),
+        (stream(3, Answer(4)), "a bookmark ahead"),
+        (stream(1, Answer(0, (A1,))), "an answer of revision 0"),
     ],
 )
 def test_invalid_deliveries_are_reported(seen: Told, fault: str) -> None:

@@ -44,45 +44,45 @@ class Reports:
 
 
 def test_an_outage_is_a_suspension_and_a_reconnection() -> None:
-    told = Reports()
-    assert (told.monitor.health.state, told.monitor.health.ok) == (NEW, True)
-    told.answer()
-    told.outage(SUSPENDED_SECONDS - 0.1)
-    assert told.states == [CONNECTED]
-    told.outage(SUSPENDED_SECONDS)
-    assert (told.monitor.health.ok, told.monitor.health.error) == (False, GONE)
-    told.answer()
-    told.answer()
-    assert told.states == [CONNECTED, SUSPENDED, RECONNECTED]
-    assert (told.monitor.health.ok, told.monitor.health.error) == (True, None)
+    reported = Reports()
+    assert (reported.monitor.health.state, reported.monitor.health.ok) == (NEW, True)
+    reported.answer()
+    reported.outage(SUSPENDED_SECONDS - 0.1)
+    assert reported.states == [CONNECTED]
+    reported.outage(SUSPENDED_SECONDS)
+    assert (reported.monitor.health.ok, reported.monitor.health.error) == (False, GONE)
+    reported.answer()
+    reported.answer()
+    assert reported.states == [CONNECTED, SUSPENDED, RECONNECTED]
+    assert (reported.monitor.health.ok, reported.monitor.health.error) == (True, None)
 
 
 def test_a_lease_that_ends_in_an_outage_is_lost_until_there_is_a_response() -> None:
-    told = Reports()
-    told.answer()
-    told.outage(SUSPENDED_SECONDS)
-    told.monitor.lease_lost(EXPIRED)
-    told.monitor.lease_lost(EXPIRED)  # another one of the same client
-    told.outage(60)
-    assert (told.monitor.health.state, told.monitor.health.error) == (LOST, EXPIRED)
-    told.answer()
-    assert told.states == [CONNECTED, SUSPENDED, LOST, RECONNECTED]
+    reported = Reports()
+    reported.answer()
+    reported.outage(SUSPENDED_SECONDS)
+    reported.monitor.lease_lost(EXPIRED)
+    reported.monitor.lease_lost(EXPIRED)  # another one of the same client
+    reported.outage(60)
+    assert (reported.monitor.health.state, reported.monitor.health.error) == (LOST, EXPIRED)
+    reported.answer()
+    assert reported.states == [CONNECTED, SUSPENDED, LOST, RECONNECTED]
 
 
 def test_a_lease_that_ends_while_the_server_answers_leaves_the_client_connected() -> None:
     """Otherwise a program that makes no more requests would stay LOST."""
-    told = Reports()
-    told.answer()
-    told.monitor.lease_lost(EXPIRED)
-    assert told.states == [CONNECTED, LOST, RECONNECTED]
+    reported = Reports()
+    reported.answer()
+    reported.monitor.lease_lost(EXPIRED)
+    assert reported.states == [CONNECTED, LOST, RECONNECTED]
 
 
 def test_the_most_specific_error_is_the_reason() -> None:
-    told = Reports()
+    reported = Reports()
     cause = LocalServerError("cannot make the directory")
-    told.outage(0)
-    told.outage(SUSPENDED_SECONDS, cause)
-    assert told.monitor.health.error is cause
+    reported.outage(0)
+    reported.outage(SUSPENDED_SECONDS, cause)
+    assert reported.monitor.health.error is cause
 
 
 def test_the_keeper_reports_leases_that_were_lost_and_none_that_were_given_up() -> None:
@@ -100,13 +100,13 @@ def test_the_keeper_reports_leases_that_were_lost_and_none_that_were_given_up() 
 
 
 def test_a_forked_child_starts_with_a_new_state() -> None:
-    told = Reports()
-    told.answer()
-    told.outage(SUSPENDED_SECONDS)
+    reported = Reports()
+    reported.answer()
+    reported.outage(SUSPENDED_SECONDS)
     child = os.fork()
     if child == 0:
-        told.answer()
-        os._exit(0 if told.monitor.health.state is CONNECTED and told.states == [CONNECTED, SUSPENDED] else 1)
+        reported.answer()
+        os._exit(0 if reported.monitor.health.state is CONNECTED and reported.states == [CONNECTED, SUSPENDED] else 1)
     assert os.waitpid(child, 0)[1] == 0
 
 

@@ -80,8 +80,8 @@ def test_many_threads_report_a_loss_once() -> None:
     history = History()
     answer(history, 9)
     early = history.mark
-    told: list[HistoryLost] = []
-    history.on_lost(told.append)
+    reported: list[HistoryLost] = []
+    history.on_lost(reported.append)
     raised = []
     start = threading.Barrier(8)
 
@@ -97,19 +97,19 @@ def test_many_threads_report_a_loss_once() -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    assert len(raised) == len(told) == 1
+    assert len(raised) == len(reported) == 1
 
 
 def test_listeners() -> None:
     history = History()
-    told: list[HistoryLost] = []
-    forget = history.on_lost(told.append)
+    reported: list[HistoryLost] = []
+    forget = history.on_lost(reported.append)
     answer(history, 9)
     history.reset(HistoryLost("a watch is ahead of its server"))
-    assert [str(each) for each in told] == ["a watch is ahead of its server"]
+    assert [str(each) for each in reported] == ["a watch is ahead of its server"]
     answer(history, 1)
     forget()
     forget()
     history.reset(HistoryLost("again"))
-    assert len(told) == 1
+    assert len(reported) == 1
     assert history.mark.epoch == 2

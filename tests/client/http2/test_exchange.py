@@ -183,7 +183,7 @@ def test_answers_that_are_none(body: bytes, last: list[tuple[str, str]], answer:
     assert server.request.answer == b"answer"
 
 
-def test_a_page_of_somebody_else() -> None:
+def test_a_page_of_another_origin() -> None:
     server = Server()
     call = server.ask()
     server.h2.send_headers(call, [(":status", "502"), ("content-type", "text/html")])
@@ -220,7 +220,7 @@ def test_a_call_that_is_reset(code: int, meaning: int) -> None:
     assert server.request.answer is answer
 
 
-def test_more_immediately_than_the_server_takes() -> None:
+def test_more_concurrent_calls_than_the_server_accepts() -> None:
     """The others wait for their turn, also for good."""
     server = Server()
     server.h2.update_settings({h2.settings.SettingCodes.MAX_CONCURRENT_STREAMS: 2})

@@ -82,13 +82,13 @@ def test_a_server_that_takes_connections_and_says_nothing(server: Answering, mon
     run(server, main)
 
 
-def test_a_call_that_takes_too_long_and_one_beside_it(server: Answering) -> None:
+def test_a_slow_call_does_not_affect_a_concurrent_one(server: Answering) -> None:
     """It costs nobody else the response, nor the next one a new connection."""
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
 
     async def main(calls: AsyncPool) -> None:
-        beside = asyncio.create_task(call(calls))
+        concurrent = asyncio.create_task(call(calls))
         await heard(server)
         with pytest.raises(Broken, match="Deadline") as caught:
             await call(calls, seconds=0.05)
@@ -101,7 +101,7 @@ def test_a_call_that_takes_too_long_and_one_beside_it(server: Answering) -> None
         assert await call(calls) == b""
         connection.say(stream_id)
         connection.send()
-        assert await beside == b""
+        assert await concurrent == b""
         assert len(server.connections) == 1
 
     run(server, main)

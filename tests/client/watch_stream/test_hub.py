@@ -39,10 +39,10 @@ def test_a_bug_in_the_thread_ends_the_watches(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(threading, "excepthook", lambda report: reported.append(report.exc_type))
     hub = BlockingHub(Broken(), namespace=b"", authenticated=False)  # type: ignore[arg-type]  # all it needs
     for _ in range(2):  # the second one gets a thread of its own
-        inbox, told = Inbox(), threading.Event()
-        inbox.listen(told.set)
+        inbox, received = Inbox(), threading.Event()
+        inbox.listen(received.set)
         hub.add(WatchSpec(b"k"), inbox)
-        assert told.wait(20)
+        assert received.wait(20)
         with pytest.raises(RequestError, match="a mistake of ours"):
             inbox.take()
     hub.close()
@@ -55,11 +55,11 @@ def test_a_bug_in_the_task_ends_the_watches() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda _loop, report: reported.append(report["exception"]))
         hub = AsyncHub(Broken(), namespace=b"", authenticated=False)  # type: ignore[arg-type]  # all it needs
         for _ in range(2):
-            inbox, told = Inbox(), asyncio.Event()
-            inbox.listen(told.set)
+            inbox, received = Inbox(), asyncio.Event()
+            inbox.listen(received.set)
             hub.add(WatchSpec(b"k"), inbox)
             async with asyncio.timeout(20):
-                await told.wait()
+                await received.wait()
             with pytest.raises(RequestError, match="a mistake of ours"):
                 inbox.take()
         await hub.close()
@@ -106,10 +106,10 @@ class Replies:
 
 def confirmed(hub: BlockingHub) -> int:
     """Open a watch and wait until the server has confirmed it."""
-    inbox, told = Inbox(), threading.Event()
-    inbox.listen(told.set)
+    inbox, received = Inbox(), threading.Event()
+    inbox.listen(received.set)
     token = hub.add(WatchSpec(b"k"), inbox)
-    assert told.wait(HANG_SECONDS / 2)
+    assert received.wait(HANG_SECONDS / 2)
     assert inbox.confirmed(1) == 7
     return token
 
@@ -131,8 +131,8 @@ def test_a_signal_handler_can_open_a_watch_during_another_one() -> None:
 def test_a_watch_opened_while_the_thread_is_ending(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_machine, "IDLE_SECONDS", 0.0)
     hub = BlockingHub(Answering(), namespace=b"", authenticated=False)  # type: ignore[arg-type]  # all it needs
-    token, late, told = confirmed(hub), Inbox(), threading.Event()
-    late.listen(told.set)
+    token, late, received = confirmed(hub), Inbox(), threading.Event()
+    late.listen(received.set)
     needed = hub._needed
 
     def between() -> bool:
@@ -144,6 +144,6 @@ def test_a_watch_opened_while_the_thread_is_ending(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(hub, "_needed", between)
     hub.drop([token])
-    assert told.wait(HANG_SECONDS)
+    assert received.wait(HANG_SECONDS)
     assert late.confirmed(1) == 7
     hub.close()

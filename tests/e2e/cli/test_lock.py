@@ -253,10 +253,10 @@ def test_coord_locks_lists_holders_and_waiters(server: ServerProcess, prefix: by
                 assert "deadlock" not in listed.text
             with coord("--endpoints", server.endpoint, "-w", "json", "locks", prefix.decode()) as listed:
                 assert listed.end() == 0, listed.text
-                told = json.loads(listed.lines[0][1])
-                assert [each["name"] for each in told["locks"]] == [one, two]
-                assert [each["holds"] for each in told["locks"][0]["contenders"]] == [True, False]
-                assert told["cycles"] == []
+                reported = json.loads(listed.lines[0][1])
+                assert [each["name"] for each in reported["locks"]] == [one, two]
+                assert [each["holds"] for each in reported["locks"][0]["contenders"]] == [True, False]
+                assert reported["cycles"] == []
             held[0].release()
             assert waits.end() == 0, waits.text
         held[1].release()

@@ -39,7 +39,7 @@ def test_errors_of_the_file_system_are_reported_in_one_line(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("words", "reported"),
     [
         (("watch", "a", "--", "reload"), "does not run commands"),
         (("get", "a", "--rev", "9223372036854775808"), "9223372036854775807"),
@@ -49,10 +49,10 @@ def test_errors_of_the_file_system_are_reported_in_one_line(tmp_path: Path) -> N
         (("member", "remove", "10000000000000000"), "is not a member id"),
     ],
 )
-def test_invalid_arguments_are_refused(words: tuple[str, ...], told: str) -> None:
+def test_invalid_arguments_are_refused(words: tuple[str, ...], reported: str) -> None:
     with coord("--endpoints", "http://127.0.0.1:1", *words) as actor:
         assert actor.end() == 2, actor.text
-        assert told in " ".join(actor.text.split())
+        assert reported in " ".join(actor.text.split())
         assert "Traceback" not in actor.text
 
 

@@ -35,7 +35,7 @@ def test_an_interrupt_ends_every_wait_and_leaves_nothing(api: str) -> None:
                 timeout=150,
                 check=False,
             )
-            told = dict(line.split(" ", 1) for line in ended.stdout.splitlines())
-            assert told == dict.fromkeys(WAITS, f"{-signal.SIGINT} interrupted"), ended.stderr
+            reported = dict(line.split(" ", 1) for line in ended.stdout.splitlines())
+            assert reported == dict.fromkeys(WAITS, f"{-signal.SIGINT} interrupted"), ended.stderr
         with coord.connect(server.endpoint, timeout=20) as client:
             assert client.lease.list() == ()

@@ -174,7 +174,7 @@ def test_temporary_files_may_lie_deeper_than_the_path_of_a_socket(
         put(server.url, b"k", b"v")
 
 
-def test_wrong_settings_are_told_before_the_start() -> None:
+def test_wrong_settings_are_reported_before_the_start() -> None:
     with pytest.raises(UsageError):
         EmbeddedServer(heartbeat_interval_ms=0)
 
@@ -213,7 +213,7 @@ def test_a_program_that_forgets_to_close_gives_its_locks_back_before_its_server_
         assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_a_forked_child_is_reported_that_the_server_stayed_behind() -> None:
+def test_a_forked_child_learns_that_the_server_stayed_behind() -> None:
     with EmbeddedServer() as server:
         child = os.fork()
         if not child:

@@ -120,8 +120,8 @@ def test_a_replaced_server_is_a_lost_history_for_watch_and_session() -> None:
         old.start()
         with Client(old.endpoint) as client, no_threads_left():
             session = client.session(30)
-            told = threading.Event()
-            session.on_lost(told.set)
+            reported = threading.Event()
+            session.on_lost(reported.set)
             with client.watch("w") as watch:
                 client.put("w")
                 assert watch.next(timeout=SECONDS).events
@@ -130,7 +130,7 @@ def test_a_replaced_server_is_a_lost_history_for_watch_and_session() -> None:
                 new.start()
                 with pytest.raises(HistoryLost):
                     watch.next(timeout=SECONDS)
-            assert told.wait(SECONDS)
+            assert reported.wait(SECONDS)
             assert session.cause == "history"
             with client.watch("w") as watch:
                 client.put("w", timeout=SECONDS)

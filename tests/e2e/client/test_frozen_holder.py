@@ -32,7 +32,7 @@ with coord.connect(url) as client:
 """
 
 
-def test_who_wakes_up_too_late_writes_nothing(server: ServerProcess, prefix: bytes) -> None:
+def test_a_holder_that_wakes_up_too_late_writes_nothing(server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + "stock"
     with Actor(sys.executable, "-c", HOLDER, server.endpoint, name, spoken_to=True) as holder:
         holder.wait_for("held")

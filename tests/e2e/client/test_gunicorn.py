@@ -32,15 +32,15 @@ registration = client.register("web", "127.0.0.1:80").open()
 held = client.lock("master").acquire()
 
 def application(environ, start_response):
-    told = []
+    reported = []
     for look in (held.check, registration.settle):
         try:
             look()
         except coord.CoordError as error:
-            told.append(type(error).__name__)
+            reported.append(type(error).__name__)
     with client.lock("turn") as own:
         own.put("answered", str(os.getpid()))
-        body = json.dumps({"pid": os.getpid(), "lease": own.lease, "told": told}).encode()
+        body = json.dumps({"pid": os.getpid(), "lease": own.lease, "errors": reported}).encode()
     start_response("200 OK", [("Content-Type", "application/json"), ("Content-Length", str(len(body)))])
     return [body]
 """
@@ -50,8 +50,8 @@ def ask(port: int) -> dict[str, Any]:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     try:
         connection.request("GET", "/")
-        told: dict[str, Any] = json.loads(connection.getresponse().read())
-        return told
+        reported: dict[str, Any] = json.loads(connection.getresponse().read())
+        return reported
     finally:
         connection.close()
 
@@ -61,9 +61,9 @@ def leases_of_workers(port: int, number: int) -> dict[int, int]:
     found: dict[int, int] = {}
 
     def answered() -> bool:
-        told = ask(port)
-        assert told["told"] == ["LockLost", "ForkedError"]
-        assert found.setdefault(told["pid"], told["lease"]) == told["lease"], "a worker keeps its session"
+        reported = ask(port)
+        assert reported["errors"] == ["LockLost", "ForkedError"]
+        assert found.setdefault(reported["pid"], reported["lease"]) == reported["lease"], "a worker keeps its session"
         return sum(alive(pid) for pid in found) == number
 
     until(answered, f"{number} workers answer")

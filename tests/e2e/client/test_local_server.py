@@ -68,7 +68,7 @@ def pid_of(server: LocalServer) -> int:
 
 
 @pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
-def test_twenty_processes_started_immediately_share_one_server(local: LocalServer) -> None:
+def test_twenty_processes_started_together_share_one_server(local: LocalServer) -> None:
     actors = [python(PUT, f"key-{number:02}") for number in range(20)]
     for actor in actors:
         with actor:

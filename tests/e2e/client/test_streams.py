@@ -74,12 +74,12 @@ async def claim(backend: Backend, session: Session, name: bytes = b"name") -> Ti
 
 def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, client: Client) -> None:
     session = client.session(2)
-    told = threading.Event()
-    session.on_lost(told.set)
+    reported = threading.Event()
+    session.on_lost(reported.set)
     etcd.pause()
     began = time.monotonic()
     try:
-        assert told.wait(SECONDS)
+        assert reported.wait(SECONDS)
         assert time.monotonic() - began < session.ttl  # the server would hold it for its full length
         assert session.cause == "unreachable"
     finally:
@@ -87,7 +87,7 @@ def test_a_session_is_lost_here_before_it_is_lost_there(etcd: ServerProcess, cli
     assert client.session(2, timeout=SECONDS).lease != session.lease
 
 
-def test_a_claim_ends_with_its_session_though_nobody_answers(etcd: ServerProcess, client: Client) -> None:
+def test_a_claim_ends_with_its_session_without_a_response(etcd: ServerProcess, client: Client) -> None:
     backend = client._backend
     session = client.session(2)
     ticket = backend.ticket(session, b"name")

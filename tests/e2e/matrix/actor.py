@@ -25,7 +25,7 @@ class Speaking(Stage):
     def say(self, text: str) -> None:
         print(text, flush=True)
 
-    async def told(self) -> str:
+    async def next_command(self) -> str:
         """The next word, looked for again and again.
 
         An interrupt that comes just before a system call is noticed only after it: one in 300 that came at a

@@ -28,9 +28,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     rows: dict[tuple[str, ...], dict[str, str]] = defaultdict(dict)
     for outcome, word in (("passed", "ok"), ("skipped", "skipped"), ("failed", "FAILED"), ("error", "ERROR")):
         for report in terminalreporter.stats.get(outcome, []):
-            told = dict(getattr(report, "user_properties", ()))
-            if "situation" in told:
-                rows[told["recipe"], told["api"], told["server"]][told["situation"]] = word
+            reported = dict(getattr(report, "user_properties", ()))
+            if "situation" in reported:
+                rows[reported["recipe"], reported["api"], reported["server"]][reported["situation"]] = word
     if not rows:
         return
     terminalreporter.section("matrix")

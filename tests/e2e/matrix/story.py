@@ -52,7 +52,7 @@ class Stage(Protocol):
         """Tell the test."""
         ...
 
-    async def told(self) -> str:
+    async def next_command(self) -> str:
         """Wait for the test's next word."""
         ...
 

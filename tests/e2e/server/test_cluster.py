@@ -111,7 +111,7 @@ def test_a_new_directory_for_an_old_member_is_refused(state: str) -> None:
 
 
 @pytest.mark.slow
-def test_who_joins_waits_for_members_that_start_later() -> None:
+def test_a_joining_member_waits_for_members_that_start_later() -> None:
     with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
         first.start(flags=[*FAST, "--name=a", f"--initial-cluster=a={first.peer_url}"])
         with Client(first.endpoint, timeout=20) as client:
@@ -125,7 +125,7 @@ def test_who_joins_waits_for_members_that_start_later() -> None:
 
 
 @pytest.mark.slow
-def test_who_joins_asks_again_while_it_is_not_known_yet() -> None:
+def test_a_joining_member_retries_while_it_is_unknown() -> None:
     """A member that just started tells of the cluster as it was when it went down."""
     with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
         first.start(flags=[*FAST, "--name=a", f"--initial-cluster=a={first.peer_url}"])
@@ -137,7 +137,7 @@ def test_who_joins_asks_again_while_it_is_not_known_yet() -> None:
         until(lambda: "ready to serve client requests" in second.log(), "the second to be a member", 30)
 
 
-def test_who_is_told_to_stop_answers_what_is_under_way(cluster: list[ServerProcess]) -> None:
+def test_a_stopping_member_finishes_requests_in_flight(cluster: list[ServerProcess]) -> None:
     """It needs the others for that: when it cut itself off first, it took five seconds and told its clients nothing."""
     leader = leader_of(cluster)
     follower = next(member for member in cluster if member is not leader)
@@ -171,7 +171,7 @@ def disks_that_may_hang() -> Iterator[tuple[ServerProcess, list[ServerProcess]]]
 
 def hang(member: ServerProcess) -> None:
     member.signal(signal.SIGUSR1)
-    until(lambda: hanging_disk.TOLD in member.log(), "the disk to hang")
+    until(lambda: hanging_disk.HANG_MESSAGE in member.log(), "the disk to hang")
 
 
 @pytest.mark.slow
@@ -187,7 +187,7 @@ def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
 
 
 @pytest.mark.slow
-def test_who_watches_where_the_disk_hangs_goes_on_elsewhere() -> None:
+def test_a_watch_leaves_a_member_whose_disk_hangs() -> None:
     """That member hears the leader and learns nothing: a watch there was silent for as long as that lasted."""
     with disks_that_may_hang() as (leader, followers), ExitStack() as stack:
         watches = []
@@ -240,7 +240,7 @@ def deaf_follower() -> Iterator[tuple[ServerProcess, Proxy, Client]]:
 
 
 @pytest.mark.slow
-def test_who_hears_nobody_does_not_raise_the_term() -> None:
+def test_a_member_that_receives_nothing_does_not_raise_the_term() -> None:
     """One-way: what the member says arrives, what it is told does not."""
     with deaf_follower() as (deaf, ear, client):
         term = client.put("deaf", "x").header.term
@@ -253,7 +253,7 @@ def test_who_hears_nobody_does_not_raise_the_term() -> None:
 
 
 @pytest.mark.slow
-def test_who_did_not_hear_of_its_removal_stops_when_it_speaks() -> None:
+def test_a_member_that_missed_its_removal_stops_when_it_sends() -> None:
     """Its own streams to the others are older than its removal: nothing was said on them, so it stayed for ever."""
     with deaf_follower() as (deaf, ear, client):
         number = client.status(deaf.endpoint).header.member_id
@@ -265,7 +265,7 @@ def test_who_did_not_hear_of_its_removal_stops_when_it_speaks() -> None:
         assert "reached again" not in later, "the others let it connect before they refuse it, ten times a second"
 
 
-def test_a_leader_that_is_told_to_stop_hands_over() -> None:
+def test_a_stopping_leader_transfers_leadership() -> None:
     with running_cluster("bundled", flags=["--heartbeat-interval=500", "--election-timeout=5000"]) as members:
         leader = leader_of(members)
         others = [member for member in members if member is not leader]

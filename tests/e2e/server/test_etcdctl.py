@@ -142,9 +142,9 @@ def test_a_lease_from_grant_to_revoke(ctl: Etcdctl, name: str) -> None:
     lease = ctl.grant(100)
     assert lease in ctl("lease", "list").split()
     ctl("put", name + "a", "1", f"--lease={lease}")
-    told = ctl("lease", "timetolive", lease, "--keys")
+    reported = ctl("lease", "timetolive", lease, "--keys")
     assert re.fullmatch(
-        rf"lease {lease} granted with TTL\(100s\), remaining\((99|98)s\), attached keys\(\[{name}a\]\)\n", told
+        rf"lease {lease} granted with TTL\(100s\), remaining\((99|98)s\), attached keys\(\[{name}a\]\)\n", reported
     )
     assert ctl("lease", "keep-alive", "--once", lease) == f"lease {lease} keepalived with TTL(100)\n"
     assert ctl("lease", "revoke", lease) == f"lease {lease} revoked\n"

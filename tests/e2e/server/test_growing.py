@@ -55,14 +55,14 @@ def grow(ctl: Etcdctl, name: str, server: ServerProcess) -> None:
 
     def added() -> bool:
         ended = ctl.run("member", "add", name, f"--peer-urls={server.peer_url}")
-        told.append(ended.stdout)
+        reported.append(ended.stdout)
         if ended.returncode:
             assert "unhealthy cluster" in ended.stderr or "not enough started" in ended.stderr, ended.stderr
         return ended.returncode == 0
 
-    told: list[str] = []
+    reported: list[str] = []
     until(added, f"{name} to be added", 60)
-    flags: dict[str, str] = dict(re.findall(r'^ETCD_([A-Z_]+)="(.*)"$', told[-1], re.MULTILINE))
+    flags: dict[str, str] = dict(re.findall(r'^ETCD_([A-Z_]+)="(.*)"$', reported[-1], re.MULTILINE))
     assert set(flags) == {"NAME", "INITIAL_CLUSTER", "INITIAL_ADVERTISE_PEER_URLS", "INITIAL_CLUSTER_STATE"}
     server.start(
         flags=[*FAST, *(f"--{key.lower().replace('_', '-')}={value}" for key, value in flags.items())], wait=False

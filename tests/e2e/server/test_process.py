@@ -166,7 +166,7 @@ def test_a_stop_under_load_acknowledges_only_what_is_kept(server: ServerProcess)
     assert {key for keys in acknowledged for key in keys} <= kept
 
 
-def test_a_second_signal_ends_the_process_at_once(server: ServerProcess) -> None:
+def test_a_second_signal_ends_the_process_immediately(server: ServerProcess) -> None:
     server.start()
     server.pause()
     server.signal(signal.SIGTERM)
@@ -176,7 +176,7 @@ def test_a_second_signal_ends_the_process_at_once(server: ServerProcess) -> None
     assert server.process.wait(SECONDS) in (-signal.SIGTERM, -signal.SIGINT)
 
 
-def test_a_starter_is_told_when_clients_are_served(tmp_path: Path) -> None:
+def test_the_starter_is_notified_when_clients_are_served(tmp_path: Path) -> None:
     port = Port()
     url = f"http://127.0.0.1:{port.number}"
     read, write = os.pipe()
@@ -197,10 +197,10 @@ def test_a_starter_is_told_when_clients_are_served(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["file", "abstract"])
-def test_systemd_is_told_when_it_serves_and_when_it_stops(tmp_path: Path, kind: str) -> None:
+def test_systemd_is_notified_of_readiness_and_stop(tmp_path: Path, kind: str) -> None:
     name = f"{tmp_path}/notify"
-    told = {"NOTIFY_SOCKET": name if kind == "file" else f"@{name}"}
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, ServerProcess("bundled", env=told) as server:
+    reported = {"NOTIFY_SOCKET": name if kind == "file" else f"@{name}"}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, ServerProcess("bundled", env=reported) as server:
         systemd.bind(name if kind == "file" else f"\0{name}")
         systemd.settimeout(SECONDS)
         server.start(wait=False)
@@ -238,7 +238,7 @@ def test_a_socket_that_a_killed_server_left_is_taken_over(tmp_path: Path) -> Non
         assert call(f"unix:{path}", methods.STATUS, rpc_pb2.StatusRequest()).leader
 
 
-def test_a_socket_that_somebody_serves_is_not_taken_away(tmp_path: Path) -> None:
+def test_a_socket_in_use_is_not_taken_over(tmp_path: Path) -> None:
     path = tmp_path / "s"
     with ServerProcess("bundled", client_url=f"unix://{path}") as first:
         first.start()
@@ -249,7 +249,7 @@ def test_a_socket_that_somebody_serves_is_not_taken_away(tmp_path: Path) -> None
         assert call(f"unix:{path}", methods.STATUS, rpc_pb2.StatusRequest()).leader
 
 
-def test_several_addresses_are_served_at_once(tmp_path: Path) -> None:
+def test_several_addresses_are_served(tmp_path: Path) -> None:
     with ServerProcess("bundled") as server:
         both = f"{server.endpoint},unix://{tmp_path}/s"
         server.start(flags=[f"--listen-client-urls={both}"])

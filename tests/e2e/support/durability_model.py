@@ -128,9 +128,9 @@ class Checker:
     def _check(self, writer: Writer, found: dict[bytes, int]) -> None:
         prefix = b"w%d/" % writer.number
         mine = {key: step for key, step in found.items() if key.startswith(prefix)}
-        steps, told = max(mine.values(), default=0), self.acknowledged[writer.number]
-        if steps < told:
-            raise Loss(f"writer {writer.number}: step {told} was acknowledged, but only {steps} are there")
+        steps, reported = max(mine.values(), default=0), self.acknowledged[writer.number]
+        if steps < reported:
+            raise Loss(f"writer {writer.number}: step {reported} was acknowledged, but only {steps} are there")
         writer.advance(steps)
         if mine != writer.keys:
             differing = sorted(key for key in mine.keys() | writer.keys.keys() if mine.get(key) != writer.keys.get(key))

@@ -19,7 +19,7 @@ from tests.e2e.support.holds import HOLDS, Guard
 from tests.e2e.support.stage import Stage, play
 
 SECONDS = 40  # a process that hangs shows where, and ends
-AT_ONCE = 8.0  # what is not one's own is told at once, however busy the machine is
+SHORT_SECONDS = 8.0  # what is not one's own is told at once, however busy the machine is
 
 held: dict[str, Guard] = {}
 """What this process, or the one that it was forked from, holds."""
@@ -27,7 +27,7 @@ held: dict[str, Guard] = {}
 
 def child(api: str, endpoint: str, namespace: str) -> None:
     """Have nothing of the parent's, follow what it follows, and have something of one's own."""
-    faulthandler.dump_traceback_later(AT_ONCE, exit=True)
+    faulthandler.dump_traceback_later(SHORT_SECONDS, exit=True)
     asyncio._set_running_loop(None)  # a child that was forked in a loop still counts as running it
     wrong = []
     for name, (look, leave, followed) in held.items():

@@ -8,7 +8,7 @@ import threading
 
 from coord.server.storage.files import RealFile
 
-TOLD = "from now on the disk hangs"
+HANG_MESSAGE = "from now on the disk hangs"
 
 if __name__ == "__main__":
     sync, hangs = RealFile.sync, threading.Event()
@@ -20,7 +20,7 @@ if __name__ == "__main__":
 
     def hang(number: int, frame: object) -> None:
         hangs.set()
-        print(TOLD, flush=True)
+        print(HANG_MESSAGE, flush=True)
 
     RealFile.sync = sync_or_hang  # type: ignore[method-assign, assignment]  # no disk hangs at will
     signal.signal(signal.SIGUSR1, hang)

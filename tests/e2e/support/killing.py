@@ -55,7 +55,7 @@ class Child:
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
         )
-        self._told = threading.Condition()
+        self._changed = threading.Condition()
         self._readers = [threading.Thread(target=self._read), threading.Thread(target=self._read_errors)]
         for reader in self._readers:
             reader.start()
@@ -65,11 +65,11 @@ class Child:
         for line in self._process.stdout:
             if not line.endswith(b"\n"):
                 break  # cut short by the kill
-            with self._told:
+            with self._changed:
                 self._take(line.decode().rstrip("\n"))
-                self._told.notify_all()
-        with self._told:
-            self._told.notify_all()
+                self._changed.notify_all()
+        with self._changed:
+            self._changed.notify_all()
 
     def _take(self, line: str) -> None:
         kind, _, rest = line.partition(" ")
@@ -91,8 +91,8 @@ class Child:
 
     def wait_until(self, condition: Callable[[Life], bool], seconds: float = START_SECONDS) -> bool:
         """True once `condition(life)` holds; False if the child ended or the time is over before."""
-        with self._told:
-            return self._told.wait_for(
+        with self._changed:
+            return self._changed.wait_for(
                 lambda: condition(self.life) or self._process.poll() is not None, seconds
             ) and condition(self.life)
 

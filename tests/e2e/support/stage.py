@@ -33,11 +33,11 @@ class Stage:
     async def leave(self) -> None:
         self._stack.close()
 
-    def iter(self, told: Any) -> Any:
-        return iter(told)
+    def iter(self, iterable: Any) -> Any:
+        return iter(iterable)
 
-    async def next(self, told: Any) -> Any:
-        return next(told)
+    async def next(self, iterable: Any) -> Any:
+        return next(iterable)
 
     async def pause(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - the blocking api
@@ -62,11 +62,11 @@ class AsyncStage(Stage):
     async def leave(self) -> None:
         await self._leaving.aclose()
 
-    def iter(self, told: Any) -> Any:
-        return aiter(told)
+    def iter(self, iterable: Any) -> Any:
+        return aiter(iterable)
 
-    async def next(self, told: Any) -> Any:
-        return await anext(told)
+    async def next(self, iterable: Any) -> Any:
+        return await anext(iterable)
 
     async def pause(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

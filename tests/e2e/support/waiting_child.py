@@ -25,14 +25,14 @@ class Child:
 
     def __init__(self, api: str, endpoint: str, name: str) -> None:
         self.name = name
-        self.said, told = os.pipe()
+        self.said, reported = os.pipe()
         self.pid = os.fork()
         if self.pid == 0:
-            os.dup2(told, 1)
+            os.dup2(reported, 1)
             signal.signal(signal.SIGINT, signal.default_int_handler)
             wait(api, endpoint, name)
             sys.exit("it did not wait")
-        os.close(told)
+        os.close(reported)
         self._used, self._since = -1, time.monotonic()
 
     def calm(self) -> bool:

@@ -30,10 +30,10 @@ def waits(prepare: Prepare = lambda other: None) -> Callable[[Wait], Wait]:
     return enter
 
 
-async def _all_of(stage: Stage, told: Any) -> None:
+async def _all_of(stage: Stage, reported: Any) -> None:
     """Everything that an iterator tells, for ever."""
     while True:
-        await stage.next(told)
+        await stage.next(reported)
 
 
 # --- locks

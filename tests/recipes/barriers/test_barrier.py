@@ -57,7 +57,7 @@ def test_a_timeout_breaks_the_barrier_unless_it_is_zero() -> None:
 
 def test_a_timeout_without_a_server_has_an_unknown_outcome() -> None:
     client = Place().client()
-    client.while_waiting.append(lambda: client.troubles.extend([CallTimeout("cut off")] * 40))
+    client.while_waiting.append(lambda: client.failures.extend([CallTimeout("cut off")] * 40))
     with pytest.raises(OutcomeUnknown):
         Barrier(client, "step", 2).wait(4)
 

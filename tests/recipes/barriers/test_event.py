@@ -12,7 +12,7 @@ from tests.support.direct_backend import Place
 @pytest.mark.parametrize("timeout", [0, 3])
 def test_an_unreachable_server_is_not_reported_as_a_clear_event(timeout: float) -> None:
     client = Place().client()
-    client.troubles += [Unavailable("down")] * 100
+    client.failures += [Unavailable("down")] * 100
     with pytest.raises(CallTimeout):
         Event(client, "ready").wait(timeout)
 

@@ -38,9 +38,7 @@ CALLS: dict[str, Callable[[Any], Callable[[], object]]] = {
 
 @pytest.mark.parametrize("limit", [2.0, None])
 @pytest.mark.parametrize("name", CALLS)
-def test_calls_take_as_long_as_their_client_was_told(
-    monkeypatch: pytest.MonkeyPatch, name: str, limit: float | None
-) -> None:
+def test_calls_use_the_timeout_of_their_client(monkeypatch: pytest.MonkeyPatch, name: str, limit: float | None) -> None:
     place = Place()
     client = place.client()
     client.timeout = limit

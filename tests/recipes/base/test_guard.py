@@ -84,19 +84,19 @@ def test_an_interrupt_while_its_end_is_reported_does_not_keep_it(monkeypatch: py
 
 def test_loss_is_an_event_and_a_callback() -> None:
     client = Place().client()
-    told = threading.Event()
+    reported = threading.Event()
     seen: list[Any] = []
 
     def on_lost(guard: Guard) -> None:
         seen.append((guard, threading.current_thread().name))
-        told.set()
+        reported.set()
 
     held = Lock(client, "stock", on_lost=on_lost).acquire()
     assert not held.lost
     assert not held.lost.wait(0)
     client.lose()
     assert held.lost.wait(5)
-    assert told.wait(5)
+    assert reported.wait(5)
     assert seen == [(held, "coord-on-lost")]
 
 

@@ -29,7 +29,7 @@ def put(instance: Instance, revision: int, value: bytes | None = None) -> WatchE
     return WatchEvent(EventKind.PUT, stored(instance, revision, value))
 
 
-def told(changes: list[InstanceChange]) -> list[tuple[ChangeKind, str]]:
+def reported(changes: list[InstanceChange]) -> list[tuple[ChangeKind, str]]:
     return [(change.kind, change.instance.id) for change in changes]
 
 
@@ -50,7 +50,7 @@ def test_a_new_lease_is_no_change() -> None:
 def test_an_instance_overwritten_with_something_else_has_left() -> None:
     mirror = InstanceMirror(Place().client(), "s")
     mirror.replace([stored(A, 2)], 2)
-    assert told(mirror.apply([put(A, 3, b"broken")], 3)) == [(LEFT, "a")]
+    assert reported(mirror.apply([put(A, 3, b"broken")], 3)) == [(LEFT, "a")]
 
 
 def test_an_invalid_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -83,7 +83,7 @@ def following(place: Place) -> tuple[DirectBackend, InstanceMirror]:
 
 
 def step(follower: InstanceMirror, deadline: float | None = None) -> list[tuple[ChangeKind, str]]:
-    return told(run_blocking(follower.next(deadline)))
+    return reported(run_blocking(follower.next(deadline)))
 
 
 def test_an_empty_service_is_reported_once() -> None:
@@ -149,7 +149,7 @@ def test_an_unreachable_server_is_retried() -> None:
     place = Place()
     register(place, A)
     client, follower = following(place)
-    client.troubles += [Unavailable("down"), CallTimeout("slow"), Unavailable("down")]
+    client.failures += [Unavailable("down"), CallTimeout("slow"), Unavailable("down")]
     before = client.now()
     assert step(follower) == [(JOINED, "a")]
     assert client.now() > before
@@ -163,14 +163,14 @@ def test_only_instances_with_all_tags_are_shown() -> None:
     both, one = ({"v": "3", "x": "y", "more": ""}, {"v": "3"})
     first, second = (new_instance("s", "a", id=name, metadata=both) for name in "ab")
     other = new_instance("s", "a", id="b", metadata=one)
-    assert told(mirror.replace([stored(first, 2), stored(other, 3)], 3)) == [(JOINED, "a")]
-    assert told(mirror.apply([put(second, 4)], 4)) == [(JOINED, "b")]
-    assert told(mirror.apply([put(other, 5)], 5)) == [(LEFT, "b")]
+    assert reported(mirror.replace([stored(first, 2), stored(other, 3)], 3)) == [(JOINED, "a")]
+    assert reported(mirror.apply([put(second, 4)], 4)) == [(JOINED, "b")]
+    assert reported(mirror.apply([put(other, 5)], 5)) == [(LEFT, "b")]
 
 
 def test_an_instance_whose_tags_changed_has_not_vanished() -> None:
     panic_mode = PanicMode(0.5, minimum=1)
     mirror = InstanceMirror(Place().client(), "s", panic_mode, tags={"v": "3"})
     mirror.apply([put(new_instance("s", "a", id="a", metadata={"v": "3"}), 2)], 2)
-    assert told(mirror.apply([put(A, 3)], 3)) == [(LEFT, "a")]
+    assert reported(mirror.apply([put(A, 3)], 3)) == [(LEFT, "a")]
     assert not mirror.retained

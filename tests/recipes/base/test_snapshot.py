@@ -31,13 +31,13 @@ def event(name: str, says: int | None, revision: int) -> WatchEvent:
     return WatchEvent(EventKind.PUT, item(name, says, revision))
 
 
-def adds_up(told: dict[bytes, str], changes: list[InstanceChange]) -> None:
+def adds_up(reported: dict[bytes, str], changes: list[InstanceChange]) -> None:
     for change in changes:
         if change.kind is ChangeKind.LEFT:
-            del told[change.instance.key]
+            del reported[change.instance.key]
         else:
-            assert (change.kind is ChangeKind.JOINED) == (change.instance.key not in told)
-            told[change.instance.key] = change.instance.address
+            assert (change.kind is ChangeKind.JOINED) == (change.instance.key not in reported)
+            reported[change.instance.key] = change.instance.address
 
 
 revisions = st.lists(
@@ -54,12 +54,12 @@ revisions = st.lists(
 def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bool]]) -> None:
     mirror = InstanceMirror(Place().client(), "s")
     model: dict[bytes, str] = {}
-    told: dict[bytes, str] = {}
+    reported: dict[bytes, str] = {}
     snapshots: list[tuple[RangeSnapshot[Any], dict[bytes, str]]] = []
     for number, (verb, news, looks_now) in enumerate(steps):
         revision = number + 1
         if verb == "apply":
-            adds_up(told, mirror.apply([event(name, says, revision) for name, says in news.items()], revision))
+            adds_up(reported, mirror.apply([event(name, says, revision) for name, says in news.items()], revision))
             for name, says in news.items():
                 key = item(name, 0, 0).key
                 model.pop(key, None)
@@ -67,9 +67,9 @@ def test_snapshots_never_change(steps: list[tuple[str, dict[str, int | None], bo
                     model[key] = f"{name}:{says}"
         else:
             items = [item(name, says, revision) for name, says in news.items() if says is not None]
-            adds_up(told, mirror.replace(items, revision))
+            adds_up(reported, mirror.replace(items, revision))
             model = {item(name, 0, 0).key: f"{name}:{says}" for name, says in news.items() if says is not None}
-        assert told == model
+        assert reported == model
         if looks_now:
             snapshots.append((mirror.snapshot, dict(model)))
     for at, (before, was) in enumerate(snapshots):

@@ -147,7 +147,7 @@ def test_a_rate_limit_counts_each_call(other: ThreadPoolExecutor) -> None:
         assert round(limits[-1].available()) == 10 - times
 
 
-def test_who_wins_an_election_gets_the_guard(other: ThreadPoolExecutor) -> None:
+def test_the_winner_of_an_election_gets_the_guard(other: ThreadPoolExecutor) -> None:
     """Another thread that resigned in this moment made `campaign` return None."""
     client: Any = Place().client()
     cron = Election(client, "cron")
@@ -177,7 +177,7 @@ def test_a_view_is_opened_once(other: ThreadPoolExecutor, monkeypatch: pytest.Mo
         assert isinstance(refused[0], coord.UsageError)
 
 
-def test_who_looks_while_it_is_closed_is_told_so(other: ThreadPoolExecutor) -> None:
+def test_reading_during_a_close_reports_the_close(other: ThreadPoolExecutor) -> None:
     """It was an `AttributeError` of None."""
     with coord.connect("memory://") as client:
         client.put("settings/level", "7")

@@ -64,19 +64,19 @@ def test_an_invalid_state_is_reported_and_not_shown(
         opened.update(level=5)
         catch_up(opened)
         server.server.put(b"/app/level", b"100")
-        (told,) = catch_up(opened)
-        assert (told.old, told.new, told.fields) == (Settings(5), Settings(5), ())
-        assert str(told.error) == "level is too large"
-        assert opened.error is told.error
-        assert told.error is not None
-        assert told.error.revision == 3
+        (reported,) = catch_up(opened)
+        assert (reported.old, reported.new, reported.fields) == (Settings(5), Settings(5), ())
+        assert str(reported.error) == "level is too large"
+        assert opened.error is reported.error
+        assert reported.error is not None
+        assert reported.error.revision == 3
         assert opened.current == Settings(5)
         server.server.put(b"/app/name", b"x")
         assert catch_up(opened) == [], "the same error is reported once"
         assert len(caplog.records) == 1
         server.server.put(b"/app/level", b"5")
-        (told,) = catch_up(opened)
-        assert (told.fields, told.error, opened.error) == (("name",), None, None)
+        (reported,) = catch_up(opened)
+        assert (reported.fields, reported.error, opened.error) == (("name",), None, None)
 
 
 def test_opening_fails_if_the_first_state_is_invalid(server: Server, client: Client) -> None:
@@ -150,7 +150,7 @@ def test_opening_fails_without_server_and_last_good_state(
     file = tmp_path / "app.json"
     if content is not None:
         file.write_bytes(content)
-    client.troubles = [Unavailable("no server")] * 20
+    client.failures = [Unavailable("no server")] * 20
     with pytest.raises(CallTimeout, match="timed out reading"), config(client, cache=file):
         pass
 
@@ -181,14 +181,14 @@ def test_a_write_that_fails_leaves_the_old_file(client: Client, tmp_path: Path, 
 
 
 def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, caplog: Any) -> None:
-    told: list[ConfigChange[Any]] = []
+    reported: list[ConfigChange[Any]] = []
 
     def on_change(change: ConfigChange[Any]) -> None:
-        told.append(change)
-        if len(told) == 3:
+        reported.append(change)
+        if len(reported) == 3:
             opened.close()
             return
-        server.server.put(b"/app/level", str(len(told) + 1).encode())
+        server.server.put(b"/app/level", str(len(reported) + 1).encode())
         catch_up(opened)
         raise KeyError("of the callback")
 
@@ -199,9 +199,9 @@ def test_callbacks_get_changes_and_may_fail(server: Server, client: Client, capl
         _, tell = client.programs
         # As if it had been opened on an invalid state, with a last-good-state file.
         run_blocking(tell(client))
-    assert [change.new.level for change in told] == [0, 2, 3]
-    assert [change.error is None for change in told] == [False, True, True]
-    assert [change.old for change in told] == [Settings()] * 3
+    assert [change.new.level for change in reported] == [0, 2, 3]
+    assert [change.error is None for change in reported] == [False, True, True]
+    assert [change.old for change in reported] == [Settings()] * 3
     assert sum("on_change failed" in record.getMessage() for record in caplog.records) == 1
 
 
@@ -222,24 +222,24 @@ class Flaky:
 
 def test_a_callback_that_fails_is_called_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
-    told = Flaky(3)
-    with coord.connect("memory://") as client, client.config("app", on_change=told) as opened:
+    reported = Flaky(3)
+    with coord.connect("memory://") as client, client.config("app", on_change=reported) as opened:
         opened.update(level="debug")
-        assert told.handled.wait(30)
-    assert told.new == {"level": "debug"}
+        assert reported.handled.wait(30)
+    assert reported.new == {"level": "debug"}
 
 
 def test_a_callback_that_fails_is_called_again_with_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coord.recipes.config.state.FIRST_RETRY_SECONDS", 0.001)
-    told = Flaky(3)
+    reported = Flaky(3)
 
     async def main() -> None:
-        async with coord.aio.connect("memory://") as client, client.config("app", on_change=told) as opened:
+        async with coord.aio.connect("memory://") as client, client.config("app", on_change=reported) as opened:
             await opened.update(level="debug")
-            assert await asyncio.to_thread(told.handled.wait, 30)
+            assert await asyncio.to_thread(reported.handled.wait, 30)
 
     asyncio.run(main())
-    assert told.new == {"level": "debug"}
+    assert reported.new == {"level": "debug"}
 
 
 def test_a_callback_that_keeps_failing_is_called_after_growing_pauses(caplog: pytest.LogCaptureFixture) -> None:

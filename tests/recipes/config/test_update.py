@@ -281,13 +281,13 @@ def test_a_late_request_is_not_repeated(server: Server, client: Client) -> None:
     assert len(run_blocking(read_history(client, key_ranges(), None))) == 1
 
 
-@pytest.mark.parametrize("trouble", [RequestRefused("no space", code=8), None])
-def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, client: Client, trouble: Any) -> None:
+@pytest.mark.parametrize("failure", [RequestRefused("no space", code=8), None])
+def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, client: Client, failure: Any) -> None:
     async def commit(request: Txn, *, deadline: float | None) -> Any:
         if not request.writes:
             return server.server.txn(request)
         commits.append(request)
-        raise OutcomeUnknown("lost") if trouble is None or len(commits) == 1 else trouble
+        raise OutcomeUnknown("lost") if failure is None or len(commits) == 1 else failure
 
     commits: list[Txn] = []
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
@@ -296,7 +296,7 @@ def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, cl
 
 
 def test_requests_that_cannot_have_arrived_end_with_a_timeout(server: Server, client: Client) -> None:
-    client.troubles = [Unavailable("no server")] * 300
+    client.failures = [Unavailable("no server")] * 300
     with pytest.raises(CallTimeout, match="was not changed before the timeout"):
         config(client).update(level=1)
 

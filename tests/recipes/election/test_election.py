@@ -202,8 +202,8 @@ def reported(election: Election, *, until: int, **arguments: Any) -> list[RoleRe
 def test_a_leader_reports_at_half_the_ttl() -> None:
     place = Place()
     before = place.clock.now()
-    told = reported(Election(client_of(place), "cron", ttl=10), until=3)
-    assert told == [RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.STILL_LEADER]
+    received = reported(Election(client_of(place), "cron", ttl=10), until=3)
+    assert received == [RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.STILL_LEADER]
     assert place.clock.now() == pytest.approx(before + 10)
     assert keys(place) == [], "ending the iteration resigns"
 
@@ -212,23 +212,23 @@ def test_a_follower_turns_leader_and_follower_again() -> None:
     place = Place()
     held = Election(client_of(place), "cron").campaign("other")
     client = client_of(place)
-    told = Election(client, "cron").transitions("me", interval=2)
-    first = next(told)
+    received = Election(client, "cron").transitions("me", interval=2)
+    first = next(received)
     assert (first.report, first.leader, first.report.leads) == (RoleReport.FIRST_FOLLOWER, None, False)
-    assert next(told).report is RoleReport.STILL_FOLLOWER
+    assert next(received).report is RoleReport.STILL_FOLLOWER
     client.while_waiting.append(held.resign)
-    turned = next(told)
+    turned = next(received)
     assert (turned.report, turned.report.leads) == (RoleReport.TURNED_LEADER, True)
     assert isinstance(turned.leader, Leadership)
     client.while_waiting.append(lambda: place.server.revoke(turned.leader.lease))  # type: ignore[union-attr]  # it leads
-    assert next(told).report is RoleReport.TURNED_FOLLOWER
+    assert next(received).report is RoleReport.TURNED_FOLLOWER
     assert turned.leader.lost
-    again = next(told)
+    again = next(received)
     assert again.report is RoleReport.TURNED_LEADER
     assert again.leader is not None
     again.leader.resign()
-    assert next(told).report is RoleReport.TURNED_FOLLOWER
-    told.close()  # type: ignore[attr-defined]  # it is a generator
+    assert next(received).report is RoleReport.TURNED_FOLLOWER
+    received.close()  # type: ignore[attr-defined]  # it is a generator
     assert keys(place) == []
 
 
@@ -298,9 +298,9 @@ class Inline(DirectBackend):
 
 def test_a_started_function_campaigns_again_after_server_failures() -> None:
     client, led = Inline(Place(), 1), list[Leadership]()
-    client.troubles += [SpaceExceeded("full"), HistoryLost("restored")]
+    client.failures += [SpaceExceeded("full"), HistoryLost("restored")]
     Election(client, "cron").leader_only(led.append).start()
     assert len(led) == 1
-    client.troubles.append(PermissionDenied("no"))
+    client.failures.append(PermissionDenied("no"))
     with pytest.raises(PermissionDenied):
         Election(client, "cron").leader_only(led.append).start()

@@ -190,15 +190,15 @@ def test_runs_are_remembered() -> None:
     assert job.history() == []
 
 
-@pytest.mark.parametrize("trouble", [SpaceExceeded("full"), HistoryLost("restored")])
-def test_server_failures_do_not_end_the_job(trouble: CoordError) -> None:
+@pytest.mark.parametrize("failure", [SpaceExceeded("full"), HistoryLost("restored")])
+def test_server_failures_do_not_end_the_job(failure: CoordError) -> None:
     """Every process that led while the server was full gave up, and nothing was run ever after."""
     client = Place().client()
 
     def then() -> None:
-        client.troubles.append(trouble)  # for the record of the end, and then for that of the next beginning
+        client.failures.append(failure)  # for the record of the end, and then for that of the next beginning
 
-    client.troubles.append(trouble)
+    client.failures.append(failure)
     with pytest.raises(Enough):
         every(client).run(times(4, then))
 

@@ -1,4 +1,4 @@
-"""The partitioner: how shards are plain_assign_shards, and both APIs on a backend without network."""
+"""The partitioner: how shards are divided, and both APIs on a backend without network."""
 
 from __future__ import annotations
 
@@ -158,8 +158,8 @@ def test_a_shard_whose_key_was_deleted_is_lost_and_claimed_again() -> None:
 
 def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCaptureFixture) -> None:
     place = Place()
-    told: list[int] = []
-    old = [opened(place, 1, on_release=lambda shards: told.extend(shard.number for shard in shards))]
+    reported: list[int] = []
+    old = [opened(place, 1, on_release=lambda shards: reported.extend(shard.number for shard in shards))]
     old += [opened(place, 2), opened(place, 3)]
     new = [opened(place, 4, shards=6)]
     parts = [part for part, _ in old + new]
@@ -179,7 +179,7 @@ def test_a_rolling_deployment_changes_the_number_of_shards(caplog: pytest.LogCap
     parts += [part for part, _ in new[1:]]
     assert owned() == [0, 0, 0, 0, 0], "the first one has not finished with its shards"
     old[0][1].release()
-    assert told == [2, 3, 0, 1]
+    assert reported == [2, 3, 0, 1]
     assert owned() == [0, 0, 2, 2, 2]
     for _ in range(2):
         close(parts.pop(0))

@@ -236,14 +236,14 @@ def test_reports_are_written_at_most_twice_a_second(place: Place, client: Any) -
 
 def test_an_end_that_cannot_be_written(place: Place, client: Any) -> None:
     job = Progress(client, "j", total=10)
-    client.troubles.clear()
+    client.failures.clear()
     reporter = job.begin()
-    client.troubles.append(PermissionDenied("no", code=7, text="no"))
+    client.failures.append(PermissionDenied("no", code=7, text="no"))
     with pytest.raises(PermissionDenied):
         reporter.finish()
     assert not place.server.keys(KEYS.start), "nothing is left"
     part = job.__enter__()
-    client.troubles.append(PermissionDenied("no", code=7, text="no"))
+    client.failures.append(PermissionDenied("no", code=7, text="no"))
     error = ValueError("mine")
     part.report(1)
     job.__exit__(ValueError, error, None)

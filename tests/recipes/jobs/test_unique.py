@@ -129,7 +129,7 @@ def test_a_lost_run_is_reported_and_does_not_count() -> None:
 
 def test_without_a_response_it_is_not_skipped() -> None:
     client = Place().client()
-    client.troubles = [CallTimeout("late", endpoint="a:1")] * 200
+    client.failures = [CallTimeout("late", endpoint="a:1")] * 200
     with pytest.raises(CallTimeout, match="late"):
         Unique(client, "sync").run(fails)
 

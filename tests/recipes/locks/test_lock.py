@@ -62,7 +62,7 @@ def test_a_release_that_cannot_reach_the_server_is_finished_by_the_keeper() -> N
     place = Place()
     client = place.client()
     held = Lock(client, "stock").acquire()
-    client.troubles.append(Unavailable("down"))
+    client.failures.append(Unavailable("down"))
     held.release()
     assert keys(place) == [held.key]
     place.clock.advance(1.01)  # the caller's own budget is over
@@ -134,7 +134,7 @@ def test_a_refusal_is_raised_and_leaves_nothing() -> None:
     client = place.client()
     lock = Lock(client, "stock")
     lock.acquire().release()
-    client.troubles.append(PermissionDenied("no", code=7, text="no"))
+    client.failures.append(PermissionDenied("no", code=7, text="no"))
     with pytest.raises(PermissionDenied):
         lock.acquire()
     client.keep()
@@ -269,6 +269,6 @@ def test_an_error_while_the_holder_is_looked_up_does_not_hide_the_timeout(monkey
 @pytest.mark.parametrize(("failures", "error"), [(1, LockTimeout), (100, CallTimeout)])
 def test_a_timeout_during_a_request_depends_on_whether_the_server_responds(failures: int, error: type) -> None:
     client = Place().client()
-    client.troubles = [CallTimeout("deadline exceeded", endpoint="a:1") for _ in range(failures)]
+    client.failures = [CallTimeout("deadline exceeded", endpoint="a:1") for _ in range(failures)]
     with pytest.raises(error):
         Lock(client, "stock", timeout=0.05).acquire()

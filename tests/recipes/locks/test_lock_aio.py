@@ -250,17 +250,17 @@ def test_on_lost_is_called_on_the_loop_and_may_be_a_coroutine() -> None:
     async def program() -> None:
         client = Place().client()
         seen: list[Any] = []
-        told = asyncio.Event()
+        reported = asyncio.Event()
 
         async def on_lost(guard: AsyncGuard) -> None:
             await asyncio.sleep(0)
             seen.append((guard, threading.current_thread()))
-            told.set()
+            reported.set()
 
         held = await AsyncLock(client, "stock", on_lost=on_lost).acquire()
         other = await AsyncLock(client, "other", on_lost=seen.append).acquire()
         lose_from_a_thread(client)
-        await told.wait()
+        await reported.wait()
         assert (held, threading.main_thread()) in seen
         assert other in seen
 
@@ -305,7 +305,7 @@ def test_a_loss_that_nobody_noticed_is_reported_when_the_block_is_left(by: str) 
     run(program())
 
 
-def test_a_loop_that_ended_is_not_told() -> None:
+def test_a_closed_loop_is_not_notified() -> None:
     place = Place()
     client = place.client()
     held: AsyncGuard = run(AsyncLock(client, "stock").acquire())

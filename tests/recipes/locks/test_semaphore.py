@@ -60,7 +60,7 @@ def test_another_number_is_refused_and_says_what_is_stored() -> None:
     assert places(place) == []
 
 
-def test_resize_changes_it_foreverybody() -> None:
+def test_resize_applies_to_all_clients() -> None:
     place = Place()
     pool, old = Semaphore(place.client(), "pool", 1), Semaphore(place.client(), "pool", 1)
     with pool:

@@ -44,7 +44,7 @@ def gone(name: str) -> WatchEvent:
     return WatchEvent(StoreEvent.DELETE, KeyValue(party_prefix("p") + name.encode()))
 
 
-def told(events: list[MonitorEvent]) -> list[tuple[MonitorEventKind, str]]:
+def reported(events: list[MonitorEvent]) -> list[tuple[MonitorEventKind, str]]:
     return [(event.kind, event.member.id) for event in events]
 
 
@@ -97,10 +97,10 @@ class Watched:
         self.revision = itertools.count(1)
 
     def apply(self, *events: WatchEvent) -> list[tuple[MonitorEventKind, str]]:
-        return told(self.seen.apply(events, next(self.revision)))
+        return reported(self.seen.apply(events, next(self.revision)))
 
     def replace(self, *items: KeyValue) -> list[tuple[MonitorEventKind, str]]:
-        return told(self.seen.replace(items, next(self.revision)))
+        return reported(self.seen.replace(items, next(self.revision)))
 
 
 def test_members_that_announce_it_leave_and_others_vanish() -> None:
@@ -203,7 +203,7 @@ def test_a_monitor_continues_after_a_callback_failed(caplog: pytest.LogCaptureFi
     heard: list[tuple[MonitorEventKind, str]] = []
 
     def hear(event: MonitorEvent) -> None:
-        heard.extend(told([event]))
+        heard.extend(reported([event]))
         raise ZeroDivisionError
 
     first = Party(client_of(place), "p").join(id="a").open()
@@ -232,7 +232,7 @@ def test_asyncio() -> None:
         heard: list[tuple[MonitorEventKind, str]] = []
 
         async def hear(event: MonitorEvent) -> None:
-            heard.extend(told([event]))
+            heard.extend(reported([event]))
             if heard[-1] == (LEFT, "b"):
                 both.set()
 
@@ -248,13 +248,13 @@ def test_asyncio() -> None:
                     assert change.kind is ChangeKind.JOINED
                     break
                 async for event in monitor.changes():
-                    assert told([event]) == [(JOINED, "a")]
+                    assert reported([event]) == [(JOINED, "a")]
                     break
             second = await party.join(id="b").open()
             await second.close()
             await both.wait()
             assert heard[-2:] == [(JOINED, "b"), (LEFT, "b")]
-            client.troubles.append(PermissionDenied("no", code=7, text="no"))
+            client.failures.append(PermissionDenied("no", code=7, text="no"))
             with pytest.raises(PermissionDenied):
                 await party.wait(1)
 

@@ -83,10 +83,10 @@ def test_a_timeout_is_distinct_from_an_unreachable_server(place: Place, timeout:
         WaitTimeout: lambda: full.join(timeout),
     }
     for error, wait in waits.items():
-        client.troubles.clear()
+        client.failures.clear()
         with pytest.raises(error):
             wait()
-        client.troubles += [Unavailable("down")] * 200
+        client.failures += [Unavailable("down")] * 200
         with pytest.raises(CallTimeout):
             wait()
 

@@ -94,7 +94,7 @@ class Moments:
         self._now = max(self._now, until)
 
 
-class Told(list[bool]):
+class Reports(list[bool]):
     """The health changes that were reported, and a check whose results the test sets."""
 
     def __init__(self, failures: int = 1) -> None:
@@ -124,19 +124,19 @@ def nothing() -> None:
     pass
 
 
-def blocking(told: Told, *moments: Callable[[], object]) -> tuple[HealthChecker, Moments]:
-    checking, backend = HealthChecker(told.check, "'s' at a:1"), Moments(*moments)
-    checking.target = lambda: told.append
+def blocking(reported: Reports, *moments: Callable[[], object]) -> tuple[HealthChecker, Moments]:
+    checking, backend = HealthChecker(reported.check, "'s' at a:1"), Moments(*moments)
+    checking.target = lambda: reported.append
     with pytest.raises(ClosedError, match="the end"):
         run_blocking(checking.run(backend))  # type: ignore[arg-type]  # as much of a backend as it needs
     return checking, backend
 
 
 def test_a_check_is_called_in_every_period() -> None:
-    told = Told()
-    told.answers = [None, False, True]
-    checking, backend = blocking(told, ended, nothing, ended, nothing, ended)
-    assert told == [True, False, True]
+    reported = Reports()
+    reported.answers = [None, False, True]
+    checking, backend = blocking(reported, ended, nothing, ended, nothing, ended)
+    assert reported == [True, False, True]
     assert backend.slept == [4.0, 10.0, 14.0, 20.0, 24.0, 30.0]
     assert checking.healthy
     assert checking.error is None
@@ -144,10 +144,10 @@ def test_a_check_is_called_in_every_period() -> None:
 
 def test_an_exception_is_reported_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="coord.registry")
-    told, broken = Told(failures=2), OSError("no database")
-    told.answers = [None, *[broken] * 5]
-    checking, _ = blocking(told, *[ended, nothing] * 5)
-    assert told == [True, False]
+    reported, broken = Reports(failures=2), OSError("no database")
+    reported.answers = [None, *[broken] * 5]
+    checking, _ = blocking(reported, *[ended, nothing] * 5)
+    assert reported == [True, False]
     assert checking.error is broken
     said = [(record.levelname, record.getMessage()) for record in caplog.records]
     assert [level for level, _ in said] == ["INFO", "WARNING", "ERROR"]
@@ -156,36 +156,36 @@ def test_an_exception_is_reported_and_logged_once(caplog: pytest.LogCaptureFixtu
 
 def test_a_check_that_raises_system_exit_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(threading, "excepthook", lambda _: None)
-    told = Told()
-    told.answers = [SystemExit(1), None]
-    checking, _ = blocking(told, ended)
+    reported = Reports()
+    reported.answers = [SystemExit(1), None]
+    checking, _ = blocking(reported, ended)
     assert "SystemExit" in str(checking.error)
 
 
 def test_a_hanging_check_has_failed_and_is_not_called_again() -> None:
-    told, back = Told(failures=2), threading.Event()
-    told.answers = [None, back, None]
+    reported, back = Reports(failures=2), threading.Event()
+    reported.answers = [None, back, None]
 
     def comes_back() -> None:
-        assert told == [True, False]
-        assert told.calls == 2, "it hangs still"
+        assert reported == [True, False]
+        assert reported.calls == 2, "it hangs still"
         back.set()
         ended()
-        assert told == [True, False], "what comes too late does not count"
+        assert reported == [True, False], "what comes too late does not count"
 
-    checking, _ = blocking(told, ended, nothing, nothing, nothing, nothing, comes_back, ended)
-    assert told == [True, False, True]
-    assert told.calls == 3
+    checking, _ = blocking(reported, ended, nothing, nothing, nothing, nothing, comes_back, ended)
+    assert reported == [True, False, True]
+    assert reported.calls == 3
     assert checking.error is None
 
 
 def test_results_after_the_end_are_ignored() -> None:
-    told, back = Told(), threading.Event()
-    told.answers = [back]
-    blocking(told)
+    reported, back = Reports(), threading.Event()
+    reported.answers = [back]
+    blocking(reported)
     back.set()
     ended()
-    assert told == []
+    assert reported == []
 
 
 class Called:
@@ -213,10 +213,10 @@ class Turns(Moments):
             await asyncio.sleep(0)
 
 
-def on_asyncio(call: Callable[[], Any], told: list[bool], *moments: Callable[[], object]) -> AsyncHealthChecker:
+def on_asyncio(call: Callable[[], Any], reported: list[bool], *moments: Callable[[], object]) -> AsyncHealthChecker:
     async def program() -> AsyncHealthChecker:
         checking = AsyncHealthChecker(Check(call, 10.0, 4.0, 1), "s")
-        checking.target = lambda: told.append
+        checking.target = lambda: reported.append
         with pytest.raises(ClosedError, match="the end"):
             await checking.run(Turns(*moments))  # type: ignore[arg-type]  # as much of a backend as it needs
         for _ in range(5):
@@ -227,7 +227,7 @@ def on_asyncio(call: Callable[[], Any], told: list[bool], *moments: Callable[[],
 
 
 def test_coroutine_functions_run_on_the_loop() -> None:
-    told: list[bool] = []
+    reported: list[bool] = []
     answers: list[Any] = [None, False, OSError("no"), True]
     threads = set()
 
@@ -239,14 +239,14 @@ def test_coroutine_functions_run_on_the_loop() -> None:
             raise answer
         return answer
 
-    checking = on_asyncio(check, told, *[nothing] * 8)
-    assert told == [True, False, True]
+    checking = on_asyncio(check, reported, *[nothing] * 8)
+    assert reported == [True, False, True]
     assert threads == {threading.main_thread()}
     assert checking.healthy
 
 
 def test_a_coroutine_that_hangs_is_cancelled() -> None:
-    told: list[bool] = []
+    reported: list[bool] = []
     ends: list[str] = []
 
     async def check() -> None:
@@ -255,14 +255,14 @@ def test_a_coroutine_that_hangs_is_cancelled() -> None:
         finally:
             ends.append("cancelled")
 
-    checking = on_asyncio(check, told, nothing, nothing, nothing)
+    checking = on_asyncio(check, reported, nothing, nothing, nothing)
     assert ends == ["cancelled", "cancelled"], "the second at the end of the program"
-    assert told == []
+    assert reported == []
     assert isinstance(checking.error, CallTimeout)
 
 
 def test_other_functions_run_in_threads_and_may_return_coroutines() -> None:
-    told: list[bool] = []
+    reported: list[bool] = []
     threads: list[threading.Thread] = []
 
     async def later() -> bool:
@@ -272,8 +272,8 @@ def test_other_functions_run_in_threads_and_may_return_coroutines() -> None:
         threads.append(threading.current_thread())
         return later()
 
-    on_asyncio(check, told, ended, nothing, ended, nothing)
-    assert told == [True, False]
+    on_asyncio(check, reported, ended, nothing, ended, nothing)
+    assert reported == [True, False]
     assert threading.main_thread() not in threads
 
 

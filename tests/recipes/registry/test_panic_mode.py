@@ -134,11 +134,11 @@ def test_threshold_zero_disables_it() -> None:
 def test_closing_stores_a_leaving_state_before_the_deletion() -> None:
     place = Place()
     client = client_of(place)
-    told: list[tuple[EventKind, bytes]] = []
-    place.server.listeners.append(lambda _, events: told.extend((each.kind, each.item.value) for each in events))
+    reported: list[tuple[EventKind, bytes]] = []
+    place.server.listeners.append(lambda _, events: reported.extend((each.kind, each.item.value) for each in events))
     registration = registered(client)
     registration.settle()
     registration.close()
     alive = registration.instance
     leaves = replace(alive, state=LEAVING)
-    assert told == [(EventKind.PUT, alive._encode()), (EventKind.PUT, leaves._encode()), (EventKind.DELETE, b"")]
+    assert reported == [(EventKind.PUT, alive._encode()), (EventKind.PUT, leaves._encode()), (EventKind.DELETE, b"")]

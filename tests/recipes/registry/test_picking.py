@@ -217,8 +217,8 @@ def test_with_asyncio() -> None:
             changes = view.changes()
             register(place, "b", zone="z")
             register(place, "c", zone="z")
-            told = [(await anext(changes)).instance.id for _ in range(3)]
-            assert told == ["a", "b", "c"]
+            reported = [(await anext(changes)).instance.id for _ in range(3)]
+            assert reported == ["a", "b", "c"]
             async with view.picked() as one:
                 assert one.zone == "z"
                 assert view._picker._load == {one.key: 1}

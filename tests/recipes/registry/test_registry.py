@@ -185,7 +185,7 @@ def test_instances_has_a_timeout_and_leaves_no_watch() -> None:
     run_blocking(async_instances(client, "s", timeout=5.0))
     assert not client.hub.watchers
     assert run_blocking(async_instances(client, "s", timeout=0)) == (), "one request may take its time"
-    client.troubles.append(Unavailable("down"))
+    client.failures.append(Unavailable("down"))
     with pytest.raises(Unavailable):
         run_blocking(async_instances(client, "s", timeout=5.0))
 
@@ -306,7 +306,7 @@ def test_a_view_can_be_opened_again(place: Place, client: Moved) -> None:
 
 
 def test_opening_a_view_without_permission_fails(client: Moved) -> None:
-    client.troubles.append(PermissionDenied("no", code=7, text="no"))
+    client.failures.append(PermissionDenied("no", code=7, text="no"))
     view = View(client, "s")
     with pytest.raises(PermissionDenied), view:
         raise AssertionError("entered")
@@ -316,7 +316,7 @@ def test_opening_a_view_without_permission_fails(client: Moved) -> None:
 def test_a_view_reports_a_later_failure(place: Place, client: Moved) -> None:
     with View(client, "s") as view:
         changes = view.changes()
-        client.troubles.append(PermissionDenied("no", code=7, text="no"))
+        client.failures.append(PermissionDenied("no", code=7, text="no"))
         register(place, "a")
         register(place, "b")
         place.server.compact()
@@ -340,7 +340,7 @@ def test_a_bug_in_the_follower_does_not_leave_a_stale_state() -> None:
 
 
 def test_opening_a_view_has_a_timeout(client: Moved) -> None:
-    client.troubles += [Unavailable("down")] * 400
+    client.failures += [Unavailable("down")] * 400
     before = client.now()
     with pytest.raises(CallTimeout, match=r"timed out reading .*'s'") as caught, View(client, "s", timeout=3):
         raise AssertionError("entered")
@@ -390,7 +390,7 @@ class Looped(Client):
 def test_opening_an_asyncio_view_can_be_cancelled() -> None:
     async def program() -> None:
         client = Looped(Place(), 1)
-        client.troubles += [Unavailable("down")] * 400
+        client.failures += [Unavailable("down")] * 400
         view = AsyncView(client, "s", timeout=None)
         opening = asyncio.create_task(view.__aenter__())
         for _ in range(3):

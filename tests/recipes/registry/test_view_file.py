@@ -82,13 +82,13 @@ def test_the_file_is_used_if_the_server_is_unreachable(tmp_path: Path, caplog: p
     write(file, "a:1", "b:1", "c:1")
     assert oct(file.stat().st_mode & 0o777) == "0o600"
     client = Client(place)
-    client.troubles = list(DOWN)
+    client.failures = list(DOWN)
     with View(client, "s", cache=file) as view:
         assert (addresses(view), view.stale, view.in_panic_mode) == (["a:1", "b:1", "c:1"], True, False)
         picked = view.pick()
         assert picked.metadata == {"v": picked.address}
         assert f"the server is unreachable; using {file}" in caplog.text
-        client.troubles.clear()
+        client.failures.clear()
         changes = view.changes()
         assert [next(changes).instance.address for _ in range(3)] == ["a:1", "b:1", "c:1"]
         register(place, "d:1")
@@ -113,7 +113,7 @@ def test_the_file_is_not_used_if_the_server_responds(tmp_path: Path) -> None:
 def test_the_file_is_not_used_if_the_server_refuses(tmp_path: Path) -> None:
     file, client = tmp_path / "s.json", Client(Place())
     write(file, "a:1")
-    client.troubles = [RequestRefused("no", code=7)]
+    client.failures = [RequestRefused("no", code=7)]
     with pytest.raises(RequestRefused), View(client, "s", cache=file):
         pass
 
@@ -122,7 +122,7 @@ def test_an_unchanged_state_is_not_written_again(tmp_path: Path) -> None:
     file, client = tmp_path / "s.json", Client(Place())
     write(file, "a:1")
     file.chmod(0o640)
-    client.troubles = list(DOWN)
+    client.failures = list(DOWN)
     with View(client, "s", cache=file) as view:
         saved(view)
     assert oct(file.stat().st_mode & 0o777) == "0o640"
@@ -190,7 +190,7 @@ def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFi
     file, client = tmp_path / "s.json", Client(Place())
     if content is not None:
         file.write_text(content)
-    client.troubles = list(DOWN)
+    client.failures = list(DOWN)
     with pytest.raises(CallTimeout, match="timed out reading"), View(client, "s", cache=file):
         pass
     warned = [record for record in caplog.records if "ignoring the last known state" in record.getMessage()]
@@ -200,7 +200,7 @@ def test_an_unusable_file_is_ignored(tmp_path: Path, caplog: pytest.LogCaptureFi
 def test_a_valid_file(tmp_path: Path) -> None:
     file, client = tmp_path / "s.json", Client(Place())
     file.write_text(json.dumps(FILE))
-    client.troubles = list(DOWN)
+    client.failures = list(DOWN)
     with View(client, "s", cache=file) as view:
         assert (addresses(view), view.stale) == ([], True)
 
@@ -209,7 +209,7 @@ def test_a_valid_file(tmp_path: Path) -> None:
 def test_the_file_of_another_view_is_ignored(tmp_path: Path, options: Any) -> None:
     file, client = tmp_path / "s.json", Client(Place())
     write(file, "a:1")
-    client.troubles = list(DOWN)
+    client.failures = list(DOWN)
     with pytest.raises(CallTimeout), View(client, "s", cache=file, **options):
         pass
 
@@ -220,6 +220,6 @@ def test_a_file_with_the_go_layout(tmp_path: Path) -> None:
     with View(Client(place), "s", cache=file, layout="go") as view:
         saved(view)
     client = Client(place, 2)
-    client.troubles = list(DOWN)
+    client.failures = list(DOWN)
     with View(client, "s", cache=file, layout="go") as view:
         assert [(each.address, each.id, each.layout) for each in view.instances] == [("ü:1", "ü:1", "go")]

@@ -207,7 +207,7 @@ def test_a_supplied_address_cannot_declare_this_member_removed(tmp_path: Path) -
         (VERSION_KEY, "1", "cannot form a cluster"),
     ],
 )
-def test_a_refused_sender_is_told_why(tmp_path: Path, key: str, value: str, reason: str) -> None:
+def test_a_refused_sender_gets_the_reason(tmp_path: Path, key: str, value: str, reason: str) -> None:
     async def check() -> None:
         async with target(tmp_path, alone=False) as it:
             for kind in (MembershipChange.ADD, MembershipChange.REMOVE):

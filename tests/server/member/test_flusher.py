@@ -68,7 +68,7 @@ class FlushBench:
         self.log_writer = Marks()
         self.fatal: list[BaseException] = []
         self.full = 0
-        self.told: list[SnapshotMetadata] = []
+        self.reported: list[SnapshotMetadata] = []
         self.flusher = Flusher(
             loop,
             cast(FlushingBackend, self.backend),
@@ -79,7 +79,7 @@ class FlushBench:
             snapshot_bytes=1000,
             last_snapshot=0,
             membership=lambda: ConfState((7,)),
-            on_snapshot=self.told.append,
+            on_snapshot=self.reported.append,
             on_disk_full=self.no_space,
             fatal=self.fatal.append,
         )
@@ -122,7 +122,7 @@ def test_a_snapshot_mark_is_also_written_after_a_few_large_entries() -> None:
     run(check)
 
 
-def test_many_pending_bytes_start_one_flush_at_once() -> None:
+def test_many_pending_bytes_start_one_flush_immediately() -> None:
     async def check() -> None:
         bench = FlushBench()
         bench.backend.applied = (1, 1)

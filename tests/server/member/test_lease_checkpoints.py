@@ -35,7 +35,7 @@ class Entry:
     remaining: int | None
     term: int
     only_in_term: int
-    told: Callable[[], None] | None = None
+    reported: Callable[[], None] | None = None
 
     def counts(self) -> bool:
         """Return whether the entry takes effect, as in `coord.server.member.replica`."""
@@ -72,8 +72,8 @@ class Group:
             member.lessor.grant(lease, ttl, self.now)
         self.kept_until[lease] = self.now + ttl
 
-    def propose(self, lease: int, remaining: int | None, told: Callable[[], None] | None = None) -> None:
-        self.proposed.append(Entry(lease, remaining, self.term, self.term, told))
+    def propose(self, lease: int, remaining: int | None, reported: Callable[[], None] | None = None) -> None:
+        self.proposed.append(Entry(lease, remaining, self.term, self.term, reported))
 
     def renew(self, lease: int) -> None:
         """Renew a lease as `coord.server.member.renewals` does."""
@@ -86,11 +86,11 @@ class Group:
             return
         leader, term = self.leader, self.term
 
-        def told() -> None:
+        def reported() -> None:
             if self.leader is leader and self.term == term:
                 self.renew(lease)
 
-        self.propose(lease, 0, told)
+        self.propose(lease, 0, reported)
 
     def scan(self) -> None:
         """Propose checkpoints and revocations. The leader does this twice a second."""
@@ -119,8 +119,8 @@ class Group:
                 member.lessor.forget(entry.lease)
             else:
                 member.lessor.checkpoint(entry.lease, entry.remaining)
-            if entry.told is not None and member is self.leader:
-                entry.told()
+            if entry.reported is not None and member is self.leader:
+                entry.reported()
 
     def elect(self) -> None:
         """Elect another leader, which has some of the proposed entries. The old one may continue to propose."""
@@ -137,8 +137,8 @@ class Group:
             # The old leader is partitioned and does not know its successor. Its proposals arrive later.
             self.now += self.random.uniform(0.0, INTERVAL)
             self.renew(RENEWED)
-            told = old.lessor.checkpoints(self.now, 500)
-            self.log += [Entry(lease, left, self.term, self.term - 1) for lease, left in told]
+            reported = old.lessor.checkpoints(self.now, 500)
+            self.log += [Entry(lease, left, self.term, self.term - 1) for lease, left in reported]
         self.apply(old)
         old.lessor.demote()
         self.elections += 1

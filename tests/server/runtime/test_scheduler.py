@@ -80,5 +80,5 @@ def test_chained_work_does_not_start_after_a_failure() -> None:
     assert isinstance(chained.error, Refused)
 
 
-def test_work_without_a_predecessor_starts_at_once() -> None:
+def test_work_without_a_predecessor_starts_immediately() -> None:
     assert after(None, lambda: "now") == "now"

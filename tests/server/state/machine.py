@@ -77,9 +77,9 @@ class Machine:
         """Run a range. The response must be the same at once and in steps."""
         request = pb.RangeRequest(key=key, range_end=range_end, **options)
         check_range(request)
-        at_once = self.sm.range(request)
-        assert b"".join(finish(self.sm.range_steps(request))) == at_once
-        return pb.RangeResponse.FromString(at_once)
+        unsliced = self.sm.range(request)
+        assert b"".join(finish(self.sm.range_steps(request))) == unsliced
+        return pb.RangeResponse.FromString(unsliced)
 
     def read_txn(self, request: pb.TxnRequest) -> pb.TxnResponse:
         return finish(self.sm.read_txn_steps(request))

@@ -35,15 +35,15 @@ def granted_and_proposed(config: ServerConfig, ttl: int) -> tuple[int, pb.LeaseG
         finally:
             await member.stop()
 
-    told = asyncio.run(asyncio.wait_for(main(), 20))
-    return told, next(body["lease_grant"] for body in proposed if "lease_grant" in body)
+    reported = asyncio.run(asyncio.wait_for(main(), 20))
+    return reported, next(body["lease_grant"] for body in proposed if "lease_grant" in body)
 
 
-@pytest.mark.parametrize(("asked", "told"), [(-5, 8), (2, 8), (8, 8), (60, 60)])
-def test_the_minimum_ttl_of_the_asked_member_holds_on_all_members(asked: int, told: int) -> None:
+@pytest.mark.parametrize(("asked", "reported"), [(-5, 8), (2, 8), (8, 8), (60, 60)])
+def test_the_minimum_ttl_of_the_asked_member_holds_on_all_members(asked: int, reported: int) -> None:
     slow = ServerConfig(heartbeat_interval_ms=500, election_timeout_ms=5000)
     answer, command = granted_and_proposed(slow, asked)
-    assert answer == told
+    assert answer == reported
     other = Machine()
     other.apply(lease_grant=command)
-    assert other.sm.lessor.granted_ttl(7) == told, "it has the default settings and may become the leader"
+    assert other.sm.lessor.granted_ttl(7) == reported, "it has the default settings and may become the leader"

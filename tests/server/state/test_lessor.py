@@ -59,7 +59,7 @@ def test_due_leases_are_ordered_by_expiry(lessor):
     assert lessor.due(100.0) == [2, 3, 1]
 
 
-def test_no_more_than_the_limit_is_due_at_once(lessor):
+def test_no_more_than_the_limit_is_due_at_a_time(lessor):
     for lease in range(1, 11):
         lessor.grant(lease, 5, 0.0)
     assert len(lessor.due(9.0, limit=4)) == 4

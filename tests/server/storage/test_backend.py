@@ -82,18 +82,18 @@ def test_rule_2_a_flush_never_contains_part_of_an_entry(tmp_path: Path) -> None:
 
 def test_rule_4_an_overlay_over_its_bound_lags_until_it_is_flushed(tmp_path: Path) -> None:
     backend = LmdbBackend.open(RealFiles(), tmp_path, overlay_limit=10_000)
-    told = [backend.lagging]
+    reported = [backend.lagging]
     for number in range(20):
         backend.put(KEY, _key(number), b"x" * 600)
-    told.append(backend.lagging)
+    reported.append(backend.lagging)
     backend.seal(1, 1)
     job = backend.begin_flush()
     assert job is not None
-    told.append(backend.lagging)
+    reported.append(backend.lagging)
     job.run()
     backend.finish_flush(job)
-    told.append(backend.lagging)
-    assert told == [False, True, True, False]
+    reported.append(backend.lagging)
+    assert reported == [False, True, True, False]
     backend.close()
 
 

@@ -279,24 +279,24 @@ def test_the_alarm_fits_into_the_reserve_when_the_segment_is_full(tmp_path: Path
 
 def test_starting_a_segment_reports_low_space(tmp_path: Path) -> None:
     wal = new_log(FaultyFiles(RealFiles(), Fault(PREALLOCATE, 4, errno.ENOSPC, persistent=True)), tmp_path)
-    told = []
+    reported = []
     for index in range(1, 8):
         wal.write(Wal.encode(None, [entry(index, data=b"x" * 1000)]))
-        told.append(wal.low_space)
-    assert told == [False] * 6 + [True], "the seventh was written to the reserve"
+        reported.append(wal.low_space)
+    assert reported == [False] * 6 + [True], "the seventh was written to the reserve"
     wal.close()
 
 
 def test_low_space_ends_when_there_is_space_again(tmp_path: Path) -> None:
     fault = Fault(PREALLOCATE, 2, errno.ENOSPC, persistent=True)
     wal = new_log(FaultyFiles(RealFiles(), fault), tmp_path)
-    told = [(wal.low_space, wal.needs_preallocation)]
+    reported = [(wal.low_space, wal.needs_preallocation)]
     wal.preallocate()
-    told.append((wal.low_space, wal.needs_preallocation))
+    reported.append((wal.low_space, wal.needs_preallocation))
     fault.disable()
     wal.preallocate()
-    told.append((wal.low_space, wal.needs_preallocation))
-    assert told == [(True, True), (True, True), (False, False)]
+    reported.append((wal.low_space, wal.needs_preallocation))
+    assert reported == [(True, True), (True, True), (False, False)]
 
 
 def test_another_failure_while_preallocating_is_fatal(tmp_path: Path) -> None:

@@ -238,9 +238,9 @@ def test_data_after_the_request_is_refused() -> None:
 )
 def test_invalid_requests(body: bytes, text: str) -> None:
     async def what(bench: Bench) -> None:
-        code, told = bench.status(bench.ask(body, bench.headers())) or (0, "")
+        code, reported = bench.status(bench.ask(body, bench.headers())) or (0, "")
         assert code == statuses.INTERNAL
-        assert text in told
+        assert text in reported
 
     play(methods.KV_PUT, lambda ctx, request: ANSWER, what)
 

@@ -58,10 +58,10 @@ class Disk(MemoryStorage):
             self.set_hard_state(state)
             self._held = None
 
-    def crash(self, under_way: Ready | None) -> None:
+    def crash(self, in_flight: Ready | None) -> None:
         """Lose the state that was not synced. A batch that was being written is complete if given as `under_way`."""
-        if under_way is not None:
-            self.write(under_way)
+        if in_flight is not None:
+            self.write(in_flight)
         self._held = None
 
     def flush(self, applied: int, conf: ConfState) -> None:

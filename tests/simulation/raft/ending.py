@@ -97,8 +97,8 @@ class Ending:
         if member.node is None or (member.core.leader, member.core.term) != (leader.id, leader.core.term):
             # Without both settings, a leader does not learn of the later term of a member that cannot campaign.
             settings = self._simulation.shape.core
-            told = settings["pre_vote"] or settings["check_quorum"]
-            return not told and member.node is not None and not member.core.promotable
+            reported = settings["pre_vote"] or settings["check_quorum"]
+            return not reported and member.node is not None and not member.core.promotable
         return member.applied == self._simulation.rules.top and member.conf == self._simulation.rules.conf
 
     def _check_stability(self) -> None:

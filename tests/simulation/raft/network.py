@@ -46,12 +46,12 @@ class Network:
             if self.calm:
                 after(shape.latency, self._arrive, message)
                 continue
-            luck = chance()
-            if luck < shape.loss:
+            roll = chance()
+            if roll < shape.loss:
                 self._lose(message)
                 continue
             delay = shape.latency + shape.spread * chance()
-            if luck > 1 - shape.late:
+            if roll > 1 - shape.late:
                 delay += chance() * LATEST
             after(delay, self._arrive, message)
             if shape.twice and chance() < shape.twice:

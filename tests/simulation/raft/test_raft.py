@@ -42,10 +42,10 @@ def test_a_failure_tells_its_seed_and_what_happened(capsys: pytest.CaptureFixtur
     (found,) = [each for each in MUTANTS if each.name == "two votes in a term"]
     with proof.bug(found):
         assert runner.main(["--schedules", "20"]) == 1
-    told = capsys.readouterr().out
-    assert "votes for" in told
-    assert "python -m tests.simulation.raft --schedules 1 --steps 2000 --seed" in told
-    assert "VOTE" in told, "the last messages are not shown"
+    reported = capsys.readouterr().out
+    assert "votes for" in reported
+    assert "python -m tests.simulation.raft --schedules 1 --steps 2000 --seed" in reported
+    assert "VOTE" in reported, "the last messages are not shown"
 
 
 @pytest.mark.parametrize("found", MUTANTS, ids=[found.name for found in MUTANTS])

@@ -21,7 +21,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
         assert runs[0].world.clock.now() == runs[1].world.clock.now()
 
 
-def test_a_world_without_work_says_that_somebody_waits_for_ever() -> None:
+def test_a_world_without_work_reports_a_deadlock() -> None:
     world = SimWorld(FirstChoices())
     client = world.add_client()
 
@@ -49,10 +49,10 @@ def test_the_command_prints_the_seed_of_a_failure(
 
     monkeypatch.setattr(lock, "build", broken)
     assert sim.main(["lock", "--schedules", "5"]) == 1
-    told = capsys.readouterr().out
-    assert "seed 3: python -m tests.simulation.recipes lock --schedules 1 --seed 3" in told
-    assert "5 distinct schedules" in told
-    assert "1 violations" in told
+    reported = capsys.readouterr().out
+    assert "seed 3: python -m tests.simulation.recipes lock --schedules 1 --seed 3" in reported
+    assert "5 distinct schedules" in reported
+    assert "1 violations" in reported
     assert sim.main(["lock", "--schedules", "2"]) == 0
 
 

@@ -51,9 +51,9 @@ class Barrier(Story):
         """If a waiting party is killed, the other is notified and resets the barrier."""
         first, second = self._waits(cast, "trio"), self._waits(cast, "trio", 2)
         first.kill()
-        self._is_told(cast, second)
+        self._check_notified(cast, second)
 
-    def _is_told(self, cast: Cast, other: Actor) -> None:
+    def _check_notified(self, cast: Cast, other: Actor) -> None:
         other.wait_for("broken")
         assert other.end() == 0, other.text
         cast.until_keys(1)
@@ -68,7 +68,7 @@ class Barrier(Story):
         first, second = self._waits(cast, "trio"), self._waits(cast, "trio", 2)
         second.signal(signal.SIGINT)
         assert second.end() != 0, second.text
-        self._is_told(cast, first)
+        self._check_notified(cast, first)
 
 
 STORY = Barrier()

@@ -13,7 +13,7 @@ async def look(stage: Stage) -> None:
     opened = cache.__enter__() if blocking else await cache.__aenter__()
     try:
         stage.say("open")
-        while revision := await stage.told():
+        while revision := await stage.next_command():
             seen = await stage.do(opened.wait_for(int(revision), timeout=60))
             stage.say(f"sees {' '.join(item.text for item in seen.values())}")
     finally:

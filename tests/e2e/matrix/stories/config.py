@@ -21,7 +21,7 @@ async def count(stage: Stage) -> None:
         await stage.do(config.update(up))
         stage.say(f"counted {number + 1}")
         if number == 0:
-            await stage.told()
+            await stage.next_command()
     stage.say("done")
 
 

@@ -13,10 +13,10 @@ async def count(stage: Stage) -> None:
     for _ in range(20):
         await stage.do(counter.add())
     stage.say("counted")
-    word = await stage.told()
+    word = await stage.next_command()
     while word == "more":
         stage.say(f"became {await stage.do(counter.add())}")
-        word = await stage.told()
+        word = await stage.next_command()
 
 
 class Counter(Story):

@@ -12,7 +12,7 @@ async def member(stage: Stage) -> None:
     stage.say("comes")
     await stage.do(barrier.enter())
     stage.say("in")
-    await stage.told()
+    await stage.next_command()
     await stage.do(barrier.leave())
     stage.say("out")
 

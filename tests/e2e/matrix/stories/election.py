@@ -9,7 +9,7 @@ async def have(stage: Stage) -> None:
     leader = await stage.do(election.campaign("candidate"))
     await stage.do(leader.proclaim("leader"))
     stage.say("have")
-    await stage.told()
+    await stage.next_command()
     leader.check()
     await stage.do(leader.resign())
 

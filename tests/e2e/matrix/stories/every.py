@@ -21,7 +21,7 @@ async def work(stage: Stage) -> None:
     stage.say("takes part")
     handle: Any = job.start(also if type(job).__name__.startswith("Async") else ran)
     try:
-        await stage.told()
+        await stage.next_command()
     finally:
         await stage.do(handle.stop())
 

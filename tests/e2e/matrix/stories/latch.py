@@ -19,7 +19,7 @@ async def count(stage: Stage) -> None:
     """Count down, and exit when told to."""
     left = await stage.do(stage.client.latch(stage.name, COUNT).count_down())
     stage.say(f"left {left}")
-    await stage.told()
+    await stage.next_command()
 
 
 class Latch(Story):

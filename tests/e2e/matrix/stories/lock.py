@@ -6,7 +6,7 @@ from tests.e2e.matrix.story import TTL, Exclusive, Stage
 async def have(stage: Stage) -> None:
     held = await stage.do(stage.client.lock(stage.name, ttl=TTL).acquire())
     stage.say("have")
-    await stage.told()
+    await stage.next_command()
     held.check()
     await stage.do(held.release())
 

@@ -7,7 +7,7 @@ async def have(stage: Stage) -> None:
     """Take both, and give them back when told."""
     held = await stage.do(stage.client.locks(f"{stage.name}/b", f"{stage.name}/a", ttl=TTL).acquire())
     stage.say("have")
-    await stage.told()
+    await stage.next_command()
     held.check()
     await stage.do(held.release())
 

@@ -15,7 +15,7 @@ async def migrate(stage: Stage) -> None:
         stage.say(f"done as {done.result}")
         return
     stage.say("have")
-    word = await stage.told()
+    word = await stage.next_command()
     attempt.result = word
     leave = getattr(attempt, "__exit__", None) or attempt.__aexit__
     await stage.do(leave(None, None, None))

@@ -17,7 +17,7 @@ async def member(stage: Stage) -> None:
     opened: Any = part.__enter__() if blocking else await part.__aenter__()
     try:
         stage.say("in")
-        while await stage.told():
+        while await stage.next_command():
             stage.say(f"owns {len(opened.owned)}")
     finally:
         await stage.do(opened.close())

@@ -11,7 +11,7 @@ async def join(stage: Stage) -> None:
     me = await stage.do(stage.client.party(stage.name).join({"role": "x"}, ttl=TTL, id="a").open())
     try:
         stage.say("joined")  # the interrupt may come from here on
-        await stage.told()
+        await stage.next_command()
     finally:
         await stage.do(me.close())
 

@@ -12,7 +12,7 @@ async def serve(stage: Stage) -> None:
     """Register, and take it out when told."""
     registration = await stage.do(stage.client.register(stage.name, f"here:{os.getpid()}", ttl=TTL).open())
     stage.say("serves")
-    await stage.told()
+    await stage.next_command()
     await stage.do(registration.close())
 
 
@@ -22,7 +22,7 @@ async def call(stage: Stage) -> None:
     await stage.do(view.__aenter__() if hasattr(view, "__aenter__") else view.__enter__())
     stage.say("looks")
     number = 0
-    while await stage.told():
+    while await stage.next_command():
         number += 1
         stage.say(f"asks {number};")
         instance = await stage.do(view.pick(timeout=None))

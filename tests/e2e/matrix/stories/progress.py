@@ -12,7 +12,7 @@ async def work(stage: Stage) -> None:
     try:
         part.report(2, "half")
         stage.say("begun")  # the interrupt may come from here on
-        await stage.told()
+        await stage.next_command()
         await stage.do(part.finish())
     except BaseException as error:
         await stage.do(part.fail(type(error).__name__))

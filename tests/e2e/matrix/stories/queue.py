@@ -10,7 +10,7 @@ from tests.e2e.support.actors import Actor
 async def have(stage: Stage) -> None:
     job = await stage.do(stage.client.queue(stage.name, ttl=2 * TTL).take())
     stage.say(f"have {job.text} {job.attempts}")
-    await stage.told()
+    await stage.next_command()
     await stage.do(job.ack())
 
 

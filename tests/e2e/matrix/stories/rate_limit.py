@@ -17,13 +17,13 @@ async def use(stage: Stage) -> None:
     """Take a token whenever told to, or wait for one."""
     calls = limit(stage.client, stage.name)
     stage.say("ready")
-    word = await stage.told()
+    word = await stage.next_command()
     while word != "go":
         if word == "wait":
             stage.say("waits")
             await stage.do(calls.acquire())
         stage.say(f"{word}: {await stage.do(calls.try_acquire())}")
-        word = await stage.told()
+        word = await stage.next_command()
 
 
 class RateLimit(Story):

@@ -10,7 +10,7 @@ async def serve(stage: Stage) -> None:
     """Register, and take it out when told."""
     registration = await stage.do(stage.client.register(stage.name, "10.0.0.1:80", ttl=TTL).open())
     stage.say("registered")
-    await stage.told()
+    await stage.next_command()
     await stage.do(registration.close())
 
 

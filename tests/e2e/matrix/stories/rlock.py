@@ -9,7 +9,7 @@ async def have(stage: Stage) -> None:
     outer = await stage.do(lock.acquire())
     inner = await stage.do(lock.acquire())
     stage.say("have")
-    await stage.told()
+    await stage.next_command()
     inner.check()
     await stage.do(inner.release())
     outer.check()

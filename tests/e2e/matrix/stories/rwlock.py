@@ -7,7 +7,7 @@ async def have(stage: Stage) -> None:
     """Take it for writing, and give it back when told."""
     held = await stage.do(stage.client.rwlock(stage.name, ttl=TTL).write().acquire())
     stage.say("have")
-    await stage.told()
+    await stage.next_command()
     held.check()
     await stage.do(held.release())
 

@@ -7,7 +7,7 @@ async def have(stage: Stage) -> None:
     """Take the permit, and give it back when told."""
     held = await stage.do(stage.client.semaphore(stage.name, 1, ttl=TTL).acquire())
     stage.say("have")
-    await stage.told()
+    await stage.next_command()
     held.check()
     await stage.do(held.release())
 

@@ -10,7 +10,7 @@ async def number(stage: Stage) -> None:
     """Take ids, one at a time, whenever told to."""
     ids = stage.client.sequence(stage.name)
     stage.say(f"got {await stage.do(ids.next())}")
-    while await stage.told() == "more":
+    while await stage.next_command() == "more":
         stage.say(f"got {await stage.do(ids.next())}")
 
 

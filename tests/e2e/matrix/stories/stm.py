@@ -15,13 +15,13 @@ def one_more(found: Any) -> str:
 
 async def add(stage: Stage) -> None:
     """Add one whenever told to; told to hang, stay in the middle of a transaction."""
-    while word := await stage.told():
+    while word := await stage.next_command():
 
         def blocking(txn: Any, word: str = word) -> str:
             written = one_more(txn.get(stage.name))
             if word == "hang":
                 stage.say("hangs")
-                run_blocking(stage.told())  # blocks forever
+                run_blocking(stage.next_command())  # blocks forever
             txn.put(stage.name, written)
             return written
 
@@ -29,7 +29,7 @@ async def add(stage: Stage) -> None:
             written = one_more(await txn.get(stage.name))
             if word == "hang":
                 stage.say("hangs")
-                await stage.told()
+                await stage.next_command()
             txn.put(stage.name, written)
             return written
 

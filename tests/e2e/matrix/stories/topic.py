@@ -11,7 +11,7 @@ async def publish(stage: Stage) -> None:
     topic = stage.client.topic(stage.name)
     await stage.do(topic.publish("first"))
     stage.say("published")
-    await stage.told()
+    await stage.next_command()
     await stage.do(topic.publish("second"))
 
 

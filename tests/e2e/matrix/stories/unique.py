@@ -9,7 +9,7 @@ async def have(stage: Stage) -> None:
     leave = getattr(unique, "__exit__", None) or unique.__aexit__
     held = await stage.do(enter())
     stage.say("have")
-    await stage.told()
+    await stage.next_command()
     held.check()
     await stage.do(leave(None, None, None))
 

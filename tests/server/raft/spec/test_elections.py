@@ -202,7 +202,7 @@ def test_s014_silent_members(size, silent, wins, pre_vote):
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_s015_everybody_can_lead(pre_vote):
+def test_s015_every_member_can_lead(pre_vote):
     group = Group.of(3, pre_vote=pre_vote)
     for turn in range(9):
         leader = turn % 3 + 1
@@ -280,7 +280,7 @@ def test_s020_a_candidate_concedes():
 
 
 @pytest.mark.parametrize("pre_vote", [False, True])
-def test_s021_a_sole_member_becomes_leader_at_once(pre_vote):
+def test_s021_a_sole_member_becomes_leader_immediately(pre_vote):
     member = Member(voters=(1,), pre_vote=pre_vote)
     member.node.campaign()
     member.work()

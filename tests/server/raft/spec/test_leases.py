@@ -32,7 +32,7 @@ def test_s036_a_member_with_a_leader_does_not_vote():
     assert group[3].role is LEADER
 
 
-def test_s037_without_a_leader_votes_are_granted_at_once():
+def test_s037_without_a_leader_votes_are_granted_immediately():
     group = Group.of(3, check_quorum=True)
     group.campaign(3)
     assert group[3].role is LEADER

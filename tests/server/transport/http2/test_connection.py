@@ -308,7 +308,7 @@ def test_draining_answers_earlier_requests() -> None:
     assert client.network.aborted
 
 
-def test_draining_before_the_preface_closes_at_once() -> None:
+def test_draining_before_the_preface_closes_immediately() -> None:
     client = Client(EchoServer())
     client.connection.drain()
     assert client.network.closed

@@ -77,7 +77,7 @@ class BarrierScenario(Scenario):
         self._arrivals: dict[bytes, Arrival] = {}
         self._met: dict[bytes, Arrival] = {}
         self._rounds: dict[bytes, int] = {}  # the round of each party, also of those that are gone
-        self._told: set[bytes] = set()  # parties whose calls reported that they did not meet
+        self._reported: set[bytes] = set()  # parties whose calls reported that they did not meet
         self._lost: set[int] = set()  # rounds that lost a waiting party
         self._acted: set[int] = set()
         self._acting = 0
@@ -117,7 +117,7 @@ class BarrierScenario(Scenario):
     def _did_not_meet(self, party: KnownParty) -> None:
         if party.key in self._met:
             raise Violation(f"{party.key!r} was met and did not say so")
-        self._told.add(party.key)
+        self._reported.add(party.key)
 
     async def _act(self, client: SimClient, party: KnownParty) -> None:
         number = self._rounds.get(party.key)
@@ -149,17 +149,17 @@ class BarrierScenario(Scenario):
                 self._check_met(arrival, before)
         if met and sorted(arrival.position for arrival in met) != list(range(self.shape.parties)):
             self._broken = f"{met} met"
-        told = {arrival.round for arrival in self._arrivals.values() if arrival.state == b"broken"}
+        reported = {arrival.round for arrival in self._arrivals.values() if arrival.state == b"broken"}
         waits = {arrival.round for arrival in self._arrivals.values() if arrival.state == b"waits"}
-        if told & waits:
-            self._broken = f"rounds {told & waits} are broken for some"
+        if reported & waits:
+            self._broken = f"rounds {reported & waits} are broken for some"
 
     def _check_met(self, arrival: Arrival, before: Arrival | None) -> None:
         key = arrival.item.key
         self._met[key] = arrival
         if before is None or before.state not in (b"", b"waits"):
             self._broken = f"{key!r} was met though it was {before}"
-        if key in self._told or self._had_left(key):
+        if key in self._reported or self._had_left(key):
             self._broken = f"{key!r} was met though it had left"
         if arrival.round in self._lost:
             self._broken = f"round {arrival.round} was met though it lost somebody"

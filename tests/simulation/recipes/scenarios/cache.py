@@ -72,23 +72,23 @@ class CacheScenario(Scenario):
             client = self.world.add_client()
             client.start(self._write(client, None))
 
-    def waits_for_ever(self, program: Program) -> bool:
+    def waits_forever(self, program: Program) -> bool:
         """Those who follow."""
         return program in self._following.values()
 
     # --- what programs do
 
     async def _follow(self, follower: CacheMirror) -> None:
-        told: State = {}
+        reported: State = {}
         kept: list[RangeSnapshot[KeyValue]] = []
         try:
             while True:
-                self._adds_up(told, await follower.next(None))
+                self._adds_up(reported, await follower.next(None))
                 seen = follower.snapshot
                 revision = seen.revision
-                if _values(seen) != self._stored(revision) or told != _values(seen):
+                if _values(seen) != self._stored(revision) or reported != _values(seen):
                     raise Violation(
-                        f"a cache at {revision} is {_values(seen)}, not {self._stored(revision)}; told {told}"
+                        f"a cache at {revision} is {_values(seen)}, not {self._stored(revision)}; told {reported}"
                     )
                 for older in kept:
                     self._differ(follower, older, seen)
@@ -166,19 +166,19 @@ class CacheScenario(Scenario):
     def _stored(self, revision: int) -> State:
         return self._past[bisect_right(self._past, revision, key=lambda entry: entry[0]) - 1][1]
 
-    def _adds_up(self, told: State, changes: list[CacheChange]) -> None:
+    def _adds_up(self, reported: State, changes: list[CacheChange]) -> None:
         for change in changes:
-            if told.get(change.key) != _value(change.before):
-                raise Violation(f"{change} was told of what was {told.get(change.key)!r}")
-            told.pop(change.key, None)
+            if reported.get(change.key) != _value(change.before):
+                raise Violation(f"{change} was told of what was {reported.get(change.key)!r}")
+            reported.pop(change.key, None)
             if change.after is not None:
-                told[change.key] = change.after.value
+                reported[change.key] = change.after.value
 
     def _differ(self, mirror: CacheMirror, older: RangeSnapshot[KeyValue], newer: RangeSnapshot[KeyValue]) -> None:
-        told = dict(self._stored(older.revision))
-        self._adds_up(told, mirror.diff(older, newer))
-        if told != self._stored(newer.revision):
-            raise Violation(f"the differences of {older} and {newer} add up to {told}")
+        reported = dict(self._stored(older.revision))
+        self._adds_up(reported, mirror.diff(older, newer))
+        if reported != self._stored(newer.revision):
+            raise Violation(f"the differences of {older} and {newer} add up to {reported}")
 
     def _caches_are_the_present(self) -> None:
         for client, follower in self._followers:

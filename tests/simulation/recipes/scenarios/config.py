@@ -307,7 +307,7 @@ class ConfigScenario(Scenario):
 
     # --- running
 
-    def waits_for_ever(self, program: Program) -> bool:
+    def waits_forever(self, program: Program) -> bool:
         """Followers do."""
         return program not in self._ending
 

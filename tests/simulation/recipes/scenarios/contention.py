@@ -46,7 +46,7 @@ class Contention(Scenario):
         self._written: dict[bytes, int] = {}  # newest fence among the writes of each key
         self._woken: tuple[int, bytes] = (0, b"")
         self._woken_bodies: list[bytes] = []  # the places that were woken by it
-        self.world.idle_checks.append(self._nobody_waits_in_vain)
+        self.world.idle_checks.append(self._check_no_needless_wait)
         self.world.woken_checks.append(self._the_right_ones_are_woken)
         self.world.server.listeners.append(self._writes_grow)
 
@@ -210,7 +210,7 @@ class Contention(Scenario):
         if not self.may_wake_together(self._woken_bodies):
             raise Violation(f"two waiters were woken by {watcher.spec.key!r}: {self._woken_bodies}")
 
-    def _nobody_waits_in_vain(self) -> None:
+    def _check_no_needless_wait(self) -> None:
         server = self.world.server
         for client in self.world.clients:
             if client.stopped or self.world.clock.now() < client.cut_until:

@@ -62,13 +62,13 @@ class CounterScenario(Scenario):
             by = 2 ** next(self._steps)
             deadline = backend.now() + shape.retrier
             try:
-                told = await self._change(number, by, deadline)
+                reported = await self._change(number, by, deadline)
             except CallTimeout:
                 self._is_not_done(by)
             except OutcomeUnknown:
                 self.timeouts += 1
             else:
-                self._is_done(by, told)
+                self._is_done(by, reported)
 
     async def _change(self, number: SharedNumber, by: int, deadline: float) -> int | None:
         if not self.shape.swaps:
@@ -85,13 +85,13 @@ class CounterScenario(Scenario):
                 error.__traceback__ = None
                 error = error.__context__
 
-    def _is_done(self, by: int, told: int | None) -> None:
-        if told is None:
+    def _is_done(self, by: int, reported: int | None) -> None:
+        if reported is None:
             self._is_not_done(by)
             return
-        if self._made.get(by) != told:
-            raise Violation(f"a call was told {told}, and made {self._made.get(by)}")
-        self.entered.append(told)
+        if self._made.get(by) != reported:
+            raise Violation(f"a call was told {reported}, and made {self._made.get(by)}")
+        self.entered.append(reported)
 
     def _is_not_done(self, by: int) -> None:
         self.timeouts += 1

@@ -195,15 +195,18 @@ class ElectionScenario(LockScenario):
         guard: SimLeadership | None = None
         try:
             for _ in range(REPORTS):
-                told = await candidacy.next()
-                self._follows(told.report, reports)
-                reports.append(told.report)
-                if told.report in (RoleReport.FIRST_LEADER, RoleReport.TURNED_LEADER) and told.leader is not None:
-                    guard = told.leader
+                reported = await candidacy.next()
+                self._follows(reported.report, reports)
+                reports.append(reported.report)
+                if (
+                    reported.report in (RoleReport.FIRST_LEADER, RoleReport.TURNED_LEADER)
+                    and reported.leader is not None
+                ):
+                    guard = reported.leader
                     self.enter(guard)
-                elif told.leader is not None and told.leader.state is LeaseState.LOST:
-                    raise Violation(f"{told.leader!r} is reported to lead")
-                elif guard is not None and told.leader is None:
+                elif reported.leader is not None and reported.leader.state is LeaseState.LOST:
+                    raise Violation(f"{reported.leader!r} is reported to lead")
+                elif guard is not None and reported.leader is None:
                     self.guards.pop(guard.key, None)
                     if self.proves(guard):
                         raise Violation(f"{guard!r} leads, and reports that it does not")
@@ -228,7 +231,7 @@ class ElectionScenario(LockScenario):
             while True:
                 before = len(reads)
                 for leader in await observer.next(None):
-                    position = self._is_told(leader, observer, position, read=len(reads) > before)
+                    position = self._check_notified(leader, observer, position, read=len(reads) > before)
         finally:
             observer.close()
 
@@ -250,7 +253,7 @@ class ElectionScenario(LockScenario):
         if state != self._past[-1][1]:
             self._past.append((revision, state))
 
-    def _is_told(self, leader: Leader | None, observer: Observer, position: int, *, read: bool) -> int:
+    def _check_notified(self, leader: Leader | None, observer: Observer, position: int, *, read: bool) -> int:
         revision = observer.election.revision
         found = bisect_right(self._past, revision, key=lambda entry: entry[0]) - 1
         if _state(leader) != self._past[found][1]:
@@ -302,7 +305,7 @@ class ElectionScenario(LockScenario):
 
     # --- running
 
-    def waits_for_ever(self, program: Program) -> bool:
+    def waits_forever(self, program: Program) -> bool:
         """Observers do."""
         return program not in self._ending
 

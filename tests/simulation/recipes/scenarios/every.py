@@ -150,7 +150,7 @@ class EveryScenario(Contention):
         """True if the leader is not the latest one. A leader runs the job many times."""
         return bool(self.entered) and guard.fence < self.entered[-1]
 
-    def waits_for_ever(self, program: Program) -> bool:
+    def waits_forever(self, program: Program) -> bool:
         """True for all programs but the timer."""
         return program is not self._timer
 

@@ -160,34 +160,36 @@ class MembershipScenario(KeptScenario):
     async def _follow(self, client: SimClient) -> None:
         follower = PartyMirror(client.backend, PARTY)
         self._parties.append((client, follower))
-        told: dict[bytes, PartyMember] = {}
+        reported: dict[bytes, PartyMember] = {}
         try:
             while True:
                 revision = follower.snapshot.revision
                 for change in await follower.next(None):
                     joins, goes = change.kind is ChangeKind.JOINED, change.kind is ChangeKind.LEFT
-                    _add(told, change.member, change, joins=joins, goes=goes)
-                self._is_exact(follower, told, revision)
+                    _add(reported, change.member, change, joins=joins, goes=goes)
+                self._is_exact(follower, reported, revision)
         finally:
             follower.close()
 
     async def _watch(self, client: SimClient) -> None:
         monitor = SimMonitor(client.backend)
         self._monitors.append((client, monitor))
-        told: dict[bytes, PartyMember] = {}
+        reported: dict[bytes, PartyMember] = {}
         heard: list[tuple[int, MonitorEventKind, bytes]] = []
         ends: dict[bytes, MonitorEventKind] = {}
         try:
             while True:
                 revision = monitor.snapshot.revision
                 for event in await monitor.next(None):
-                    self._hear(event, told, ends, monitor)
+                    self._hear(event, reported, ends, monitor)
                     if event.revision > monitor.began and event.kind is not MonitorEventKind.MASS_EXPIRY:
                         heard.append((event.revision, event.kind, event.member.key))
-                self._is_exact(monitor, told, revision)
+                self._is_exact(monitor, reported, revision)
                 self._is_whole(monitor, heard)
-                if {each: each.revision for each in told.values()} != {each: each.revision for each in monitor.members}:
-                    raise Violation(f"a monitor told {told}, those of {monitor.snapshot} came later")
+                if {each: each.revision for each in reported.values()} != {
+                    each: each.revision for each in monitor.members
+                }:
+                    raise Violation(f"a monitor told {reported}, those of {monitor.snapshot} came later")
         finally:
             monitor.close()
 
@@ -239,7 +241,7 @@ class MembershipScenario(KeptScenario):
     def _hear(
         self,
         event: MonitorEvent,
-        told: dict[bytes, PartyMember],
+        reported: dict[bytes, PartyMember],
         ends: dict[bytes, MonitorEventKind],
         monitor: SimMonitor,
     ) -> None:
@@ -247,12 +249,14 @@ class MembershipScenario(KeptScenario):
         if event.kind is MonitorEventKind.MASS_EXPIRY:
             self.masses += 1
             wrong = [
-                each for each in event.members if each.key in told or ends.get(each.key) != MonitorEventKind.VANISHED
+                each
+                for each in event.members
+                if each.key in reported or ends.get(each.key) != MonitorEventKind.VANISHED
             ]
             if wrong or not event.members:
                 raise Violation(f"a mass expiry tells of {wrong}, which did not vanish")
             return
-        _add(told, event.member, event, joins=event.kind is MonitorEventKind.JOINED, goes=event.kind in GONE)
+        _add(reported, event.member, event, joins=event.kind is MonitorEventKind.JOINED, goes=event.kind in GONE)
         ends[key] = event.kind
         if event.kind is MonitorEventKind.MISSED:
             self.missed += 1
@@ -270,14 +274,14 @@ class MembershipScenario(KeptScenario):
         ):
             raise Violation(f"a monitor heard {heard}, what happened was {happened}")
 
-    def _is_exact(self, follower: PartyMirrorBase[Any], told: dict[bytes, PartyMember], before: int) -> None:
+    def _is_exact(self, follower: PartyMirrorBase[Any], reported: dict[bytes, PartyMember], before: int) -> None:
         known, revision = follower.snapshot, follower.snapshot.revision
         if revision < before:
             raise Violation(f"a view went back to revision {revision}")
         if _values(known) != self._stored(revision):
             raise Violation(f"a view at revision {revision} is {known}, stored was {self._stored(revision)}")
-        if _values(told) != _values(known):
-            raise Violation(f"what was told adds up to {told}, the view is {known}")
+        if _values(reported) != _values(known):
+            raise Violation(f"what was told adds up to {reported}, the view is {known}")
 
     def _views(self) -> list[tuple[SimClient, PartyMirrorBase[Any]]]:
         return [*self._parties, *self._monitors]
@@ -303,7 +307,7 @@ class MembershipScenario(KeptScenario):
 
     # --- running
 
-    def waits_for_ever(self, program: Program) -> bool:
+    def waits_forever(self, program: Program) -> bool:
         """All but those who join do."""
         return program not in self._ending
 
@@ -360,13 +364,13 @@ class MembershipScenario(KeptScenario):
         )
 
 
-def _add(told: dict[bytes, PartyMember], member: PartyMember, what: object, *, joins: bool, goes: bool) -> None:
-    if joins != (member.key not in told):
-        raise Violation(f"{what} was told of what was {told.get(member.key)}")
+def _add(reported: dict[bytes, PartyMember], member: PartyMember, what: object, *, joins: bool, goes: bool) -> None:
+    if joins != (member.key not in reported):
+        raise Violation(f"{what} was told of what was {reported.get(member.key)}")
     if goes:
-        del told[member.key]
+        del reported[member.key]
     else:
-        told[member.key] = member
+        reported[member.key] = member
 
 
 def _place(entry: tuple[int, MonitorEventKind, bytes]) -> tuple[int, bytes]:

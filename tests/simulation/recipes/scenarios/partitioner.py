@@ -82,7 +82,7 @@ class PartitionerScenario(Scenario):
             if stays is None:
                 self._endless.append(program)
 
-    def waits_for_ever(self, program: Program) -> bool:
+    def waits_forever(self, program: Program) -> bool:
         """True for members that stay."""
         return program in self._endless
 
@@ -201,7 +201,7 @@ class PartitionerScenario(Scenario):
 
 
 def _overlap(one: Shard, other: Shard) -> bool:
-    """True if some work is in both shards: they have one number, or the work is plain_assign_shards in another way."""
+    """True if some work is in both shards: they have one number, or the work is divided in another way."""
     first, second = (shard.key.split(b"/")[-3] for shard in (one, other))
     return first != second or one.number == other.number
 

@@ -203,7 +203,7 @@ class ProgressScenario(KeptScenario):
 
     # --- running
 
-    def waits_for_ever(self, program: Program) -> bool:
+    def waits_forever(self, program: Program) -> bool:
         """Followers do."""
         return program not in self._working
 

@@ -195,10 +195,10 @@ class QueueScenario(Scenario):
         backend, queue = client.backend, AsyncQueue(SimOwner(client), QUEUE)
         for _ in range(self.shape.controls):
             for opens, move in ((False, partial(queue.pause, auto_resume=True)), (True, queue.resume)):
-                self.model.told = self.model.told or opens
+                self.model.reported = self.model.reported or opens
                 try:
                     await move(timeout=30.0)
-                    self.model.told = opens
+                    self.model.reported = opens
                 except (CallTimeout, OutcomeUnknown):
                     self.timeouts += 1
                 await backend.sleep(until=backend.now() + 3.0)

@@ -72,7 +72,7 @@ class QueueModel:
         self._until: dict[str, int] = {}  # milliseconds of the wall clock for which each key is remembered
         self.tasks: dict[str, str] = {}
         self.open = rules.gate is None
-        self.told = False  # a resume request may be in flight
+        self.reported = False  # a resume request may be in flight
         self._met = False  # since the gate closed
         self.jobs: dict[str, JobModel] = {}
         self.values: dict[bytes, str] = {}
@@ -125,7 +125,7 @@ class QueueModel:
             raise Violation(f"{alive} jobs where there is room for {self.rules.capacity}")
 
     def _moved(self, state: bytes) -> None:
-        if state == b"open" and not (self._met or self.told):
+        if state == b"open" and not (self._met or self.reported):
             raise Violation("the gate opened by itself, and what it waits for was never there")
         self.open = state == b"open"
         self._met = False

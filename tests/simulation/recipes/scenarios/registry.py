@@ -207,18 +207,18 @@ class RegistryScenario(KeptScenario):
         self._followers.append((client, follower))
         if self.shape.stale:
             follower.restore([self._gone], 1)
-        told = dict(follower.snapshot)
+        reported = dict(follower.snapshot)
         revision = 0
         try:
             while True:
                 changes = await follower.next(None)
                 if follower.from_file:
                     raise Violation("a view takes what it read for what was in its file")
-                self._adds_up(told, changes)
+                self._adds_up(reported, changes)
                 if follower.snapshot.revision < revision:
                     raise Violation(f"a view went back from revision {revision}")
                 revision = follower.snapshot.revision
-                self._is_exact(follower, told)
+                self._is_exact(follower, reported)
         finally:
             follower.close()
 
@@ -250,22 +250,22 @@ class RegistryScenario(KeptScenario):
     def _now_stored(self) -> State:
         return self._past[-1][1]
 
-    def _adds_up(self, told: dict[bytes, Instance], changes: list[InstanceChange]) -> None:
+    def _adds_up(self, reported: dict[bytes, Instance], changes: list[InstanceChange]) -> None:
         for change in changes:
             key = change.instance.key
-            if (change.kind is ChangeKind.JOINED) != (key not in told):
-                raise Violation(f"{change} was told of what was {told.get(key)}")
+            if (change.kind is ChangeKind.JOINED) != (key not in reported):
+                raise Violation(f"{change} was told of what was {reported.get(key)}")
             if change.kind is ChangeKind.LEFT:
-                del told[key]
+                del reported[key]
             else:
-                told[key] = change.instance
+                reported[key] = change.instance
 
-    def _is_exact(self, follower: CountingFollower, told: dict[bytes, Instance]) -> None:
+    def _is_exact(self, follower: CountingFollower, reported: dict[bytes, Instance]) -> None:
         known, revision = follower.snapshot, follower.snapshot.revision
         if _values(known) != self._stored(revision):
             raise Violation(f"a view at revision {revision} is {known}, stored was {self._stored(revision)}")
-        if _values(told) != _values(known):
-            raise Violation(f"what was told adds up to {told}, the view is {known}")
+        if _values(reported) != _values(known):
+            raise Violation(f"what was told adds up to {reported}, the view is {known}")
         self._retains_only_vanished(follower)
 
     def _retains_only_vanished(self, follower: CountingFollower) -> None:
@@ -325,7 +325,7 @@ class RegistryScenario(KeptScenario):
 
     # --- running
 
-    def waits_for_ever(self, program: Program) -> bool:
+    def waits_forever(self, program: Program) -> bool:
         """Followers do."""
         return program not in self._serving
 

@@ -185,7 +185,7 @@ class TopicScenario(Scenario):
 
     # --- running
 
-    def waits_for_ever(self, program: Program) -> bool:
+    def waits_forever(self, program: Program) -> bool:
         """Readers never finish."""
         return program not in self._publishing
 

@@ -23,7 +23,7 @@ class Scenario:
 
     def __init__(self, choices: Choices, *, faults: Faults | None = None, budget: int = 0) -> None:
         self.world = SimWorld(choices, faults=faults, budget=budget)
-        self.world.waits_for_ever = self.waits_for_ever
+        self.world.waits_forever = self.waits_forever
         self.entered: list[Any] = []
         self.timeouts = 0
 
@@ -48,7 +48,7 @@ class Scenario:
             Violation: it is not.
         """
 
-    def waits_for_ever(self, program: Program) -> bool:  # a subclass may look at it
+    def waits_forever(self, program: Program) -> bool:  # a subclass may look at it
         """True for a program that never ends by itself: a follower, say. It is not waited for."""
         return False
 
@@ -67,7 +67,7 @@ class Scenario:
 
     def _run(self) -> None:
         world = self.world
-        ending = [program for program in world.programs if not self.waits_for_ever(program)]
+        ending = [program for program in world.programs if not self.waits_forever(program)]
         while ending:
             if ending[-1].over:
                 ending.pop()

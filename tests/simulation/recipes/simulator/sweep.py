@@ -67,7 +67,7 @@ def _break(stage: Stage, world: SimWorld, client: SimClient) -> None:
             world.net.break_off(message)
 
 
-def _under_way(stage: Stage, world: SimWorld, client: SimClient) -> bool:
+def _in_flight(stage: Stage, world: SimWorld, client: SimClient) -> bool:
     return any(each.client == client.index and each.stage is stage and not each.late for each in world.net.messages)
 
 
@@ -100,8 +100,8 @@ def _has_lease(world: SimWorld, client: SimClient) -> bool:
 FAULTS: Final[dict[str, Fault]] = {
     "cancel": Fault(_cancel, _runs, gives_up=True),
     "cancel twice": Fault(_cancel, _runs, gives_up=True),
-    "lost answer": Fault(partial(_break, Stage.ANSWER), partial(_under_way, Stage.ANSWER), gives_up=True),
-    "late request": Fault(partial(_break, Stage.REQUEST), partial(_under_way, Stage.REQUEST), gives_up=True),
+    "lost answer": Fault(partial(_break, Stage.ANSWER), partial(_in_flight, Stage.ANSWER), gives_up=True),
+    "late request": Fault(partial(_break, Stage.REQUEST), partial(_in_flight, Stage.REQUEST), gives_up=True),
     "crash": Fault(lambda world, client: client.crash(), _any),
     "close": Fault(lambda world, client: client.close(), _any, gives_up=True),
     "cut": Fault(_cut, _any, gives_up=True),

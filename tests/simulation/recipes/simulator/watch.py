@@ -46,7 +46,7 @@ class SimWatcher:
         return self.stream is not None
 
     @property
-    def under_way(self) -> bool:
+    def in_flight(self) -> bool:
         """A response is on its way."""
         return self.stream is not None and len(self.stream) > 0
 
@@ -90,7 +90,7 @@ class SimHub:
         """The virtual server always gives signs of life."""
         return 0.0
 
-    def trouble(self) -> CoordError | None:
+    def failure(self) -> CoordError | None:
         """Nothing stays wrong here."""
         return None
 

@@ -213,7 +213,7 @@ class SimWorld:
         self.budget = budget  # faults that may still happen
         self.ttl = ttl
         self.revoked: set[int] = set()  # leases ended by somebody else, whose owners cannot have known
-        self.waits_for_ever: Callable[[Program], bool] = lambda _: False  # who never ends by itself
+        self.waits_forever: Callable[[Program], bool] = lambda _: False  # who never ends by itself
         self.interfere: Callable[[int], None] | None = None  # called before each step with its number
         self.idle_checks: list[Callable[[], None]] = []  # called when nothing can happen before time passes
         self.woken_checks: list[Callable[[SimClient, SimWatcher], None]] = []  # called while a commit wakes a watcher
@@ -255,7 +255,7 @@ class SimWorld:
             self.interfere(self.steps)
         events = self._local() or self._anything()
         if not events:
-            if any(not program.over and not self.waits_for_ever(program) for program in self.programs):
+            if any(not program.over and not self.waits_forever(program) for program in self.programs):
                 raise Violation("nothing can happen any more, and somebody still waits")
             self.at_rest = True
             return
@@ -332,7 +332,7 @@ class SimWorld:
             code = client.index << 8 | (watcher.token & 0xFF)
             if not watcher.registered:
                 events.append(Event(20, _REGISTER << 16 | code, partial(hub.register, watcher)))
-            elif watcher.under_way:
+            elif watcher.in_flight:
                 events.append(Event(20, _WATCH << 16 | code, partial(hub.deliver, watcher)))
 
     def _advance_event(self, events: list[Event], at_rest: bool) -> None:
