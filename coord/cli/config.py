@@ -10,15 +10,18 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 import coord
 from coord._system.processes import user_name
-from coord.cli import output
+from coord.cli import config_files, output
 from coord.cli.options import options_of
 from coord.recipes.config.history import ConfigDifference
+from coord.recipes.config.rollout import without_rollout
+from coord.recipes.config.sources import load_file
 
 DEFAULT_KEEP = 100
 
@@ -67,6 +70,44 @@ def change(
         raise typer.BadParameter("nothing to change: give FIELD=VALUE or --unset FIELD")
     with _config(context, prefix, keep, author) as config:
         _report(context, config.update_stored(texts, timeout=options_of(context).timeout))
+
+
+@app.command()
+def export(
+    context: typer.Context,
+    prefix: Prefix,
+    file_format: Annotated[config_files.FileFormat, typer.Option("--format", help="Format of the output.")] = "yaml",
+) -> None:
+    """Print the stored fields as YAML, JSON or TOML. A rollout in progress is not included."""
+    with _config(context, prefix) as config:
+        texts = without_rollout(config.stored().texts)
+    output.raw(config_files.dump(texts, "json" if options_of(context).json else file_format).encode())
+
+
+@app.command()
+def apply(
+    context: typer.Context,
+    prefix: Prefix,
+    file: Annotated[Path, typer.Argument(help="A .yaml, .yml, .json or .toml file.", show_default=False)],
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
+    prune: Annotated[bool, typer.Option("--prune", help="Delete the fields that are not in the file.")] = False,
+    keep: Keep = DEFAULT_KEEP,
+    author: Author = None,
+) -> None:
+    """Store the fields of a file in a single step. Fails if the configuration is changed concurrently."""
+    document = load_file(file)
+    if prune and not document:
+        raise typer.BadParameter(f"{file} is empty, so --prune would delete every field")
+    with _config(context, prefix, keep, author) as config:
+        stored = config.stored()
+        before = without_rollout(stored.texts)
+        after = ({} if prune else dict(before)) | config_files.texts_of(document, before)
+        changes = {path: after.get(path) for path in sorted({*before, *after}) if before.get(path) != after.get(path)}
+        if dry_run:
+            differences = [ConfigDifference(path, before.get(path), text) for path, text in changes.items()]
+            _differences(options_of(context).json, differences)
+        else:
+            _report(context, config.update_stored(changes, if_revision=stored.revision))
 
 
 @app.command()

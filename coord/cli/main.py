@@ -22,14 +22,18 @@ from coord.cli import (
     cluster,
     config,
     discovery,
+    drain,
     elect,
     env,
+    jobs,
     kv,
     local,
     lock,
     locks,
     mirror,
+    operations,
     output,
+    queue,
     render,
     services,
     snapshot,
@@ -53,10 +57,13 @@ app = typer.Typer(
 _OWN_FLAGS = {"ignore_unknown_options": True, "allow_extra_args": True, "help_option_names": []}
 _LOCK_ARGUMENTS = 2  # "lock" and the name; the next argument begins the command
 
-for group in (kv, lock, locks, elect, services, env, render, mirror, status):
+for group in (kv, lock, locks, elect, services, env, render, mirror, operations, status):
     group.add(app)
 app.add_typer(local.app, name="local")
 app.add_typer(config.app, name="config")
+app.add_typer(drain.app, name="drain")
+app.add_typer(queue.app, name="queue")
+app.add_typer(jobs.app, name="jobs")
 app.add_typer(snapshot.app, name="snapshot")
 app.add_typer(cluster.app, name="cluster")
 app.add_typer(cluster.members, name="member")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import base64
 import json
 import sys
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from rich.console import Console
@@ -13,6 +14,8 @@ from rich.table import Table
 
 from coord._core.model import EventKind, Header, KeyValue, WatchBatch, WatchEvent
 from coord.errors import CallTimeout, CoordError
+
+MAX_CELL = 120
 
 
 def line(text: str) -> None:
@@ -52,13 +55,35 @@ def table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> None:
         grid.add_column(column, no_wrap=True)
     for row in rows:
         grid.add_row(*row)
-    console = Console(highlight=False)
+    console = Console(highlight=False, markup=False, emoji=False)
     needed = console.measure(grid, options=console.options.update(max_width=10_000)).maximum
     console.width = max(console.width, needed)
     with console.capture() as shown:
         console.print(grid, soft_wrap=True)
     for text in shown.get().splitlines():
         line(text.rstrip())  # rich pads the last column
+
+
+def records(as_document: bool, name: str, rows: Sequence[Mapping[str, Any]], columns: Sequence[str]) -> None:
+    """Print rows as JSON under `name`, or as a table in which floats are Unix times and long texts are truncated."""
+    if as_document:
+        as_json({name: rows})
+    else:
+        table((column.upper() for column in columns), ([_cell(row[column]) for column in columns] for row in rows))
+
+
+def _cell(value: object) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, float):
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(value)) if 0 < value < 2**33 else ""
+    text = "" if value is None else str(value)
+    return printable(text if len(text) <= MAX_CELL else text[: MAX_CELL - 3] + "...")
+
+
+def printable(text: str) -> str:
+    """Escape control characters, so that stored text cannot manipulate the terminal."""
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 
 def as_json(document: dict[str, Any]) -> None:

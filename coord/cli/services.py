@@ -10,6 +10,7 @@ import typer
 from coord._core.waiting import Mailbox
 from coord._system.processes import HANGUP
 from coord.cli import output, processes
+from coord.cli.health_checks import health_check
 from coord.cli.options import options_of
 from coord.recipes.registry.layouts import Layout
 
@@ -38,6 +39,12 @@ def register(
     layout: Annotated[
         Layout, typer.Option(help="Program that reads the registration: Go, Traefik, CoreDNS.")
     ] = "coord",
+    check_http: Annotated[str | None, typer.Option(help="Healthy while this URL returns a status below 400.")] = None,
+    check_tcp: Annotated[str | None, typer.Option(help="Healthy while HOST:PORT accepts connections.")] = None,
+    check_cmd: Annotated[str | None, typer.Option(help="Healthy while this shell command exits with 0.")] = None,
+    check_every: Annotated[float, typer.Option(help="Seconds between two checks.")] = 10.0,
+    check_timeout: Annotated[float, typer.Option(help="Seconds a check may take, up to --check-every.")] = 5.0,
+    check_failures: Annotated[int, typer.Option(help="Consecutive failures that make it unhealthy.")] = 3,
 ) -> None:
     """Register an instance of a service.
 
@@ -46,12 +53,24 @@ def register(
     """
     metadata = dict(_pair(word) for word in meta or [])
     options = options_of(context)
+    check_timeout = min(check_timeout, check_every)
+    check = health_check(check_http, check_tcp, check_cmd, check_timeout)
     ended = Mailbox()
     with (
         processes.handle_signals((signal.SIGTERM, signal.SIGINT, HANGUP), lambda _number, _frame: ended.post()),
         options.connect() as client,
         client.register(
-            service, address, metadata=metadata, weight=weight, zone=zone, ttl=ttl, layout=layout
+            service,
+            address,
+            metadata=metadata,
+            weight=weight,
+            zone=zone,
+            ttl=ttl,
+            layout=layout,
+            check=check,
+            check_every=check_every,
+            check_timeout=check_timeout,
+            check_failures=check_failures,
         ) as registration,
     ):
         if not command:
@@ -89,7 +108,7 @@ def services(
                 instance.service,
                 instance.id,
                 instance.address,
-                instance.state,
+                instance.state + (",drained" if instance.drained else ""),
                 instance.zone,
                 str(instance.weight),
                 " ".join(f"{name}={value}" for name, value in instance.metadata.items()),
@@ -114,6 +133,7 @@ def _document(instance: Any) -> dict[str, Any]:
         "id": instance.id,
         "address": instance.address,
         "state": instance.state,
+        "drained": instance.drained,
         "zone": instance.zone,
         "weight": instance.weight,
         "metadata": dict(instance.metadata),

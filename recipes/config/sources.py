@@ -132,6 +132,15 @@ def read_file(file: str | os.PathLike[str], schema: Record) -> Layer:
         ConfigInvalid: If its contents are invalid.
     """
     path = Path(file)
+    found = load_file(path)
+    try:
+        return Layer("file", flatten(found, schema, lambda name: logger.warning("%s: unknown field %r", path, name)))
+    except (ConfigInvalid, UsageError) as error:
+        raise ConfigInvalid(f"{path}: {error}") from error
+
+
+def load_file(path: Path) -> Mapping[Any, Any]:
+    """Parse a TOML, JSON or YAML file. See `read_file` for the errors."""
     try:
         found = _parse_file(path, path.read_text(encoding="utf-8"))
     except OSError as error:
@@ -143,10 +152,7 @@ def read_file(file: str | os.PathLike[str], schema: Record) -> Layer:
         raise ConfigInvalid(f"{path}: {error}") from error
     if not isinstance(found, Mapping):
         raise ConfigInvalid(f"{path}: the file must contain fields by name, not a {type(found).__name__}")
-    try:
-        return Layer("file", flatten(found, schema, lambda name: logger.warning("%s: unknown field %r", path, name)))
-    except (ConfigInvalid, UsageError) as error:
-        raise ConfigInvalid(f"{path}: {error}") from error
+    return found
 
 
 def _parse_file(path: Path, text: str) -> Any:

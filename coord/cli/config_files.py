@@ -1,0 +1,106 @@
+"""Converts between the stored texts of a configuration and YAML, JSON or TOML documents.
+
+Strings are stored verbatim and other values as JSON. Applying an exported document reproduces every text exactly.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping
+from datetime import date, time
+from typing import Any, Literal
+
+from coord.errors import ConfigInvalid
+from coord.recipes.config.schema import json_or_text, parent_paths
+
+FileFormat = Literal["yaml", "json", "toml"]
+
+
+def dump(texts: Mapping[str, str], file_format: FileFormat) -> str:
+    """Return the document for the stored texts.
+
+    Raises:
+        ConfigInvalid: If a text is not UTF-8.
+    """
+    tree: dict[str, Any] = {}
+    for path, text in sorted(texts.items()):
+        if re.search("[\ud800-\udfff]", text):
+            raise ConfigInvalid(f"{path} is not UTF-8 text and cannot be exported")
+        # A path below a field with a value of its own cannot be nested.
+        *parents, name = [path] if any(parent in texts for parent in parent_paths(path)) else path.split("/")
+        node = tree
+        for parent in parents:
+            node = node.setdefault(parent, {})
+        node[name] = _typed(text)
+    if file_format == "toml":
+        return "\n".join(_toml_lines(tree, ())).lstrip()
+    if file_format == "json":
+        return json.dumps(tree, indent=2, ensure_ascii=False)
+    import yaml
+
+    # With allow_unicode, PyYAML does not read its own output back correctly if it contains U+0085.
+    return yaml.safe_dump(tree, allow_unicode=not any("\x85" in text for text in texts.values())).removesuffix("\n")
+
+
+def texts_of(document: Mapping[Any, Any], stored: Mapping[str, str], prefix: str = "") -> dict[str, str]:
+    """Return the texts to store for a document. A mapping that is stored as one JSON object remains one.
+
+    Raises:
+        ConfigInvalid: If a name or a value cannot be stored.
+    """
+    texts: dict[str, str] = {}
+    for name, value in document.items():
+        if not isinstance(name, str) or not all(name.split("/")):
+            raise ConfigInvalid(f"invalid field name {name!r}; in YAML, quote names such as 'on' and '1'")
+        path = prefix + name
+        if isinstance(value, dict) and value and not isinstance(json_or_text(stored.get(path, "")), dict):
+            texts |= texts_of(value, stored, f"{path}/")
+            continue
+        try:
+            texts[path] = _text(value)
+        except (TypeError, ValueError) as error:
+            raise ConfigInvalid(f"{path} cannot be stored: {error}") from error
+    return texts
+
+
+def _text(value: object) -> str:
+    if isinstance(value, (date, time)):
+        return value.isoformat()
+    return (
+        value
+        if isinstance(value, str)
+        else json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    )
+
+
+def _typed(text: str) -> object:
+    """Return a number, boolean or flat list if it is stored as exactly this text, and otherwise the text."""
+    value = json_or_text(text)
+    simple = all(isinstance(each, (str, int, float)) for each in (value if isinstance(value, list) else [value]))
+    return (
+        value
+        if simple
+        and json.dumps(value, ensure_ascii=False, separators=(",", ":")) == text
+        and not isinstance(value, str)
+        else text
+    )
+
+
+def _toml_lines(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
+    if path:
+        yield f"\n[{'.'.join(map(_toml_key, path))}]"
+    yield from (
+        f"{_toml_key(name)} = {_toml_value(value)}" for name, value in table.items() if not isinstance(value, dict)
+    )
+    for name, value in table.items():
+        if isinstance(value, dict):
+            yield from _toml_lines(value, (*path, name))
+
+
+def _toml_key(name: str) -> str:
+    return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _toml_value(name)
+
+
+def _toml_value(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -1,0 +1,148 @@
+"""The commands for operators, run in this process against a server."""
+
+from __future__ import annotations
+
+import io
+import json
+import threading
+from collections.abc import Iterator
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
+from subprocess import TimeoutExpired
+
+import pytest
+
+import coord
+from coord.cli.health_checks import health_check
+from coord.errors import CheckFailed
+from tests.cli.test_main import run
+from tests.support.waiting import PATIENCE, until
+
+
+@pytest.fixture
+def client(endpoint: str, prefix: bytes) -> Iterator[coord.Client]:
+    with coord.connect(endpoint, namespace=prefix) as made:
+        yield made
+
+
+@pytest.fixture
+def cli(capsys, endpoint: str, prefix: bytes):
+    return partial(run, capsys, "--endpoints", endpoint, "--namespace", prefix.decode(), "--command-timeout", "20")
+
+
+def test_drain(cli, client):
+    with client.register("orders", "a:1"):
+        assert cli("drain", "add", "orders", "a:1", "--reason", "update", "--duration", "1h")[:2] == (
+            0,
+            "drained a:1\n",
+        )
+        assert "up,drained" in cli("services")[1]
+        assert "update" in cli("drain", "list")[1]
+        assert cli("list")[1].split()[2:] == ["service", "orders"]
+        assert [cli("drain", "remove", "orders", "a:1")[0] for _ in range(2)] == [0, 1]
+
+
+def test_dead_jobs_are_found_retried_and_purged(cli, client, monkeypatch):
+    mail = client.queue("mail", max_attempts=1)
+    mail.put("[/bold]\x1b[2J")
+    with pytest.raises(ValueError, match="boom"), mail.take() as job:  # noqa: PT012  # the block fails the job
+        assert job.id in cli("queue", "active", "mail")[1]
+        raise ValueError("boom")
+    code, out, _ = cli("doctor")
+    assert (code, "warning: queue mail: 1 dead job" in out) == (3, True)
+    assert r"[/bold]\x1b[2J" in cli("queue", "dead", "mail")[1]
+    assert cli("queue", "retry", "mail", "other")[0] == cli("queue", "pause", "misspelled")[0] == 1
+    assert cli("queue", "retry", "mail", "--all")[:2] == (0, "retried 1\n")
+    cli("queue", "pause", "mail")
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+    assert cli("queue", "purge", "mail")[0] == 1
+    assert cli("queue", "list")[1].split()[6:] == ["mail", "yes", "1", "0", "0", "0"]
+    assert cli("queue", "purge", "mail", "--yes")[:2] == (0, "deleted 1\n")
+
+
+def test_jobs(cli, client):
+    client.every("0 3 1 1 *", name="report").start(lambda: None)
+    until(lambda: client.periodic_job("report").status().schedule, "the job has a leader")
+    assert [cli("jobs", verb, "report")[0] for verb in ("pause", "run")] == [0, 0]
+    until(lambda: "done" in cli("jobs", "history", "report")[1], "it has run")
+    (job,) = json.loads(cli("jobs", "list", "-w", "json")[1])["jobs"]
+    assert (job["paused"], job["outcome"], job["next_run"]) == (True, "done", None)
+
+
+def test_doctor_without_a_server(capsys):
+    code, out, _ = run(capsys, "--endpoints", "http://127.0.0.1:1", "--command-timeout", "0.1", "doctor", "-w", "json")
+    assert (code, [each["check"] for each in json.loads(out)["findings"]]) == (1, ["connectivity"])
+
+
+@pytest.mark.parametrize("suffix", ["yaml", "json", "toml"])
+def test_applying_an_export_reproduces_every_text(cli, client, tmp_path, suffix):
+    values = [
+        "8",
+        "1.10",
+        "1e+20",
+        "1e999",
+        "true",
+        "no",
+        "null",
+        "",
+        '"8"',
+        '["a",1]',
+        "[1, 2]",
+        '{"a":1}',
+        "é\x7f\x85\n",
+    ]
+    texts = {f"db/on.{index}": text for index, text in enumerate(values)} | {"a": "{}", "a/b": "2", "z": "last\n\n"}
+    client.config("/from/").update_stored(texts)
+    file = tmp_path / f"app.{suffix}"
+    file.write_text(cli("config", "export", "/from/", "--format", suffix)[1], encoding="utf-8")
+    assert cli("config", "apply", "/to/", str(file))[0] == 0
+    assert client.config("/to/").stored().texts == texts
+
+
+def test_apply_deletes_only_with_prune_and_keeps_the_rollout(cli, client, tmp_path):
+    config, file = client.config("/app/"), tmp_path / "app.yaml"
+    config.update_stored({"old": "1"})
+    config.rollout({"old": "2"}, percent=10, raw=True)
+    file.write_text("db: {port: 5432}")
+    apply = partial(cli, "config", "apply", "/app/", str(file))
+    assert apply("--prune", "--dry-run")[1] == "+db/port=5432\n-old=1\n"
+    assert set(config.stored().texts) == {"old", "/rollout"}
+    apply()
+    assert set(config.stored().texts) == {"old", "db/port", "/rollout"}
+    apply("--prune")
+    file.write_text("")
+    assert apply("--prune")[0] == 2
+    assert set(config.stored().texts) == {"db/port", "/rollout"}
+
+
+def test_register_follows_its_check(cli, client, tmp_path, monkeypatch):
+    def command(*_, **__) -> int:
+        for state, change in (("up", flag.touch), ("unhealthy", flag.unlink)):
+            change()
+            until(lambda state=state: [each.state for each in client.instances("orders")] == [state], state)  # type: ignore[misc]  # a default argument
+        return 7
+
+    flag = tmp_path / "healthy"
+    monkeypatch.setattr("coord.cli.processes.run", command)
+    options = ("--check-cmd", f"test -e {flag}", "--check-every", "0.3", "--check-failures", "1")
+    assert cli("register", "orders", "a:1", *options, "--", "server")[0] == 7
+
+
+def test_health_checks(tmp_path):
+    def check(http=None, tcp=None, command=None, timeout=PATIENCE):
+        function = health_check(http, tcp, command, timeout)
+        assert function is not None
+        function()
+
+    with HTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        address = f"127.0.0.1:{server.server_port}"
+        check(tcp=address)
+        check(http=f"http://{address}/")
+        with pytest.raises(CheckFailed, match="404"):
+            check(http=f"http://{address}/missing")
+        server.shutdown()
+    with pytest.raises(ConnectionRefusedError):
+        check(tcp=address)
+    with pytest.raises(TimeoutExpired):
+        check(command="sleep 1000; true", timeout=0.05)

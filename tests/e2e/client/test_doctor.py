@@ -1,0 +1,63 @@
+"""The doctor's checks of servers."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+import pytest
+
+import coord
+from coord._client.operations.cluster_checks import check_status
+from coord._core.model import Header, ServerStatus
+from coord.errors import SpaceExceeded
+from tests.support.authority import Authority
+from tests.support.servers import Port, leader_of, running_cluster
+from tests.support.waiting import PATIENCE, until
+
+
+def found(client: coord.Client, timeout: float = PATIENCE) -> set[tuple[str, str]]:
+    return {(each.severity, each.check) for each in client.doctor(timeout=timeout) if each.check != "latency"}
+
+
+@pytest.mark.parametrize(
+    ("version", "defective"), [("3.4.42", True), ("3.5.27", True), ("3.5.28", False), ("3.6.8", True), ("3.7.0", False)]
+)
+def test_versions(version: str, defective: bool) -> None:
+    assert bool(list(check_status(ServerStatus(Header(), version=version)))) == defective
+
+
+def test_a_full_database(fresh_server) -> None:
+    with coord.connect(fresh_server("--quota-backend-bytes=2000000").endpoint) as client:
+        assert not {check for _, check in found(client)} - {"version"}
+        with suppress(SpaceExceeded):
+            for number in range(10_000):
+                client.put(f"{number}", bytes(50_000))
+        until(lambda: ("error", "alarm") in found(client), "the alarm is reported")
+        if client.status().db_size_quota:
+            until(lambda: ("warning", "quota") in found(client), "the quota is reported")
+
+
+def test_certificates_that_expire_soon(fresh_server, tmp_path) -> None:
+    authority, port = Authority(tmp_path / "ca"), Port()
+    cert, key = authority.issue("server")
+    url = f"https://127.0.0.1:{port.number}"
+    try:
+        fresh_server(f"--cert-file={cert}", f"--key-file={key}", client_url=url, probe=False)
+        with coord.connect(url, tls=authority.tls(), timeout=PATIENCE) as client:
+            client.get("ready")
+            roles = {each.message.split()[1] for each in client.doctor(timeout=PATIENCE) if each.check == "certificate"}
+    finally:
+        port.close()
+    assert roles == {"server", "client", "CA"}
+
+
+@pytest.mark.slow
+def test_lost_members(server_kind: str) -> None:
+    with running_cluster(server_kind) as members:
+        leader = leader_of(members)
+        followers = [member for member in members if member is not leader]
+        with coord.connect(leader.endpoint) as client:
+            until(lambda: ("warning", "quorum") not in found(client), "all members respond")
+            for severity, follower in zip(("warning", "error"), followers, strict=True):
+                follower.kill()
+                until(lambda severity=severity: (severity, "quorum") in found(client, 0.5), severity)  # type: ignore[misc]  # a default argument
