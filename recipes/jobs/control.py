@@ -62,7 +62,7 @@ class AsyncPeriodicJob(Named):
         True
     """
 
-    what = "periodic job"
+    _what = "periodic job"
 
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
         super().__init__(client, name)
