@@ -12,13 +12,13 @@ export RECIPES ?=
 MINUTES ?= 20
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations installations slow cluster matrix sim schedules soak pythons etcd-tests bench kubernetes deployment demo shop protos clean
+.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations console screenshots installations slow cluster matrix sim schedules soak pythons etcd-tests bench kubernetes deployment demo shop protos clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 TEST := lint types unit conformance core
-MORE := etcd process integrations installations oldest slow load cluster releases sim
+MORE := etcd process integrations console installations oldest slow load cluster releases sim
 
 test: prepare ## what finds most mistakes: lint, types, unit tests, conformance, killed processes (needs only Python)
 	@BACKGROUND=types $(CHECKS) $(TEST)
@@ -71,6 +71,12 @@ process: prepare-all ## processes that are killed, forked and restarted
 integrations: prepare-all ## integration x (works, holder killed, server restarted, clean shutdown), as a table
 	@$(CHECKS) integrations
 
+console: prepare-all ## the web console, in Chromium, on the bundled server and on etcd
+	@$(CHECKS) console
+
+screenshots: prepare ## every page of the console in light, dark and narrow, into build/screenshots (needs chromium)
+	@$(BIN)/python -m tools.console_screenshots
+
 installations: prepare-all ## each extra on its own, and the oldest allowed versions
 	@$(CHECKS) installations oldest
 
@@ -110,7 +116,7 @@ deployment: prepare-all ## lint the files in deploy/, and run their commands
 demo: ## a tour: what coord does, on a server of its own
 	@PYTHON="$(PYTHON)" tools/prepare.sh library && $(BIN)/python tools/demo.py
 
-shop: ## an example of several programs: examples/shop
+shop: ## an example of several programs, with the console: examples/shop
 	@PYTHON="$(PYTHON)" tools/prepare.sh examples && cd examples/shop && COORD_LOCAL=1 PATH="$(CURDIR)/$(BIN):$$PATH" honcho start --port 8000
 
 protos: ## regenerate the protobuf messages

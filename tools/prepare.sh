@@ -157,6 +157,11 @@ install_prometheus() {
     may_install && apt_install prometheus || say "apt-get could not install prometheus"
 }
 
+install_chromium() {
+    if [ "${CI:-}" != true ] || command -v chromium >/dev/null; then return 0; fi
+    may_install && apt_install chromium fonts-dejavu-core || say "apt-get could not install chromium"
+}
+
 # Tests of the integrations migrate its databases, each on a server of their own.
 install_postgres() {
     if [ "${CI:-}" != true ] || compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null; then return 0; fi
@@ -183,6 +188,7 @@ install_all() {
     install_proxies
     install_prometheus
     install_postgres
+    install_chromium
     install_etcd
     wait "$packages"
 }

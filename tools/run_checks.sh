@@ -83,6 +83,8 @@ check_oldest() {
 # Frameworks with coord's integrations, whose processes and server are killed.
 check_integrations() { pytest -n "$waiting" tests/e2e/integrations -m "not slow"; }
 
+check_console() { pytest -n "$jobs" tests/e2e/console; }
+
 # These saturate the processors, and would starve the other slow tests.
 check_load() { pytest -n "$jobs" tests/e2e/load -m slow --servers=bundled; }
 

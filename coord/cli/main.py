@@ -27,6 +27,7 @@ from coord.cli import (
     env,
     jobs,
     kv,
+    lease,
     local,
     lock,
     locks,
@@ -38,6 +39,7 @@ from coord.cli import (
     services,
     snapshot,
     status,
+    ui,
     v2,
 )
 from coord.cli.options import GLOBAL_WITH_VALUE, SKIP_VERIFY, Format, Options
@@ -59,6 +61,8 @@ _LOCK_ARGUMENTS = 2  # "lock" and the name; the next argument begins the command
 
 for group in (kv, lock, locks, elect, services, env, render, mirror, operations, status):
     group.add(app)
+ui.add(app)
+app.add_typer(lease.app, name="lease")
 app.add_typer(local.app, name="local")
 app.add_typer(config.app, name="config")
 app.add_typer(drain.app, name="drain")

@@ -5,7 +5,10 @@ import coord
 coord.exit_on_sigterm()
 orders = coord.queue("orders", max_attempts=3)
 while True:
-    with orders.take() as job:  # done at the end of the block, returned to the queue after an error
-        number, item, price = job.text.split()
-        job.txn().put(f"packed/{number}", f"{item} {price}").commit()  # refused if another worker has the order now
-        print(f"packed order {number}: {item}", flush=True)
+    try:
+        with orders.take() as job:  # done at the end of the block, returned to the queue after an error
+            number, item, price = job.text.split()
+            job.txn().put(f"packed/{number}", f"{item} {price}").commit()  # refused if another worker has the order now
+            print(f"packed order {number}: {item}", flush=True)
+    except ValueError as error:
+        print(f"cannot pack an order: {error}", flush=True)

@@ -6,7 +6,7 @@ identified by their lease.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -107,6 +107,17 @@ class LockGraph:
     revision: int
     locks: tuple[LockState, ...]
 
+    @classmethod
+    def from_items(cls, items: Iterable[KeyValue], revision: int) -> LockGraph:
+        """Build the graph from keys that the caller already has, for example from a watch.
+
+        `items` must include the contenders and the permits of their semaphores. Other keys are ignored.
+        """
+        by_key = {item.key: item for item in items}
+        places = _group(by_key.values())
+        locks = [_lock(name, kind, found, by_key) for (name, kind), found in places.items()]
+        return cls(revision, tuple(sorted(locks, key=lambda lock: (lock.name, lock.kind))))
+
     def waits(self) -> list[LockWait]:
         """The waiters of all locks."""
         return [wait for lock in self.locks for wait in lock.waits()]
@@ -116,7 +127,7 @@ class LockGraph:
 
         An owner that waits for a lock that it holds forms a cycle of length one.
         """
-        stuck = _stuck(self.waits())
+        stuck = _without_bystanders(_stuck(self.waits()))
         found: list[tuple[LockWait, ...]] = []
         told: set[str] = set()
         for owner in sorted(stuck):
@@ -155,6 +166,18 @@ def _stuck(waits: Iterable[LockWait]) -> dict[str, list[LockWait]]:
                 del stuck[owner]
                 going = True
     return dict(stuck)
+
+
+def _without_bystanders(stuck: dict[str, list[LockWait]]) -> dict[str, list[LockWait]]:
+    """Remove the owners that merely queue behind a cycle. Searching from each of them would take quadratic time."""
+    blockers = {owner: {who(each) for wait in own for each in wait.blockers} for owner, own in stuck.items()}
+    blocked = Counter(blocker for found in blockers.values() for blocker in found)
+    bystanders = [owner for owner in stuck if not blocked[owner]]
+    for owner in bystanders:
+        del stuck[owner]
+        blocked.subtract(blockers[owner])
+        bystanders += [blocker for blocker in blockers[owner] if not blocked[blocker] and blocker in stuck]
+    return stuck
 
 
 def _can_end(wait: LockWait, stuck: Mapping[str, object]) -> bool:
@@ -229,14 +252,18 @@ async def graph_of_keys(backend: Backend, keys: Iterable[bytes], revision: int, 
     """Build the graph from those of `keys` that are contenders at `revision`."""
     # etcd 3.7 omits the lease from reads without values, and only the lease tells a contender from other data.
     items = (await _values(backend, sorted(filter(_may_contend, set(keys))), revision, deadline)).values()
+    semaphores = [permit_count_of(name) for name, kind in _group(items) if kind == "semaphore"]
+    counts = await _values(backend, semaphores, revision, deadline)
+    return LockGraph.from_items([*items, *counts.values()], revision)
+
+
+def _group(items: Iterable[KeyValue]) -> dict[tuple[bytes, str], list[KeyValue]]:
+    """Return the contenders of each lock, oldest first, by its name and kind."""
     places: dict[tuple[bytes, str], list[KeyValue]] = defaultdict(list)
     for item in sorted(items, key=lambda item: (item.create_revision, item.key)):
         if (place := place_in(item)) is not None:
             places[place.name, _KINDS[place.recipe]].append(item)
-    semaphores = [permit_count_of(name) for name, kind in places if kind == "semaphore"]
-    counts = await _values(backend, semaphores, revision, deadline)
-    locks = [_lock(name, kind, found, counts) for (name, kind), found in places.items()]
-    return LockGraph(revision, tuple(sorted(locks, key=lambda lock: (lock.name, lock.kind))))
+    return places
 
 
 async def _values(

@@ -385,25 +385,36 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         """
 
         def transform(found: Snapshot) -> Mapping[str, str]:
-            if if_revision is not None and found.last_modified > if_revision:
-                message = f"{self._label} has changed since revision {if_revision}"
-                newer = self._keys.field_texts(each for each in found.items.values() if each.mod_revision > if_revision)
-                raise ConfigConflict(message, fields=tuple(newer), revision=found.last_modified)
+            self._check_unchanged(found, if_revision)
             return self._validated(apply_texts(found.texts, texts))
 
         return self._apply(transform, client_deadline(self._client, timeout))
 
-    def rollback(self, revision: int, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
+    def rollback(self, revision: int, *, if_revision: int | None = None, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
         """Restore a revision from the history. The rollback is recorded as a new change.
 
+        `if_revision` is as for `update_stored`.
+
         Raises:
+            ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.
             RevisionNotFound: If the history does not have the revision.
             ConfigInvalid: If the old state no longer fits the model. Nothing was written.
             CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
         deadline = client_deadline(self._client, timeout)
         goal = find_entry(self.history(timeout=timeout), revision).texts
-        return self._apply(lambda _: self._validated(goal), deadline)
+
+        def transform(found: Snapshot) -> Mapping[str, str]:
+            self._check_unchanged(found, if_revision)
+            return self._validated(goal)
+
+        return self._apply(transform, deadline)
+
+    def _check_unchanged(self, found: Snapshot, revision: int | None) -> None:
+        if revision is not None and found.last_modified > revision:
+            message = f"{self._label} has changed since revision {revision}"
+            newer = self._keys.field_texts(each for each in found.items.values() if each.mod_revision > revision)
+            raise ConfigConflict(message, fields=tuple(newer), revision=found.last_modified)
 
     def rollout(
         self,

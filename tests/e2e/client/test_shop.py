@@ -30,7 +30,7 @@ def test_the_programs_of_the_shop_work_together() -> None:
     with make_server("bundled") as server, closing(Port()) as port, coord.connect(server.start().endpoint) as client:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         environment = {"COORD_ENDPOINTS": server.endpoint, "PATH": path}
-        start = f"cd '{ROOT}/examples/shop' && exec honcho start --port {port.number}"
+        start = f"cd '{ROOT}/examples/shop' && exec honcho start --port {port.number} web worker helper scheduler"
         with Actor("sh", "-c", start, environment=environment) as shop:
             until(lambda: client.instances("shop") or not shop.running, "the web service is registered", 60)
             assert order(port.number, "apples") == "order 1: apples for 100\n", shop.text

@@ -1,0 +1,79 @@
+"""coord ui: serve the web console."""
+
+from __future__ import annotations
+
+import html
+import logging
+import socket
+import tempfile
+import threading
+import webbrowser
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+import coord
+from coord.cli.options import options_of
+from coord.errors import UsageError
+
+if TYPE_CHECKING:
+    from coord.console import Console
+
+
+def add(app: typer.Typer) -> None:
+    """Register the command."""
+    app.command()(ui)
+
+
+def ui(
+    context: typer.Context,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port on 127.0.0.1; 0 picks a free one.")] = 2378,
+    write: Annotated[bool, typer.Option("--write", help="Allow changes. Each is confirmed and logged.")] = False,
+    browser: Annotated[bool, typer.Option(help="Open the console in a browser.")] = True,
+) -> None:
+    """Serve the web console until interrupted."""
+    try:
+        import uvicorn  # noqa: F401  # pyright: ignore[reportUnusedImport]
+
+        from coord.console import Console
+    except ModuleNotFoundError as error:
+        raise UsageError(f"the console requires {error.name}; install coord with its 'console' extra") from error
+
+    options = options_of(context)
+    endpoints, tls = options.credentials.secure(options.endpoints) if options.endpoints else (None, None)
+    console = Console(endpoints, namespace=options.namespace, tls=tls, write=write)
+    _log_changes()
+    coord.exit_on_sigterm()
+    with socket.create_server(("127.0.0.1", port)) as listener, tempfile.TemporaryDirectory() as private:
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}/?token={console.token}"
+        print(f"coord console ({'changes allowed' if write else 'read-only'}): {url}", flush=True)
+        if browser:
+            _open_browser(url, Path(private))
+        _serve(console, listener)
+
+
+def _log_changes() -> None:
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(asctime)s %(message)s"))
+    logger = logging.getLogger("coord.console.audit")
+    logger.addHandler(handler)
+    logger.setLevel(logging.INFO)
+
+
+def _open_browser(url: str, private: Path) -> None:
+    """Open a file that redirects to `url`, because other users can read the token in a command line."""
+    page = private / "console.html"
+    page.write_text(f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(url)}">')
+    threading.Thread(target=webbrowser.open, args=(page.as_uri(),), daemon=True).start()
+
+
+def _serve(console: Console, listener: socket.socket) -> None:
+    import uvicorn
+
+    class Server(uvicorn.Server):
+        async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+            await console.close()  # ends the event streams, which uvicorn would wait for
+            await super().shutdown(sockets)
+
+    Server(uvicorn.Config(console, log_level="warning", proxy_headers=False, ws="none")).run([listener])

@@ -1,0 +1,76 @@
+"""Shares the results of reads between the tabs of one user, and keeps slow reads from delaying pages."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Hashable
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+T = TypeVar("T")
+
+PATIENCE: Final = 0.25
+"""Seconds that a page waits for a read before it uses the previous result."""
+
+_MAX_AGE: Final = 10.0
+_IDLE_FACTOR: Final = 4  # a read that took one second is not repeated for four
+_MAX_ENTRIES: Final = 256
+
+
+@dataclass(slots=True)
+class _Entry:
+    task: asyncio.Task[None] | None = None
+    version: Hashable = None
+    value: Any = None
+    error: Exception | None = None
+    finished: float = -_MAX_AGE
+    duration: float = 0.0
+
+
+class ReadCache:
+    """Runs each read at most once at a time, and serves the previous result while a slow one is in progress."""
+
+    def __init__(self) -> None:
+        self._entries: dict[Hashable, _Entry] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def get(self, name: Hashable, read: Callable[[], Awaitable[T]], version: Hashable = None) -> T | None:
+        """Return the result of `read`, or None if the first one has not finished yet.
+
+        The read is repeated when `version` changes or the result is ten seconds old.
+
+        Raises:
+            Exception: Whatever the latest read raised.
+        """
+        entry = self._entries[name] = self._entries.pop(name, _Entry())  # the most recently used comes last
+        if len(self._entries) > _MAX_ENTRIES:
+            del self._entries[next(iter(self._entries))]
+        age = time.monotonic() - entry.finished
+        outdated = entry.version != version or age >= _MAX_AGE or entry.error is not None
+        throttled = entry.duration > PATIENCE and age < entry.duration * _IDLE_FACTOR and entry.error is None
+        if entry.task is None and outdated and not throttled:
+            entry.task = asyncio.create_task(self._refresh(entry, read, version))
+            self._tasks.add(entry.task)
+            entry.task.add_done_callback(self._tasks.discard)
+        if entry.task is not None and entry.duration <= PATIENCE:
+            await asyncio.wait([entry.task], timeout=PATIENCE)
+        if entry.error is not None:
+            raise entry.error.with_traceback(None)
+        value: T | None = entry.value
+        return value
+
+    async def _refresh(self, entry: _Entry, read: Callable[[], Awaitable[Any]], version: Hashable) -> None:
+        started = time.monotonic()
+        try:
+            entry.value, entry.error = await read(), None
+        except Exception as error:  # noqa: BLE001 - raised by get()
+            entry.error = error
+        entry.task, entry.version, entry.finished = None, version, time.monotonic()
+        entry.duration = entry.finished - started
+
+    async def close(self) -> None:
+        """Cancel the reads in progress."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,0 +1,165 @@
+"""The watch that all tabs of one user share, and the recent history derived from it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter, deque
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import unquote
+
+from coord import aio
+from coord.console.cache import PATIENCE
+from coord.console.lock_index import LockIndex
+from coord.console.masking import as_text, clip, preview
+from coord.errors import Compacted, CoordError, PermissionDenied
+from coord.types import Access, EventKind, WatchEvent
+
+SERVICES: Final = b"coord/services/"
+TAIL_LENGTH: Final = 5000
+
+_BACKFILL: Final = 200  # revisions to replay, so that a new console has something to show
+_MAX_KEY: Final = 2000
+
+KeyRange = tuple[bytes, bytes]
+"""A first key and a range end, as in etcd: an empty end means one key, and a zero byte means no end."""
+
+_EVERYTHING: Final = (b"\0", b"\0")
+
+
+@dataclass(frozen=True, slots=True)
+class TailEvent:
+    """A change of a key, with a masked preview of its value. `time` is 0 if it happened before the watch began."""
+
+    revision: int
+    time: float
+    kind: str
+    key: bytes
+    value: str
+
+
+@dataclass(frozen=True, slots=True)
+class Departure:
+    """An instance whose key was deleted. `clean` is True if it deregistered itself."""
+
+    service: str
+    id: str
+    time: float
+    clean: bool
+
+
+class Feed:
+    """Follows every key that the user may read.
+
+    Attributes:
+        revision: The latest revision that was seen.
+        total: The number of events so far.
+        ranges: What is watched.
+        gap: The revision before which events were lost to compaction, or 0.
+        error: Why nothing is being watched.
+    """
+
+    def __init__(self, client: aio.Client, user: str | None) -> None:
+        self._client, self._user = client, user
+        self._versions: Counter[bytes] = Counter()
+        self._changed = asyncio.Event()
+        self._start = 0
+        self.started = asyncio.Event()
+        self.locks = LockIndex(client)
+        self.tail: deque[TailEvent] = deque(maxlen=TAIL_LENGTH)
+        self.departures: deque[Departure] = deque(maxlen=200)
+        self.ranges: list[KeyRange] = [_EVERYTHING]
+        self.revision = self.total = self.gap = 0
+        self.error: CoordError | None = None
+
+    @property
+    def restricted(self) -> bool:
+        """Whether the user may read only some keys."""
+        return self.ranges != [_EVERYTHING]
+
+    def version(self, *recipes: bytes) -> int:
+        """Return a number that changes with every event below ``coord/<recipe>/``."""
+        return sum(self._versions[recipe] for recipe in recipes) + self._start
+
+    async def wait(self, total: int, timeout: float) -> None:
+        """Wait until there have been more than `total` events, or for `timeout` seconds."""
+        if self.total == total:
+            try:
+                await asyncio.wait_for(self._changed.wait(), timeout)
+            except TimeoutError:
+                return
+
+    async def run(self) -> None:
+        """Watch until cancelled. The client resumes after an outage; only compaction or data loss starts over."""
+        backfill = _BACKFILL
+        while True:
+            try:
+                await self._follow(backfill)
+            except* Compacted:
+                self.gap = 0 if backfill else self.revision
+                backfill = 0
+            except* CoordError as group:
+                self.error = group.exceptions[0] if isinstance(group.exceptions[0], CoordError) else None
+                self.started.set()
+                await asyncio.sleep(1)
+            if self.total:
+                self.gap, backfill = self.revision, 0
+
+    async def _follow(self, backfill: int) -> None:
+        self.ranges = await self._readable()
+        self._start = self.revision = (await self._client.range(self.ranges[0][0], count_only=True)).header.revision
+        self.locks = LockIndex(self._client)
+        self.error = None
+        async with asyncio.TaskGroup() as group:
+            for start, end in self.ranges:
+                group.create_task(self._watch(start, end, max(1, self._start + 1 - backfill)))
+            prefixes = [start for start, _ in self.ranges] if self.restricted else [b""]
+            await asyncio.wait([group.create_task(self.locks.scan(prefixes))], timeout=PATIENCE)
+            self.started.set()
+
+    async def _readable(self) -> list[KeyRange]:
+        """Return the key ranges that the user's roles can read, relative to the namespace."""
+        auth, namespace = self._client.auth, self._client.namespace
+        if self._user is None or "root" in (roles := await auth.user_roles(self._user)):
+            return [_EVERYTHING]
+        ranges: set[KeyRange] = set()
+        for role in roles:
+            for granted in await auth.permissions(role):
+                start, end = granted.key, granted.range_end
+                if granted.access is Access.WRITE:
+                    continue
+                if start <= (namespace or b"\0") and (end == b"\0" or (namespace and end > namespace + b"\xff")):
+                    return [_EVERYTHING]
+                if start.startswith(namespace):
+                    inside = not end or end.startswith(namespace)
+                    ranges.add((start.removeprefix(namespace), end.removeprefix(namespace) if inside else b"\0"))
+        if not ranges:
+            raise PermissionDenied(f"user {self._user!r} has no read permission")
+        return sorted(ranges)
+
+    async def _watch(self, start: bytes, end: bytes, revision: int) -> None:
+        watch = self._client.watch(
+            start, range_end=end or None, from_revision=revision, previous=True, on_compacted="raise"
+        )
+        async with watch:
+            async for batch in watch:
+                for event in batch.events:
+                    self._record(event, time.time() if batch.revision > self._start else 0.0)
+                self.revision = max(self.revision, batch.revision)
+                self._changed.set()
+                self._changed = asyncio.Event()
+
+    def _record(self, event: WatchEvent, now: float) -> None:
+        item = event.item
+        self.total += 1
+        value = preview(item.key, item.value)
+        self.tail.append(TailEvent(item.mod_revision, now, event.kind.value, item.key[:_MAX_KEY], value))
+        if item.key.startswith(b"coord/"):
+            self._versions[item.key[6:30].partition(b"/")[0]] += 1
+        if now:
+            self.locks.apply(event)
+        if event.kind is EventKind.DELETE and item.key.startswith(SERVICES) and b"/!" not in item.key:
+            service, _, instance = as_text(item.key[len(SERVICES) : _MAX_KEY]).partition("/")
+            clean = event.previous is not None and b'"state":"leaving"' in event.previous.value
+            self.departures.appendleft(Departure(unquote(service), clip(instance), now, clean))

@@ -1,0 +1,117 @@
+"""Template filters, and the conversion between values and URL parameters."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+from urllib.parse import parse_qsl, urlencode
+
+from markupsafe import Markup, escape
+
+from coord.console.masking import clip, preview
+from coord.types import Contender, OwnerInfo
+
+_UNITS: Final = ((86400, "d"), (3600, "h"), (60, "min"))
+_YEAR_3000: Final = 32503680000
+
+
+def encode_params(params: Mapping[str, object]) -> str:
+    """Encode a query string that preserves bytes which are not UTF-8. Parameters that are None are left out."""
+    return urlencode({name: to_bytes(value) for name, value in params.items() if value is not None}, safe="/")
+
+
+def decode_params(query: str | bytes) -> dict[str, str]:
+    """Decode a query string or a form. Bytes that are not UTF-8 become surrogates."""
+    text = query if isinstance(query, str) else query.decode("utf-8", "surrogateescape")
+    return dict(parse_qsl(text, keep_blank_values=True, errors="surrogateescape"))
+
+
+def to_bytes(value: object) -> bytes:
+    """Return the bytes that a parameter stands for."""
+    if isinstance(value, bytes):
+        return value
+    try:
+        return str(value).encode("utf-8", "surrogateescape")
+    except UnicodeEncodeError:  # JSON can contain any surrogate
+        return str(value).encode("utf-8", "backslashreplace")
+
+
+def duration(seconds: float) -> str:
+    """Format a duration in the largest unit that it fills at least twice."""
+    return next((f"{seconds / size:.0f} {unit}" for size, unit in _UNITS if seconds >= 2 * size), f"{seconds:.0f} s")
+
+
+def schedule(text: str) -> str:
+    """Format the schedule of a periodic job. Intervals are given in seconds."""
+    if (match := re.fullmatch(r"(\d{1,9}) s", text)) is None:
+        return clip(text, 60)
+    seconds = int(match[1])
+    return "every " + next((f"{seconds // size} {unit}" for size, unit in _UNITS if not seconds % size), text)
+
+
+def labelled(row: Markup, columns: Sequence[str]) -> Markup:
+    """Add the name of its column to each cell of a row. Narrow windows show it instead of the table's head."""
+    labels = (escape(column.partition(":")[0]) for column in columns if column != "actions")
+    return Markup(re.sub("<td", lambda _: f'<td data-label="{next(labels, "")}"', row))
+
+
+def when(timestamp: float | None, unknown: str = "unknown") -> Markup:
+    """Format a Unix time relative to now, with the absolute time as its tooltip."""
+    if not timestamp or not 0 < timestamp < _YEAR_3000:
+        return Markup('<span class="muted">{}</span>').format(unknown)
+    elapsed = time.time() - timestamp
+    text = "just now" if abs(elapsed) < 1 else f"{duration(elapsed)} ago" if elapsed > 0 else f"in {duration(-elapsed)}"
+    exact = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(timestamp))
+    return Markup('<time title="{}">{}</time>').format(exact, text)
+
+
+def size(count: float) -> str:
+    """Format a number of bytes."""
+    for scale, unit in ((2**30, "GiB"), (2**20, "MiB"), (2**10, "KiB")):
+        if count >= scale:
+            return f"{count / scale:.1f} {unit}"
+    return f"{count:.0f} B"
+
+
+def plural(count: int, noun: str) -> str:
+    """Format a count with its noun."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def process(owner: OwnerInfo) -> str:
+    """Describe the process of an owner, or the value that it stored instead."""
+    return f"{clip(owner.host, 60)} · pid {clip(owner.pid, 12)}" if owner.host else preview("", owner.raw, 60)
+
+
+def who(contender: Contender) -> str:
+    """Describe a holder or waiter."""
+    return process(contender.owner) or f"lease {contender.lease:x}"
+
+
+def pretty(text: str) -> str:
+    """Indent a JSON object or array, unless that would alter a number or drop a duplicate field."""
+    try:
+        compact = json.dumps(parsed := json.loads(text), separators=(",", ":"), ensure_ascii=False)
+        same = isinstance(parsed, dict | list) and compact.replace(" ", "") == text.replace(" ", "")
+        return clip(json.dumps(parsed, indent=2, ensure_ascii=False), 10 * len(text)) if same else text
+    except (ValueError, RecursionError):
+        return text
+
+
+FILTERS: Final[dict[str, Any]] = {
+    "clip": clip,
+    "duration": duration,
+    "hex": "{:x}".format,
+    "labelled": labelled,
+    "number": "{:,}".format,
+    "plural": plural,
+    "pretty": pretty,
+    "process": process,
+    "schedule": schedule,
+    "size": size,
+    "when": when,
+    "who": who,
+}

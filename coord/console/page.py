@@ -1,0 +1,161 @@
+"""What views and actions receive and return."""
+
+from __future__ import annotations
+
+import getpass
+import logging
+import shlex
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, Generic, TypeVar
+
+from coord import aio
+from coord.console.account import Account
+from coord.console.formatting import encode_params, to_bytes
+from coord.console.masking import clip
+from coord.errors import UsageError
+
+T = TypeVar("T")
+
+PAGE_SIZE: Final = 50
+_MAX_URL: Final = 16_000
+
+audit_log: Final = logging.getLogger("coord.console.audit")
+
+
+@dataclass(frozen=True, slots=True)
+class Paginated(Generic[T]):
+    """One page of a list. `offset` is the index of its first item, and `param` the URL parameter that selects it."""
+
+    items: Sequence[T]
+    offset: int
+    total: int
+    size: int
+    param: str
+
+
+@dataclass(frozen=True, slots=True)
+class PageRequest:
+    """A request of a user who has logged in."""
+
+    account: Account
+    params: Mapping[str, str]
+    base: str
+    path: str
+    peer: str
+
+    @property
+    def client(self) -> aio.Client:
+        """The user's client."""
+        return self.account.client
+
+    @property
+    def author(self) -> str:
+        """Who is making the request: the user of the cluster, or else the one who runs the console."""
+        try:
+            return f"{self.account.user or getpass.getuser()} (console)"
+        except (KeyError, OSError):  # the user ID has no name, as in some containers
+            return "console"
+
+    @property
+    def reveal(self) -> bool:
+        """Whether the user asked to see secrets."""
+        return "reveal" in self.params
+
+    def text(self, name: str) -> str:
+        """Return a parameter, or an empty string."""
+        return self.params.get(name, "")
+
+    def raw(self, name: str) -> bytes:
+        """Return a parameter as bytes."""
+        return to_bytes(self.text(name))
+
+    def number(self, name: str, base: int = 10) -> int:
+        """Return a parameter as a 64-bit integer, or 0.
+
+        Raises:
+            UsageError: If it is something else.
+        """
+        try:
+            if abs(value := int(self.text(name) or "0", base)) < 2**63:
+                return value
+        except ValueError:
+            pass
+        raise UsageError(f"{name} must be a 64-bit integer, got {clip(self.text(name))!r}")
+
+    def matches(self, *texts: str) -> bool:
+        """Return whether one of the texts contains the search term."""
+        term = self.text("q").strip().lower()
+        return not term or any(term in text.lower() for text in texts)
+
+    def paginate(self, items: Sequence[T], param: str = "offset", size: int = PAGE_SIZE) -> Paginated[T]:
+        """Return the requested page of a list, or the last page if the list has become shorter."""
+        offset = max(0, min(self.number(param), (len(items) - 1) // size * size))
+        return Paginated(items[offset : offset + size], offset, len(items), size, param)
+
+    def url(self, path: str, /, **params: object) -> str:
+        """Return the URL of a page. Parameters that are too long for a URL are dropped."""
+        query = encode_params(params)
+        return f"{self.base}/{path}" + (f"?{query}" if 0 < len(query) < _MAX_URL else "")
+
+    def here(self, **changes: object) -> str:
+        """Return the URL of this page with some parameters changed, or removed if they are None."""
+        return self.url(self.path, **{**self.params, **changes})
+
+
+@dataclass(frozen=True, slots=True)
+class Field:
+    """An input of a dialog."""
+
+    name: str
+    label: str
+    value: str = ""
+    hint: str = ""
+    required: bool = False
+    multiline: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    """A dialog that asks for confirmation or input.
+
+    Attributes:
+        title: The question.
+        button: The label of the button that confirms.
+        text: What will happen.
+        warning: The risk; also marks the button as dangerous.
+        items: The affected objects.
+        diff: The field, old value and new value of each change.
+        fields: The inputs.
+        command: The equivalent command line.
+        state: Additional parameters for the next step.
+        next: The action whose dialog follows this one. If empty, this action is applied.
+    """
+
+    title: str
+    button: str
+    text: str = ""
+    warning: str = ""
+    items: Sequence[str] = ()
+    diff: Sequence[tuple[str, str | None, str | None]] = ()
+    fields: Sequence[Field] = ()
+    command: str = ""
+    state: Mapping[str, object] = field(default_factory=dict)
+    next: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Action:
+    """A change. `prompt` describes it without side effects; `apply` makes it and returns a message for the log."""
+
+    prompt: Callable[[PageRequest], Awaitable[Prompt]]
+    apply: Callable[[PageRequest], Awaitable[str]] | None = None
+
+
+View = Callable[[PageRequest], Awaitable[dict[str, Any]]]
+"""Returns the variables of a template."""
+
+
+def command(*words: object) -> str:
+    """Format a `coord` command line."""
+    return shlex.join(["coord", *(clip(word, 200) for word in words)])

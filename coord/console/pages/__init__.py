@@ -1,0 +1,1 @@
+"""One module per section of the console, with its views and its actions."""

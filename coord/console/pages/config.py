@@ -1,0 +1,139 @@
+"""Configuration: fields, history, and changes with a diff and compare-and-swap."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from coord.console.formatting import to_bytes
+from coord.console.masking import MASK, clip, preview
+from coord.console.page import Action, Field, PageRequest, Prompt, command
+from coord.errors import ConfigConflict, RevisionNotFound, UsageError
+from coord.types import StoredConfig
+
+_MAX_FIELDS: Final = 10_000
+_MAX_DIFF: Final = 20
+
+
+async def configs(page: PageRequest) -> dict[str, Any]:
+    """List the configurations that have a history."""
+    inventory = await page.account.inventory()
+    return {"names": inventory and page.paginate([name for name in inventory.configs if page.matches(name)])}
+
+
+async def config(page: PageRequest) -> dict[str, Any]:
+    """Show the fields and the history of one configuration."""
+    stored = await _stored(page)
+    history = await page.client.config(page.text("name")).history()
+    entries = page.paginate(list(zip(history, (None, *history), strict=False))[::-1], "history", 10)
+    return {
+        "stored": stored,
+        "fields": page.paginate(sorted(item for item in stored.texts.items() if page.matches(item[0]))),
+        "history": entries,
+        "diffs": [_diff(page, before.texts if before else {}, entry.texts) for entry, before in entries.items],
+    }
+
+
+async def _stored(page: PageRequest) -> StoredConfig:
+    found = page.client.config(page.text("name"))
+    if (await page.client.range(found.prefix, prefix=True, count_only=True)).count > _MAX_FIELDS:
+        raise UsageError(f"{clip(found.prefix)} has more than {_MAX_FIELDS:,} keys; browse it under Keys instead")
+    return await found.stored()
+
+
+def _diff(
+    page: PageRequest, before: Mapping[str, str], after: Mapping[str, str], limit: int = 200
+) -> list[tuple[str, str | None, str | None]]:
+    def show(texts: Mapping[str, str], name: str) -> str | None:
+        return preview(page.text("name") + name, texts[name], limit, reveal=page.reveal) if name in texts else None
+
+    changed = sorted(name for name in before.keys() | after.keys() if before.get(name) != after.get(name))
+    shown = [(name, show(before, name), show(after, name)) for name in changed[:_MAX_DIFF]]
+    return [*shown, (f"and {len(changed) - _MAX_DIFF:,} more", None, None)] if changed[_MAX_DIFF:] else shown
+
+
+async def _edit(page: PageRequest) -> Prompt:
+    stored, name = await _stored(page), page.text("field")
+    value = stored.texts.get(name, "")
+    if to_bytes(value).decode("utf-8", "replace") != value:
+        value, hint = "", "The current value is not UTF-8. Enter a new one."
+    elif preview(page.text("name") + name, value, len(value), reveal=page.reveal) == MASK:
+        value, hint = "", "The current value is hidden. Enter a new one."
+    else:
+        hint = "Plain text for strings, JSON for other types."
+    fields = [Field("value", "Value", value, hint, multiline=True)]
+    return Prompt(
+        f"Edit {clip(name)}" if name else "Add a field",
+        "Review change",
+        fields=fields if name else [Field("field", "Field", hint="A path, such as db/host.", required=True), *fields],
+        state={"revision": stored.revision},
+        next="save-field",
+    )
+
+
+async def _confirm_save(page: PageRequest) -> Prompt:
+    stored, prefix, name, value = await _stored(page), page.text("name"), page.text("field"), page.params.get("value")
+    before = {name: stored.texts[name]} if name in stored.texts else {}
+    diff = _diff(page, before, {} if value is None else {name: value}, 5000)
+    if not diff:
+        raise UsageError("the field already has this value")
+    change = ["--unset", name] if value is None else [f"{name}={diff[0][2]}"]
+    return Prompt(
+        f"Change {clip(prefix)}?",
+        "Save",
+        text="Running programs pick this up immediately. They ignore values that do not match their model.",
+        diff=diff,
+        command=command("config", "set", prefix, *change),
+        state={"revision": page.number("revision") or stored.revision},
+    )
+
+
+async def _save(page: PageRequest) -> str:
+    revision = await _update(page, {page.text("field"): page.params.get("value")})
+    return f"Changed {clip(page.text('field'))} of {clip(page.text('name'))} in revision {revision}"
+
+
+async def _update(page: PageRequest, texts: Mapping[str, str | None]) -> int:
+    found = page.client.config(page.text("name"), author=page.author)
+    try:
+        return (await found.update_stored(texts, if_revision=page.number("revision"))).revision
+    except ConfigConflict as error:
+        raise _conflict(error.fields) from error
+
+
+def _conflict(fields: Sequence[str]) -> ConfigConflict:
+    what = clip(", ".join(fields)) or "the configuration"
+    return ConfigConflict(f"Someone else changed {what} while you were editing. Nothing was saved.")
+
+
+async def _confirm_rollback(page: PageRequest) -> Prompt:
+    stored, target = await _stored(page), page.number("to")
+    history = await page.client.config(page.text("name")).history()
+    entry = next((entry for entry in history if entry.revision == target), None)
+    if entry is None:
+        raise RevisionNotFound(f"revision {target} is no longer in the history")
+    return Prompt(
+        f"Roll back to revision {target}?",
+        "Roll back",
+        text="The rollback is recorded as a new change, so it can be undone.",
+        diff=_diff(page, stored.texts, entry.texts, 1000),
+        command=command("config", "rollback", page.text("name"), target),
+        state={"revision": stored.revision},
+    )
+
+
+async def _rollback(page: PageRequest) -> str:
+    found = page.client.config(page.text("name"), author=page.author)
+    try:
+        await found.rollback(page.number("to"), if_revision=page.number("revision"))
+    except ConfigConflict as error:
+        raise _conflict(error.fields) from error
+    return f"Rolled {clip(page.text('name'))} back to revision {page.number('to')}"
+
+
+VIEWS = {"configs": configs, "config": config}
+ACTIONS = {
+    "edit-field": Action(_edit),
+    "save-field": Action(_confirm_save, _save),
+    "rollback": Action(_confirm_rollback, _rollback),
+}

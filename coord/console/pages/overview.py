@@ -1,0 +1,53 @@
+"""Overview: the findings of `doctor`, totals, and the latest events."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import islice
+from typing import Any
+
+from coord.console.account import Account
+from coord.console.page import PageRequest
+from coord.errors import PermissionDenied
+from coord.types import Finding, Inventory
+
+
+async def overview(page: PageRequest) -> dict[str, Any]:
+    """Show problems first."""
+    account = page.account
+    findings, inventory = await _survey(account)
+    return {
+        "findings": None if findings is None else page.paginate(findings, size=20),
+        "inventory": inventory,
+        "locks": account.feed.locks.graph.locks,
+        "contended": [lock for lock in account.feed.locks.graph.locks if not lock.contenders[-1].holds],
+        "events": page.paginate(list(islice(reversed(account.feed.tail), 6)), "events"),
+        "rates": list(account.rates),
+    }
+
+
+async def counts(account: Account) -> dict[str, int]:
+    """Return the numbers in the sidebar, by path."""
+    findings, inventory = await _survey(account)
+    found = {"": sum(each.severity != "info" for each in findings or ()), "locks": len(account.feed.locks.graph.locks)}
+    if inventory is not None:
+        found["services"], found["configs"] = len(inventory.services), len(inventory.configs)
+        found["queues"] = len(inventory.queues) + len(inventory.jobs)
+    return found
+
+
+async def _survey(account: Account) -> tuple[list[Finding] | None, Inventory | None]:
+    async def inventory() -> Inventory | None:
+        try:
+            return await account.inventory()
+        except PermissionDenied:
+            return None
+
+    # Busy clusters change all the time, so the checks are repeated once per tick at most, and after each action.
+    findings = account.cache.get(
+        "doctor", lambda: account.client.doctor(lock_graph=account.feed.locks.graph), account.ticks
+    )
+    return await asyncio.gather(findings, inventory())
+
+
+VIEWS = {"": overview}

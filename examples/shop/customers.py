@@ -1,0 +1,14 @@
+"""Customers: place an order every few seconds, so that the console has something to show."""
+
+import itertools
+import random
+import time
+
+import coord
+
+coord.exit_on_sigterm()
+coord.config("/shop/", author="customers.py").update_stored({"discount": "0"})
+# The workers cannot parse an item with a space, so it becomes a dead job.
+for item in itertools.chain(["apples", "gift card"], itertools.cycle(["pears", "plums", "apples"])):
+    coord.queue("orders").put(f"{coord.sequence('orders').next()} {item} 100")
+    time.sleep(random.uniform(1, 4))

@@ -1,0 +1,195 @@
+"""The console in Chromium."""
+
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Browser, Page, expect
+
+import coord
+from tests.e2e.console.support import (
+    HTML,
+    PAGES,
+    add_dead_job,
+    contend,
+    hostile_data,
+    launch_browser,
+    sample_data,
+    serve,
+)
+from tests.support.servers import ServerProcess
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.process
+expect.set_options(timeout=30_000)
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    if not shutil.which("chromium") and os.environ.get("CI") != "true":
+        pytest.skip("chromium is not installed")
+    with launch_browser() as launched:
+        yield launched
+
+
+@pytest.fixture(scope="module")
+def url(endpoint: str) -> Iterator[str]:
+    with serve(endpoint) as printed:
+        yield printed
+
+
+@pytest.fixture
+def client(endpoint: str) -> Iterator[coord.Client]:
+    with coord.connect(endpoint) as connected:
+        yield connected
+
+
+@pytest.fixture
+def visit(browser: Browser):
+    """Opens a page in a new browser profile. Script errors and violations of the CSP fail the test."""
+    errors: list[str] = []
+
+    def open_page(url: str, path: str) -> Page:
+        page = stack.enter_context(browser.new_page())
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("console", lambda message: errors.append(message.text) if "Content Sec" in message.text else None)
+        root, _, token = url.partition("?")
+        page.goto(f"{root}{path}{'&' if '?' in path else '?'}{token}")
+        expect(page.locator("#status")).to_have_text("Live")
+        page.evaluate("window.notReloaded = true")
+        return page
+
+    with ExitStack() as stack:
+        yield open_page
+    assert not errors
+
+
+def press(page: Page, label: str) -> None:
+    page.locator("dialog[open]").get_by_role("button", name=label).click()
+
+
+def test_the_row_of_a_killed_holder_changes_without_a_reload(endpoint, url, client, visit):
+    script = f"import coord; held = coord.connect({endpoint!r}).lock('nightly', ttl=2).acquire(); input()"
+    with subprocess.Popen([sys.executable, "-c", script], stdin=subprocess.PIPE) as holder:
+        page = visit(url, "locks?q=nightly")
+        row = page.get_by_role("row").filter(has_text="nightly")
+        expect(row).to_contain_text(f"pid {holder.pid}")
+        contend(client, client.lease.grant(60).id, "nightly", "standby", 7)
+        expect(row).to_contain_text("1 waiting")
+        page.keyboard.press("/")
+        holder.kill()
+    expect(row).to_contain_text("standby · pid 7")
+    expect(page.locator("#search")).to_be_focused()
+    assert page.evaluate("window.notReloaded")
+
+
+def test_a_deadlock_appears_and_is_broken(url, client, visit):
+    page = visit(url, "")
+    first, second = client.lease.grant(60).id, client.lease.grant(60).id
+    for lease, name, pid in ((first, "left", 1), (second, "right", 2), (first, "right", 1), (second, "left", 2)):
+        contend(client, lease, name, "host", pid)
+    client.put("bystander", lease=second)
+    page.get_by_role("listitem").filter(has_text="deadlock").get_by_role("link", name="Lock right").click()
+    expect(page.locator(".graph .edge.stuck")).to_have_count(2)
+    page.get_by_role("button", name="Break").click()
+    for text in ("key bystander", "queue of lock left", "keeps running"):
+        expect(page.locator("dialog[open]")).to_contain_text(text)
+    assert client.lease.time_to_live(second).exists
+    press(page, "Break lock")
+    expect(page.locator(".graph")).to_have_count(0)
+    assert [lock.holders[0].lease for lock in client.lock_graph("right").locks] == [first]
+
+
+def test_a_drained_instance_gets_no_requests(url, client, visit):
+    with client.register("api", "a:1"), client.register("api", "b:1"), client.discover("api") as view:
+        page = visit(url, "service?name=api")
+        page.get_by_role("row").filter(has_text="a:1").get_by_role("button", name="Drain").click()
+        page.get_by_label("Reason").fill("kernel update")
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("region", name="Drains")).to_contain_text("kernel update")
+        until(lambda: {view.pick().address for _ in range(50)} == {"b:1"}, "only b is picked")
+        page.get_by_role("button", name="Remove drain").click()
+        press(page, "Remove drain")
+        until(lambda: view.pick().address == "a:1", "a is picked again")
+    expect(page.get_by_role("region", name="Recently left").get_by_text("deregistered")).to_have_count(2)
+
+
+def test_a_dead_job_is_retried(url, client, visit):
+    add_dead_job(client, "letters", "dear ana", "mailbox full")
+    page = visit(url, "queue?name=letters")
+    page.get_by_role("row").filter(has_text="mailbox full").get_by_role("button", name="Retry").click()
+    press(page, "Retry")
+    expect(page.get_by_text("No job has run out of attempts")).to_be_visible()
+    assert client.queue("letters").get(timeout=10) == "dear ana"
+
+
+def test_two_editors_of_one_configuration_conflict(url, client, visit):
+    config = client.config("/editors/")
+    config.update_stored({"limit": "1"})
+    pages = [visit(url, "config?name=/editors/") for _ in range(2)]
+    for page in pages:
+        page.get_by_role("button", name="Edit").click()
+        expect(page.get_by_role("textbox", name="Value")).to_have_value("1")
+    for page, value, outcome in zip(pages, "23", ("Changed limit", "Someone else changed limit"), strict=True):
+        page.get_by_role("textbox", name="Value").fill(value)
+        press(page, "Review change")
+        expect(page.locator("dialog[open]")).to_contain_text(f"+ limit = {value}")
+        press(page, "Save")
+        expect(page.get_by_text(outcome)).to_be_visible()
+    assert config.stored().texts == {"limit": "2"}
+    assert config.history()[-1].author.endswith("(console)")
+    pages[0].get_by_role("button", name="Roll back to this").click()
+    press(pages[0], "Roll back")
+    until(lambda: config.stored().texts == {"limit": "1"}, "the rollback is applied")
+
+
+def test_the_page_recovers_from_a_restart_without_missing_an_event(fresh_server, visit):
+    server = fresh_server()
+    with serve(server.endpoint) as url, coord.connect(server.endpoint) as client:
+        page = visit(url, "tail")
+        client.put("event/0")
+        expect(page.locator("tbody tr")).to_have_count(1)
+        server.kill()
+        expect(page.locator("#stale")).to_contain_text("Showing data from")
+        expect(page.locator("tbody tr")).to_have_count(1)
+        server.start()
+        for number in range(1, 10):
+            client.put(f"event/{number}", timeout=30)
+        expect(page.locator("tbody a")).to_have_text([f"event/{number}" for number in reversed(range(10))])
+        expect(page.locator("#status")).to_have_text("Live")
+        assert page.evaluate("window.notReloaded")
+    expect(page.locator("#stale")).to_contain_text("The console is")
+
+
+def test_pages_are_accessible_and_run_no_stored_script(visit):
+    with (
+        ServerProcess("bundled") as server,
+        coord.connect(server.start().endpoint) as client,
+        sample_data(client),
+        serve(server.endpoint) as url,
+    ):
+        page, root = visit(url, ""), url.partition("?")[0]
+        page.route("**/events", lambda route: route.abort())  # refreshing would only slow axe down
+
+        def check_accessibility() -> None:
+            page.emulate_media(color_scheme="light")
+            found = Axe().run(page).response["violations"]
+            page.emulate_media(color_scheme="dark")
+            found += page.evaluate("axe.run({runOnly: ['color-contrast'], resultTypes: ['violations']})")["violations"]
+            assert [each for each in found if each["impact"] in ("serious", "critical")] == [], page.url
+
+        for path in PAGES.values():
+            page.goto(root + path + "?q=discount" * (path == "tail"))
+            check_accessibility()
+        page.goto(root + "locks")
+        page.get_by_role("button", name="Break").first.click()
+        expect(page.locator("dialog[open]")).to_be_visible()
+        check_accessibility()
+        for path in hostile_data(client, [HTML]):
+            page.goto(root + path)
+            assert page.evaluate("window.hacked ?? document.querySelectorAll('main img, main script').length") == 0

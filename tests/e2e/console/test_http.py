@@ -1,0 +1,207 @@
+"""Security, hostile data and shared watches, which need no browser."""
+
+import html
+import logging
+import re
+from collections.abc import Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+
+import httpx2
+import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
+from starlette.testclient import TestClient
+
+import coord
+from coord.console import Console
+from coord.types import Access
+from tests.e2e.console.support import HTML, PAGES, contend, hostile_data, sample_data, serve
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.process
+
+
+@pytest.fixture
+def store(fresh_server) -> Iterator[coord.Client]:
+    with coord.connect(fresh_server().endpoint) as client:
+        yield client
+
+
+@contextmanager
+def mounted(store: coord.Client, *, write: bool = True) -> Iterator[TestClient]:
+    """A browser that has presented the token to a console below /ops."""
+    console = Console(store.endpoints, write=write)
+
+    @asynccontextmanager
+    async def lifespan(_):
+        async with console:
+            yield
+
+    with TestClient(Starlette(routes=[Mount("/ops", console)], lifespan=lifespan), "http://localhost/ops/") as browser:
+        assert console.token not in str(browser.get("", params={"token": console.token}).url)
+        yield browser
+
+
+def hidden_fields(page: str) -> dict[str, str]:
+    return {name: html.unescape(value) for name, value in re.findall(r'"hidden" name="(\w+)" value="([^"]*)"', page)}
+
+
+def loaded(browser, path: str) -> str:
+    def finished() -> str | None:
+        response = browser.get(path)
+        assert response.status_code == 200, (path, response.text[-1500:])
+        return None if re.search("Loading…|Running checks…|Still scanning", response.text) else response.text
+
+    return until(finished, f"{path} has loaded")
+
+
+def test_foreign_requests_change_nothing(store, caplog):
+    caplog.set_level(logging.INFO, "coord.console.audit")
+    lease = store.lease.grant(600).id
+    with mounted(store) as browser:
+        prompt = browser.get(f"actions/revoke?lease={lease:x}&confirmed=1")
+        assert "default-src 'none'; script-src 'self'" in prompt.headers["content-security-policy"]
+        form = hidden_fields(prompt.text)
+        for headers in (
+            {"Host": "rebound.example"},
+            {"Host": "localhost.rebound.example:80", "Origin": "http://localhost.rebound.example:80"},
+            {"Origin": "http://evil.example"},
+            {"Origin": "http://localhost:8000"},
+            {"Origin": "null"},
+            {"Sec-Fetch-Site": "same-site"},
+        ):
+            assert browser.post("actions/revoke", data=form, headers=headers).status_code == 403
+            assert browser.get("keys", headers=headers).status_code == 403
+        for csrf in ("", "é", "x" * 43):
+            assert browser.post("actions/revoke", data=form | {"csrf": csrf}).status_code == 403
+        for path in (*PAGES.values(), "events", "?token=wrong"):
+            assert browser.get(path, headers={"Cookie": ""}).status_code == 401
+        assert store.lease.time_to_live(lease).exists
+        assert browser.post("actions/revoke", data=form).status_code == 200
+    assert not store.lease.time_to_live(lease).exists
+    assert f"Revoked lease {lease:x}" in caplog.text
+
+
+def test_the_console_is_read_only_by_default(store):
+    lease = store.lease.grant(600).id
+    contend(store, lease, "held", "host", 1)
+    with serve(store.endpoints[0], write=False) as url, httpx2.Client(base_url=url.partition("?")[0]) as browser:
+        browser.get(url)
+        assert "data-action" not in loaded(browser, "locks")
+        assert "read-only" in browser.get(f"actions/revoke?lease={lease:x}").text
+
+
+def test_a_lock_that_has_changed_hands_is_not_broken(store):
+    with mounted(store) as browser, store.register("bystander", "a:1"):
+        with store.lock("held"):
+            until(lambda: "Break" in loaded(browser, "locks"), "the lock is shown")
+            action = re.findall(r'data-action="/ops/([^"]*)"', loaded(browser, "locks"))[0]
+            form = hidden_fields(loaded(browser, html.unescape(action)))
+        assert "already released" in browser.post("actions/revoke", data=form).text
+        assert store.instances("bystander")
+
+
+def test_a_rollback_does_not_overwrite_a_change_that_was_not_shown(store):
+    config = store.config("/app/")
+    first = config.update_stored({"a": "1"}).revision
+    config.update_stored({"a": "2"})
+    with mounted(store) as browser:
+        form = hidden_fields(loaded(browser, f"actions/rollback?name=/app/&to={first}"))
+        config.update_stored({"a": "3"})
+        assert browser.post("actions/rollback", data=form).status_code == 409
+    assert config.stored().texts == {"a": "3"}
+
+
+def test_hostile_data_is_escaped_and_breaks_no_page(store):
+    values = [HTML, b"\xff\xfe\x00\xc3", HTML * 14_000, b"[" * 20_000, b'{"host":"\\ud800","address":[],"tries":{}}']
+    with mounted(store) as browser:
+        paths = hostile_data(store, values)
+        store.put(b"k" * 1_000_000 + b"/x", HTML)
+        until(lambda: "kkkk" in loaded(browser, "tail"), "the watch has caught up")
+        for path in paths:
+            page = loaded(browser, path)
+            assert "<img src=x" not in page
+            assert "<script>" not in page
+            assert len(page) < 500_000, path
+        for path in (
+            "lock",
+            "queue",
+            "job",
+            "config?name=%ff",
+            "service?name=%ff",
+            "tail?offset=x",
+            "keys?key=a&at=-1",
+        ):
+            assert browser.get(path).status_code in (200, 400)
+
+
+def test_secrets_are_masked_until_requested(store):
+    with sample_data(store), mounted(store) as browser:
+        store.put("dsn", "postgres://app:hunter2@db/shop")
+        history = store.range("coord/config/", prefix=True).items[0].name
+        revealing = ["config?name=/shop/", "actions/edit-field?name=/shop/&field=db/password"]
+        revealing += [f"keys?key={key.replace('%', '%25')}" for key in ("/shop/db/password", "dsn", history)]
+        for path in (*PAGES.values(), "tail?q=shop", *revealing):
+            assert "hunter2" not in loaded(browser, path), path
+        for path in revealing:
+            assert "hunter2" in loaded(browser, path + "&reveal=1"), path
+
+
+def test_the_tree_counts_and_pages_folders_of_any_size(store):
+    keys = [f"big/{n}" for n in range(450)] + [f"leaf{n:02}" for n in range(60)] + ["small/a", "small/b/c"]
+    for start in range(0, len(keys), 100):
+        txn = store.txn()
+        for key in keys[start : start + 100]:
+            txn.put(key, "")
+        txn.commit()
+    with mounted(store) as browser:
+        pages = [loaded(browser, "keys")]
+        while following := re.findall(r'href="/ops/([^"]*)">Next', pages[-1]):
+            pages.append(loaded(browser, html.unescape(following[0])))
+    assert re.findall(r">(leaf\d+)<", "".join(pages)) == keys[450:510]
+    assert re.findall(r"(\d+) keys<", "".join(pages)) == ["450", "2"]
+
+
+def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
+    server = fresh_server()
+
+    def watchers() -> int:
+        metrics = httpx2.get(f"{server.endpoint}/metrics").text
+        return int(re.findall(r"^etcd_debugging_mvcc_watcher_total (\d+)", metrics, re.MULTILINE)[0])
+
+    with coord.connect(server.endpoint) as client:
+        for user in ("root", "ana"):
+            client.auth.add_user(user, f"{user}-password")
+            client.auth.add_role(user)
+            client.auth.grant_role(user, user)
+        client.auth.grant("ana", "ana/", prefix=True, access=Access.READ)
+        client.put("ana/note", "for-ana")
+        contend(client, lease := client.lease.grant(600).id, "classified", "host", 1)
+        client.auth.enable()
+
+    with serve(server.endpoint) as url, ExitStack() as stack:
+
+        def log_in(user: str, password: str) -> httpx2.Client:
+            browser = stack.enter_context(httpx2.Client(base_url=url.partition("?")[0], follow_redirects=True))
+            browser.post("login", data=hidden_fields(browser.get(url).text) | {"user": user, "password": password})
+            return browser
+
+        root = log_in("root", "root-password")
+        until(lambda: watchers() == 1, "root is watching")
+        for browser in (root, log_in("root", "root-password")) * 10:
+            assert stack.enter_context(browser.stream("GET", "events")).status_code == 200
+        assert watchers() == 1
+        assert log_in("root", "wrong").get("keys").status_code == 401
+        ana = log_in("ana", "ana-password")
+        until(lambda: "for-ana" in loaded(ana, "tail"), "ana sees her events")
+        assert watchers() == 2
+        for path in ("locks", "keys", "tail", "cluster"):
+            assert "classified" in loaded(root, path)
+        for path in PAGES.values():
+            response = ana.get(path)
+            assert response.status_code in (200, 403), path
+            assert "classified" not in response.text
+        form = hidden_fields(loaded(ana, "keys")) | {"lease": f"{lease:x}", "confirmed": "1"}
+        assert ana.post("actions/revoke", data=form).status_code == 403
+        assert ana.post("logout", data=form).status_code == 401
+        until(lambda: watchers() == 1, "ana's watch has ended")
