@@ -90,7 +90,7 @@ class SimHub:
         """The virtual server always gives signs of life."""
         return 0.0
 
-    def failure(self) -> CoordError | None:
+    def trouble(self) -> CoordError | None:
         """Nothing stays wrong here."""
         return None
 
