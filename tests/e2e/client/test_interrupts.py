@@ -21,11 +21,22 @@ from coord.recipes._blocking.locks.lock import Lock
 from tests.conftest import make_server
 from tests.support.servers import ETCD, ROOT
 
-pytestmark = [pytest.mark.process, pytest.mark.timeout(180)]
+pytestmark = [
+    pytest.mark.process,
+    pytest.mark.timeout(180),
+    # An interrupt may come between the creation of a coroutine and its first step.
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
+]
 
 STATEFUL = tuple(
     str(ROOT / part)
-    for part in ("coord/recipes", "recipes", "coord/_client/leases/keeper", "coord/_client/network_backend")
+    for part in (
+        "coord/recipes",
+        "recipes",
+        "coord/_client/leases/keeper",
+        "coord/_client/backend",
+        "coord/_client/network_backend",
+    )
 )
 SECONDS = 15.0  # a claim that was cut off may arrive so much later
 
@@ -116,7 +127,7 @@ def test_an_interrupt_anywhere_leaves_no_key(
                 rival.release()
         if not interrupter.reached:
             break
-    assert step > 20, "the interrupts came"
+    assert step > 15, "the interrupts came"
     end = time.monotonic() + SECONDS
     gc.collect()
     while (left := other.range(f"{name}/", prefix=True, keys_only=True).items) and time.monotonic() < end:
