@@ -21,6 +21,7 @@ class Environment:
     Attributes:
         monotonic: Seconds on a clock that, unlike uvloop's, also advances during a callback.
         wall_time: Seconds since the epoch.
+        cpu_time: Seconds that the current thread has computed.
         random: For timeouts and jitter.
         worker: Starts a named thread that waits for the disk.
         files: The disk.
@@ -29,6 +30,7 @@ class Environment:
 
     monotonic: Callable[[], float] = time.monotonic
     wall_time: Callable[[], float] = time.time
+    cpu_time: Callable[[], float] = time.thread_time
     random: Random = field(default_factory=Random)
     worker: Callable[[asyncio.AbstractEventLoop, str], WorkerThread] = WorkerThread
     files: Files = field(default_factory=RealFiles)

@@ -118,7 +118,7 @@ class Replica:
         self._pending = PendingRequests(self.limits.request_timeout)
         self.applier = EntryApplier(state, consensus, self._pending)
         self._queue: list[Proposal] = []  # not in the log yet
-        self._group_commit = GroupCommit(loop, lambda: self._guarded(self._process))
+        self._group_commit = GroupCommit(loop, lambda: self._guarded(self._process), self.environment.cpu_time)
         self._committed: deque[Entry] = deque()  # not completely applied
         self._steps: Steps[Outcome] | None = None  # of the first of them, if it has begun
         self._entry_began = 0.0

@@ -98,9 +98,11 @@ class Machine:
         self.kill()
 
     async def _serve(self, loop: ServerLoop) -> None:
+        utilization = self._world.random.random()
         environment = Environment(
             monotonic=loop.time,
             wall_time=lambda: _EPOCH + loop.time(),
+            cpu_time=lambda: loop.time() * utilization,
             random=Random(self._world.random.random()),
             worker=partial(Worker, self.disk),
             files=self.disk.files,
