@@ -116,7 +116,7 @@ class FaultInjector:
         with_faults = isinstance(server, FaultyCluster) and item.path.is_relative_to(_CONFORMANCE)
         if with_faults:
             item.user_properties.append(("with_faults", 1))
-            server.failure()
+            server.start_faults()
         try:
             return (yield)
         finally:

@@ -132,7 +132,7 @@ class FaultyCluster(ServerProcess):
                 who.start(wait=False)
             self.wait_ready()
 
-    def failure(self) -> None:
+    def start_faults(self) -> None:
         """From now on it gets one fault after the other."""
         self._on.set()
         if self._injector is None:
