@@ -100,7 +100,7 @@ if TYPE_CHECKING:
         WaitTimeout,
     )
     from coord.events import add_listener
-    from coord.recipes._base.guard import Guard
+    from coord.recipes._blocking._base.guard import Guard
     from coord.recipes._blocking.config.config import Config
     from coord.recipes._blocking.election import Election, Leadership
     from coord.recipes._blocking.locks.lock import Lock

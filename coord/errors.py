@@ -153,17 +153,7 @@ class Unavailable(RequestError):
 
 
 class CallTimeout(RequestError, TimeoutError):
-    """The server did not respond before the timeout. The call had no effect and can be retried.
-
-    Attributes:
-        name: Name of the barrier, election or rate limit that was waited for.
-        revision: Revision that a cache did not reach in time.
-        retry_after: Seconds until a rate limit has enough tokens.
-    """
-
-    name: str = ""
-    revision: int = 0
-    retry_after: float = 0.0
+    """The server did not respond before the timeout. The call had no effect and can be retried."""
 
     retryable = True
 

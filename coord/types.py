@@ -46,11 +46,13 @@ if TYPE_CHECKING:
     )
     from coord._core.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Target, Txn
     from coord.recipes._base.client import Background
-    from coord.recipes._base.fencing import AsyncFencedTxn, FencedTxn
-    from coord.recipes._base.guard import AsyncGuard, AsyncGuardEvent, Guard, GuardEvent
+    from coord.recipes._base.fencing import AsyncFencedTxn
+    from coord.recipes._base.guard import AsyncGuard, AsyncGuardEvent
     from coord.recipes._base.members import ChangeKind
     from coord.recipes._base.owner import OwnerInfo
     from coord.recipes._base.snapshot import RangeSnapshot
+    from coord.recipes._blocking._base.fencing import FencedTxn
+    from coord.recipes._blocking._base.guard import Guard, GuardEvent
     from coord.recipes._blocking.barriers.barrier import Barrier
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
     from coord.recipes._blocking.barriers.event import Event

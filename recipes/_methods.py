@@ -170,7 +170,7 @@ class AsyncRecipes:
         return await async_lock_graph(self, prefix, timeout=timeout)
 
     def election(
-        self: RecipeClient,
+        self: HasBackend,
         name: str | bytes,
         *,
         ttl: Duration = 10,

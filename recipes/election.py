@@ -11,7 +11,7 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from functools import partial, wraps
 from types import MethodType
@@ -106,7 +106,7 @@ class Candidate:
     @property
     def text(self) -> str:
         """The value as text. Bytes that are not UTF-8 are shown as escapes."""
-        return self.value.decode("utf-8", "backslashreplace")
+        return as_text(self.value)
 
     @property
     def id(self) -> str:
@@ -315,40 +315,32 @@ class LeadershipTransfer:
         guard = self._guard
         guard._suspended = True
         try:
-            result, _ = await self._retrier.resolve(self._request(target, [*ahead, guard.key]))
+            result, in_doubt = await self._retrier.resolve(self._request(target, [*ahead, guard.key]))
         except BaseException as error:
-            if not self._retrier.in_doubt:
-                guard._suspended = False
-                raise
-            await guard._release()
-            if isinstance(error, OutcomeUnknown):
-                raise self._outcome_unknown() from error
+            guard._suspended = self._retrier.in_doubt
+            if guard._suspended:
+                await guard._release()
+                if isinstance(error, OutcomeUnknown):
+                    raise self._outcome_unknown() from error
             raise
-        own_key = None if result.succeeded else result.range(0).first
-        if own_key is not None and own_key.create_revision == guard.fence:
-            # The target has left. No key gets its create revision again, so a late attempt cannot succeed either.
+        if result.succeeded:
+            await guard._release()
+            return True
+        # If our key still exists, the target has left, and a late attempt cannot succeed either.
+        still_leader = any(item.create_revision == guard.fence for item in result.range(0).items)
+        if still_leader or not in_doubt:
             guard._suspended = False
+            if not still_leader:
+                guard._mark_lost()
             return False
-        if not result.succeeded and not self._retrier.in_doubt:
-            guard._suspended = False
-            guard._mark_lost()
-            raise guard._loss()
         await guard._release()
-        first_key = None if result.succeeded else result.range(1).first
-        if not result.succeeded and (first_key is None or first_key.key != target.key):
+        if not any(item.key == target.key for item in result.range(1).items):
             raise self._outcome_unknown()
         return True
 
     def _request(self, target: Candidate, keys: Sequence[bytes]) -> Txn:
-        guard = self._guard
-        return Txn(
-            compares=(
-                *guard.proof,
-                owns(target.key, target.term),
-            ),
-            then=tuple(Delete(key) for key in keys),
-            otherwise=(Get(guard.key, keys_only=True), self._first),
-        )
+        compares = (*self._guard.proof, owns(target.key, target.term))
+        return Txn(compares, tuple(map(Delete, keys)), (Get(self._guard.key, keys_only=True), self._first))
 
     def _outcome_unknown(self) -> OutcomeUnknown:
         name = self._guard.name
@@ -359,13 +351,14 @@ class LeadershipTransfer:
 # --- Observing the leader
 
 
-class ElectionState:
+class Observer(Mirror[Leader | None]):
     """The candidates of an election, updated from watch events.
 
     The leader is computed from all candidates. Watching only the leader's key would miss short terms.
     """
 
-    def __init__(self, name: bytes) -> None:
+    def __init__(self, backend: Backend, name: bytes) -> None:
+        super().__init__(backend, name + b"/", prefix_end(name + b"/"), "the candidates")
         self._name = name
         self._candidates: dict[bytes, Candidate] = {}
         self._reported: object = NOTHING_REPORTED
@@ -397,23 +390,6 @@ class ElectionState:
             return []
         self._reported = leader
         return [leader]
-
-
-class Observer(Mirror[Leader | None]):
-    """Watches the leader of one election. Not safe for concurrent use."""
-
-    def __init__(self, backend: Backend, name: bytes) -> None:
-        start = name + b"/"
-        self.election = ElectionState(name)
-        super().__init__(backend, start, prefix_end(start), "the candidates")
-
-    def replace(self, items: Iterable[KeyValue], revision: int) -> list[Leader | None]:
-        """Replace all candidates, and return the leader if it changed."""
-        return self.election.replace(items, revision)
-
-    def apply(self, events: Iterable[WatchEvent], revision: int) -> list[Leader | None]:
-        """Apply the events of one revision, and return the leader if it changed."""
-        return self.election.apply(events, revision)
 
 
 # --- Reports of the candidate's role
@@ -448,38 +424,28 @@ class RoleTransition(Generic[L]):
     leader: L | None
 
 
+@dataclass(eq=False, repr=False)
 class Candidacy(WaitQueue, Generic[L]):
     """Campaigns repeatedly and reports this candidate's role. Not safe for concurrent use.
 
     Args:
         backend: The backend for all requests.
-        name: Name of the election.
+        rules: The queue of the election.
         value: The candidate's value.
         ttl: Time to live of the lease, in seconds.
         interval: Seconds after which the role is reported even if it did not change.
         make_guard: Makes the guard of a leadership that was won.
     """
 
-    def __init__(
-        self,
-        backend: Backend,
-        name: bytes,
-        value: bytes,
-        ttl: float,
-        interval: float,
-        make_guard: Callable[[Ownership], L],
-    ) -> None:
-        super().__init__(backend, election_rules(name))
-        self._name = as_text(name)
-        self._value = value
-        self._ttl = ttl
-        self._interval = interval
-        self._make_guard = make_guard
-        self._reported = False
-        self._ticket: Ticket | None = None  # of our key while it waits in the queue
-        self._fence: int | None = None  # create revision of that key, once it is known
-        self._guard: L | None = None
-        self._watch: Watching | None = None  # on our key, while this process leads
+    _value: bytes
+    _ttl: float
+    _interval: float
+    _make_guard: Callable[[Ownership], L]
+    _reported: bool = False
+    _ticket: Ticket | None = None  # of our key while it waits in the queue
+    _fence: int | None = None  # create revision of that key, once it is known
+    _guard: L | None = None
+    _watch: Watching | None = None  # on our key, while this process leads
 
     async def next(self) -> RoleTransition[L]:
         """Return the first report immediately, and later ones on a change of role or after the interval.
@@ -514,7 +480,7 @@ class Candidacy(WaitQueue, Generic[L]):
             except (CallTimeout, LockTimeout):
                 return False
             except RECOVERABLE as error:
-                logger.warning("the campaign for %r was interrupted and will continue: %s", self._name, error)
+                logger.warning("the campaign for %r was interrupted and will continue: %s", self._rules.name, error)
                 resume = backend.now() + min(self._ttl, OUTAGE_PAUSE_SECONDS)
             else:
                 return True
@@ -562,31 +528,24 @@ class Candidacy(WaitQueue, Generic[L]):
 
     async def _stay_leader(self, guard: L, until: float) -> bool:
         """Return True at the time `until`, or False as soon as leadership ends."""
-        try:
+        with suppress(LeaseLost, CallTimeout):
             while guard.state is not LeaseState.LOST:
-                await self._wait_for_deletion(guard, until)
-        except LeaseLost:
-            return False
-        except HistoryLost:
-            guard._mark_lost()
-        except CallTimeout:
-            return guard.state is not LeaseState.LOST
-        return False
+                try:
+                    if await self._wait_for_deletion(guard, until):
+                        guard._mark_lost()
+                except Compacted:
+                    self._stop_watching()
+                except HistoryLost:
+                    guard._mark_lost()
+        return guard.state is not LeaseState.LOST
 
-    async def _wait_for_deletion(self, guard: L, until: float) -> None:
-        """Wait for the leader's key to be deleted, which a leader that never writes would not notice."""
-        if self._watch is None:
-            seen = await Retrier(self._backend, until, guard._session).read(Get(guard.key, keys_only=True))
-            gone = seen.first is None or seen.first.create_revision != guard.fence
-            self._watch = self._watch_deletion(guard.key, seen.header.revision + 1)
-        else:
-            try:
-                gone = bool((await self._watch.next(deadline=until, session=guard._session)).events)
-            except Compacted:
-                self._stop_watching()
-                return
-        if gone:
-            guard._mark_lost()
+    async def _wait_for_deletion(self, guard: L, until: float) -> bool:
+        """Return whether the leader's key was deleted, which a leader that never writes would not notice."""
+        if self._watch is not None:
+            return bool((await self._watch.next(deadline=until, session=guard._session)).events)
+        seen = await Retrier(self._backend, until, guard._session).read(Get(guard.key, keys_only=True))
+        self._watch = self._watch_deletion(guard.key, seen.header.revision + 1)
+        return seen.first is None or seen.first.create_revision != guard.fence
 
     def _stop_watching(self) -> None:
         watch, self._watch = self._watch, None
@@ -671,17 +630,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     _what: ClassVar[str] = "an election"
     _client: RecipeClient
 
-    def __init__(
-        self,
-        client: RecipeClient,
-        name: str | bytes,
-        *,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        on_lost: Callable[[AsyncLeadership], object] | None = None,
-    ) -> None:
-        super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._won_last: AsyncLeadership | None = None
+    _won_last: AsyncLeadership | None = None
 
     # --- leading
 
@@ -830,7 +779,8 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         if not pause:
             raise UsageError("interval must be more than 0 seconds")
         backend, stored = self._client._backend, self._stored_value(value)
-        return self._transitions(Candidacy(backend, self._key, stored, self._ttl, pause, partial(self._won, backend)))
+        candidacy = Candidacy(backend, election_rules(self._key), stored, self._ttl, pause, partial(self._won, backend))
+        return self._transitions(candidacy)
 
     async def _transitions(
         self, candidacy: Candidacy[AsyncLeadership]

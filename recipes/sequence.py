@@ -6,10 +6,9 @@ and reserves the next block instead, so a lost response can leave a gap but neve
 
 from __future__ import annotations
 
-import asyncio
-import os
 import secrets
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from typing import Any, Final
 
 from coord._core.backend import Backend
@@ -74,23 +73,12 @@ class IdAllocator:
         return self._start - 1 if found is None else parse_number(found)
 
 
+@dataclass
 class _Block:
-    """The unused ids of a reserved block, shared by all callers in one scope."""
+    """The unused ids of a reserved block, and the mutex of the callers that share them."""
 
-    def __init__(self, scope: object, mutex: Any) -> None:
-        self.scope = scope
-        self.mutex = mutex
-        self.unused = range(0)
-
-
-def current_scope() -> object:
-    """Identify the callers that can share a `mutex`: the threads of one process."""
-    return os.getpid()
-
-
-def async_current_scope() -> object:
-    """Identify the callers that can share an `async_mutex`: the tasks of one process and event loop."""
-    return os.getpid(), asyncio.get_running_loop()
+    mutex: Any
+    unused: range = range(0)
 
 
 class AsyncIdSequence(Named):
@@ -123,7 +111,7 @@ class AsyncIdSequence(Named):
         check_int(start, "start")
         self._block_size = check_int(block, "block", minimum=1, maximum=MAX_BLOCK)
         self._allocator = PerBackend(client, lambda backend: IdAllocator(backend, key, start, secrets.token_bytes(4)))
-        self._current: _Block | None = None
+        self._block = PerBackend(client, lambda _: _Block(async_mutex()))
 
     async def next(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the next id.
@@ -132,7 +120,7 @@ class AsyncIdSequence(Named):
             CallTimeout: If the timeout expires. This may leave a gap.
         """
         deadline = self._deadline(timeout)
-        block = self._shared_block()
+        block = self._block()
         async with block.mutex:
             if not block.unused:
                 block.unused = await run_async(self._allocator().reserve(self._block_size, deadline))
@@ -147,7 +135,7 @@ class AsyncIdSequence(Named):
             CallTimeout: If the timeout expires. This may leave a gap.
         """
         count, deadline = check_int(n, "n", minimum=1, maximum=MAX_BLOCK), self._deadline(timeout)
-        block = self._shared_block()
+        block = self._block()
         async with block.mutex:
             # Discard the unused ids, or the next call would return them after larger ones.
             block.unused = range(0)
@@ -166,9 +154,3 @@ class AsyncIdSequence(Named):
     async def __aiter__(self) -> AsyncIterator[int]:
         while True:
             yield await self.next()
-
-    def _shared_block(self) -> _Block:
-        scope, block = async_current_scope(), self._current
-        if block is None or block.scope != scope:
-            block = self._current = _Block(scope, async_mutex())
-        return block

@@ -15,7 +15,7 @@ from coord.cli.options import Options, options_of
 from coord.errors import LockLost, LockTimeout
 
 if TYPE_CHECKING:
-    from coord.recipes._base.guard import Guard
+    from coord.recipes._blocking._base.guard import Guard
 
 WITH_VALUE = frozenset(("--ttl", "--timeout"))
 OPTIONS = WITH_VALUE | {"--no-wait", "-h", "--help"}

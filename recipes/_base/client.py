@@ -11,6 +11,7 @@ from coord._core.durations import NO_WAIT, Timeout, timeout_seconds
 from coord._core.keys import as_text
 from coord._core.model import Default
 from coord.recipes._base.names import encode_name
+from coord.recipes._base.retry import Retrier
 
 T = TypeVar("T")
 
@@ -100,18 +101,17 @@ class Named:
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
         self._key = encode_name(name, f"the {self._what}")
         self._client = client
+        self.name = as_text(self._key)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
 
-    @property
-    def name(self) -> str:
-        """The name as text."""
-        return as_text(self._key)
-
     def _deadline(self, timeout: Timeout) -> float | None:
         """The deadline of a call that does not wait for others."""
         return client_deadline(self._client, timeout)
+
+    def _retrier(self, timeout: Timeout) -> Retrier:
+        return Retrier(self._client._backend, self._deadline(timeout))
 
 
 class PerBackend(Generic[T]):

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, Generic, Protocol, Self, TypeVar
 from coord._core.backend import Declared
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout, ttl_seconds
+from coord._core.keys import as_text
 from coord._core.model import DEFAULT
 from coord.errors import CallTimeout, ClosedError, ForkedError, UsageError
 from coord.recipes._base.client import RecipeClient, client_deadline
@@ -48,7 +49,8 @@ class EphemeralBase(Generic[V]):
     _pace: ClassVar[float] = 0.0
     """Minimum interval between two writes, in seconds."""
 
-    def __init__(self, client: RecipeClient, value: V, ttl: Duration, timeout: Timeout = DEFAULT) -> None:
+    def __init__(self, client: RecipeClient, value: V, label: str, ttl: Duration, timeout: Timeout = DEFAULT) -> None:
+        self._label = label  # for messages, such as "the registration of 'orders'"
         self._client = client
         self._value = value
         self._ttl = ttl_seconds(ttl)
@@ -60,15 +62,14 @@ class EphemeralBase(Generic[V]):
         self._declared: Declared | None = None
         self._warning = warn_if_never_opened(self, self._label)
 
+    def __repr__(self) -> str:
+        state = "closed" if self._closed else "not open" if self._pid is None else "open"
+        return f"<{type(self).__name__} {as_text(self._value.key)!r} {state}>"
+
     @property
     def closed(self) -> bool:
         """Whether it has been closed."""
         return self._closed
-
-    @property
-    @abstractmethod
-    def _label(self) -> str:
-        """Description for messages, such as "the registration of 'orders'"."""
 
     @abstractmethod
     def _last_value(self, value: V) -> V | None:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
+
+from coord._core.callables import async_call
 
 PARSE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 """What reading a stored value can raise. Other programs may have written it: a number may be 1e999, there may be text
@@ -29,3 +32,15 @@ def ended_itself(error: BaseException) -> bool:
     if isinstance(error, SystemExit):
         return threading.current_thread() is not threading.main_thread()
     return isinstance(error, Exception)
+
+
+async def async_try_call(callback: Callable[..., Any] | None, *args: object) -> BaseException | None:
+    """Call a user's callback, if there is one, and return the exception that it raised. Shutdowns propagate."""
+    try:
+        if callback is not None:
+            await async_call(callback, *args)
+    except BaseException as error:
+        if not ended_itself(error):
+            raise
+        return error
+    return None

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from coord._core.backend import Backend
 from coord._core.builder import TxnBuilder
-from coord._core.coroutines import run_blocking
+from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, TxnResult
 from coord.errors import LeaseLost
@@ -58,10 +58,10 @@ class FencedTxnBase(TxnBuilder):
         return inner
 
 
-class FencedTxn(FencedTxnBase):
+class AsyncFencedTxn(FencedTxnBase):
     """A transaction that commits only while its guard is held. After a loss, neither branch is executed."""
 
-    def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
+    async def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
         """Commit the transaction.
 
         Raises:
@@ -70,12 +70,4 @@ class FencedTxn(FencedTxnBase):
             OutcomeUnknown: If the request was sent but no response arrived.
             RequestError: If the request fails.
         """
-        return run_blocking(self._commit(timeout))
-
-
-class AsyncFencedTxn(FencedTxnBase):
-    """A transaction that commits only while its guard is held. After a loss, neither branch is executed."""
-
-    async def commit(self, *, timeout: Timeout = DEFAULT) -> TxnResult:
-        """Commit the transaction. See `FencedTxn.commit`."""
-        return await self._commit(timeout)
+        return await run_async(self._commit(timeout))

@@ -3,7 +3,8 @@
 A guard decides from the local clock alone whether ownership is still guaranteed. Its writes are also checked by the
 server; see `coord.recipes._base.fencing`.
 
-`GuardBase` contains everything that does not wait. `Guard` and `AsyncGuard` differ in how they notify the holder.
+`GuardBase` contains everything that does not wait. `BlockGuard` and `AsyncBlockGuard` differ in how they notify the
+holder of a loss. `AsyncGuard` adds the remaining public methods.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ from typing import Any, ClassVar, Final, Self
 
 from coord._core import events
 from coord._core.backend import Backend, Session
-from coord._core.coroutines import run_blocking
+from coord._core.coroutines import run_async, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, timeout_seconds
 from coord._core.model import DEFAULT, LeaseState, TxnResult
-from coord._core.waiting import AsyncMailbox, Mailbox
+from coord._core.waiting import AsyncMailbox
 from coord.errors import LeaseLost, LockLost, NotOwner
 from coord.ops import Compare
-from coord.recipes._base.fencing import AsyncFencedTxn, FencedTxn, owns
+from coord.recipes._base.fencing import AsyncFencedTxn, owns
 from coord.recipes._base.generators import enclosing_generator, is_advancing
 from coord.recipes._base.wait_queue import Ownership
 
@@ -60,7 +61,7 @@ class GuardBase:
         self._session = session = ownership.ticket.session
         self._on_lost = on_lost
         self._releasable = [True]  # popping is atomic, so only one of two concurrent releases proceeds
-        self._waiters: list[tuple[Callable[[], bool], Mailbox | AsyncMailbox]] = []
+        self._waiters: list[tuple[Callable[[], bool], Callable[[], None]]] = []
         cleanups: list[Callable[[], None]] = []
         if events.listeners:
             self._report_end = events.emit_acquired(self._kind.lower(), name, ownership.fence, ownership.waited)
@@ -155,9 +156,9 @@ class GuardBase:
         return self._interrupted or self.state is LeaseState.LOST
 
     def _wake_waiters(self) -> None:
-        for is_set, mailbox in tuple(self._waiters):
+        for is_set, wake in tuple(self._waiters):
             if is_set():
-                mailbox.post()
+                wake()
 
     def _interrupt(self) -> None:
         """Set `lost`, so that the code running under the guard stops."""
@@ -255,7 +256,9 @@ def notify_loss(reference: weakref.ref[GuardBase]) -> None:
         guard._notify_loss()
 
 
-class _GuardEventBase:
+class AsyncGuardEvent:
+    """A read-only event for the `lost` and `ended` properties of a guard."""
+
     def __init__(self, guard: GuardBase, is_set: Callable[[], bool]) -> None:
         self._waiters = guard._waiters
         self._is_set = is_set
@@ -270,71 +273,20 @@ class _GuardEventBase:
         """Return whether the event has occurred."""
         return self._is_set()
 
-    @contextmanager
-    def _posting_to(self, mailbox: Mailbox | AsyncMailbox) -> Iterator[None]:
-        self._waiters.append(waiter := (self._is_set, mailbox))
+    async def wait(self, timeout: Duration | None = None) -> bool:
+        """Wait for the event. Return False if the timeout expires first."""
+        mailbox = AsyncMailbox()
+        self._waiters.append(waiter := (self._is_set, mailbox.post))
         try:
-            yield
+            return self.is_set() or await mailbox.wait(timeout_seconds(timeout, None))
         finally:
             self._waiters.remove(waiter)
 
 
-class GuardEvent(_GuardEventBase):
-    """A read-only `threading.Event` for the `lost` and `ended` properties of a guard."""
-
-    def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait for the event. Return False if the timeout expires first."""
-        with self._posting_to(mailbox := Mailbox()):
-            return self.is_set() or mailbox.wait(timeout_seconds(timeout, None))
-
-
-class AsyncGuardEvent(_GuardEventBase):
-    """A read-only `asyncio.Event` for the `lost` and `ended` properties of a guard."""
-
-    async def wait(self, timeout: Duration | None = None) -> bool:
-        """Wait for the event. Return False if the timeout expires first."""
-        with self._posting_to(mailbox := AsyncMailbox()):
-            return self.is_set() or await mailbox.wait(timeout_seconds(timeout, None))
-
-
-class Guard(GuardBase):
-    """Proof of ownership for blocking code. Leaving its block releases it, and raises `LockLost` if it was lost.
-
-    A guard is thread-safe. If it is garbage-collected while held, the lock is released in the background.
-    """
+class BlockGuard(GuardBase):
+    """A guard whose ``with`` block runs in a thread, which learns of a loss through `lost` and `on_lost`."""
 
     _thread: int | None = None  # the thread inside the block
-
-    @property
-    def lost(self) -> GuardEvent:
-        """Set when ownership is lost or taken away from the holder. A normal release does not set it."""
-        return GuardEvent(self, self._is_lost)
-
-    @property
-    def ended(self) -> GuardEvent:
-        """Set when ownership ends for any reason, including a release. Worker loops should wait on this."""
-        return GuardEvent(self, self._has_ended)
-
-    def txn(self) -> FencedTxn:
-        """Start a transaction that commits only while the guard is held: ``held.txn().put("k", "v").commit()``."""
-        return FencedTxn(self)
-
-    def put(self, key: str | bytes, value: str | bytes = b"", *, timeout: Timeout = DEFAULT) -> TxnResult:
-        """Write one key if the guard is still held. See `FencedTxn.commit` for the exceptions."""
-        return self.txn().put(key, value).commit(timeout=timeout)
-
-    def release(self) -> bool:
-        """Release the guard. If the server is unreachable, the client keeps trying in the background.
-
-        Returns:
-            False if ownership had been lost, otherwise True.
-
-        Raises:
-            NotOwner: If the guard has already been released.
-        """
-        if self._released:
-            raise self._not_owner()
-        return run_blocking(self._release())
 
     def __enter__(self) -> Self:
         self.check()
@@ -361,7 +313,7 @@ class Guard(GuardBase):
 
 
 @contextmanager
-def lost_on_close(backend: Backend, guard: Guard) -> Iterator[None]:
+def lost_on_close(backend: Backend, guard: GuardBase) -> Iterator[None]:
     """Set `guard.lost` when the client is closed, so that the function running under the guard returns."""
     unsubscribe = backend.on_close(guard._interrupt)
     try:
@@ -371,13 +323,13 @@ def lost_on_close(backend: Backend, guard: Guard) -> Iterator[None]:
 
 
 @contextmanager
-def async_lost_on_close(_backend: Backend, _guard: AsyncGuard) -> Iterator[None]:
+def async_lost_on_close(_backend: Backend, _guard: GuardBase) -> Iterator[None]:
     """Do nothing: closing an asyncio client cancels the function."""
     yield
 
 
-class AsyncGuard(GuardBase):
-    """Proof of ownership for asyncio. If ownership is lost, its block is cancelled and raises `LockLost`."""
+class AsyncBlockGuard(GuardBase):
+    """A guard whose ``async with`` block runs in a task, which is cancelled if ownership is lost."""
 
     _block: asyncio.Task[Any] | None = None  # the task inside the block
     _generator: FrameType | None = None  # the async generator that contains the block
@@ -390,30 +342,6 @@ class AsyncGuard(GuardBase):
     ) -> None:
         self._loop = asyncio.get_running_loop()
         super().__init__(backend, name, ownership, on_lost)
-
-    @property
-    def lost(self) -> AsyncGuardEvent:
-        """Set when ownership is lost or taken away from the holder. A normal release does not set it."""
-        return AsyncGuardEvent(self, self._is_lost)
-
-    @property
-    def ended(self) -> AsyncGuardEvent:
-        """Set when ownership ends for any reason, including a release. Worker loops should wait on this."""
-        return AsyncGuardEvent(self, self._has_ended)
-
-    def txn(self) -> AsyncFencedTxn:
-        """Start a transaction that commits only while the guard is held. See `Guard.txn`."""
-        return AsyncFencedTxn(self)
-
-    async def put(self, key: str | bytes, value: str | bytes = b"", *, timeout: Timeout = DEFAULT) -> TxnResult:
-        """Write one key if the guard is still held. See `FencedTxn.commit` for the exceptions."""
-        return await self.txn().put(key, value).commit(timeout=timeout)
-
-    async def release(self) -> bool:
-        """Release the guard. See `Guard.release`."""
-        if self._released:
-            raise self._not_owner()
-        return await self._release()
 
     async def __aenter__(self) -> Self:
         self.check()
@@ -477,3 +405,42 @@ class AsyncGuard(GuardBase):
         self._cancelled = True
         self._interrupt()
         task.cancel(f"{self._kind.lower()} {self.name!r} was lost")
+
+
+class AsyncGuard(AsyncBlockGuard):
+    """Proof of ownership. Leaving its block releases it, and raises `LockLost` if it was lost.
+
+    In asyncio, a loss also cancels the block. In blocking code, a guard is thread-safe. If it is garbage-collected
+    while held, the lock is released in the background.
+    """
+
+    @property
+    def lost(self) -> AsyncGuardEvent:
+        """Set when ownership is lost or taken away from the holder. A normal release does not set it."""
+        return AsyncGuardEvent(self, self._is_lost)
+
+    @property
+    def ended(self) -> AsyncGuardEvent:
+        """Set when ownership ends for any reason, including a release. Worker loops should wait on this."""
+        return AsyncGuardEvent(self, self._has_ended)
+
+    def txn(self) -> AsyncFencedTxn:
+        """Start a transaction that commits only while the guard is held: ``held.txn().put("k", "v").commit()``."""
+        return AsyncFencedTxn(self)
+
+    async def put(self, key: str | bytes, value: str | bytes = b"", *, timeout: Timeout = DEFAULT) -> TxnResult:
+        """Write one key if the guard is still held. See `AsyncFencedTxn.commit` for the exceptions."""
+        return await self.txn().put(key, value).commit(timeout=timeout)
+
+    async def release(self) -> bool:
+        """Release the guard. If the server is unreachable, the client keeps trying in the background.
+
+        Returns:
+            False if ownership had been lost, otherwise True.
+
+        Raises:
+            NotOwner: If the guard has already been released.
+        """
+        if self._released:
+            raise self._not_owner()
+        return await run_async(self._release())

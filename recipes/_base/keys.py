@@ -6,13 +6,14 @@ A name is used as a key only where other etcd clients must find it. All other re
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from coord._core.model import KeyValue
 from coord.errors import UsageError
-from coord.recipes._base.names import check_stable
+from coord.recipes._base.names import check_stable, check_text
 
 ROOT: Final = b"coord/"
 """Prefix of the keys of all recipes, except for those that are shared with other clients."""
@@ -39,15 +40,16 @@ def quoted(what: str, name: object) -> bytes:
     Raises:
         UsageError: If it is not text, or empty.
     """
-    if not isinstance(name, str):
-        raise UsageError(f"{what} must be a str, got {type(name).__name__}")
-    if not name:
-        raise UsageError(f"{what} is empty")
-    check_stable(name)
+    check_stable(name := check_text(name, what))
     try:
         return quote(name, safe="").encode()
     except UnicodeEncodeError as error:
         raise UsageError(f"{what} must be valid Unicode, not {name!r}") from error
+
+
+def milliseconds(instant: float) -> int:
+    """Convert a Unix time to the form in which keys store it, rounding up so that nothing is due early."""
+    return max(0, math.ceil(instant * 1000))
 
 
 # --- Contenders

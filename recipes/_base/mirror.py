@@ -6,7 +6,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from math import inf
-from typing import ClassVar, Generic, TypeVar
+from typing import Any, ClassVar, Generic, TypeVar
 
 from coord._core.backend import Backend, Watching, WatchTarget
 from coord._core.error_groups import TRANSIENT
@@ -35,6 +35,9 @@ class Mirror(ABC, Generic[C]):
         label: Description for log messages, such as "the registered instances".
     """
 
+    snapshot: Any
+    """The latest state, which is immutable. Only the mirrors of views provide it, along with `diff`."""
+
     _reports_every_revision: ClassVar[bool] = False
     """Whether `next` also returns, with an empty list, after a write that changes nothing visible."""
 
@@ -56,6 +59,14 @@ class Mirror(ABC, Generic[C]):
     @abstractmethod
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[C]:
         """Apply the events of one revision, and return the changes."""
+
+    def diff(self, before: Any, after: Any) -> list[C]:
+        """Return the changes between two values of `snapshot`. If `before` is None, every entry is new."""
+        raise NotImplementedError
+
+    def restore(self, state: Any, revision: int) -> None:
+        """Use the contents of a state file until the first read."""
+        raise NotImplementedError
 
     def move(self, backend: Backend) -> None:
         """Switch to another backend of the same client. No call may be in progress."""

@@ -30,6 +30,24 @@ def check_stable(name: str | bytes) -> None:
         )
 
 
+def check_text(value: object, what: str) -> str:
+    """Return `value`, or raise `UsageError` unless it is a non-empty str."""
+    if not isinstance(value, str):
+        raise UsageError(f"{what} must be a str, got {type(value).__name__}")
+    if not value:
+        raise UsageError(f"{what} is empty")
+    return value
+
+
+def check_text_mapping(value: Mapping[str, str] | None, what: str) -> dict[str, str]:
+    """Return a copy of metadata, tags or labels, or raise `UsageError` unless they map str to str."""
+    if value is None:
+        return {}
+    if not isinstance(value, Mapping) or not all(isinstance(each, str) for pair in value.items() for each in pair):
+        raise UsageError(f"{what} must be a mapping of str to str, got {value!r}")
+    return dict(value)
+
+
 def encode_name(name: str | bytes, what: str) -> bytes:
     """Validate and encode the name of `what`, such as "a lock".
 

@@ -8,12 +8,10 @@ import os
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coord._system import files
 from coord.recipes._base.failures import PARSE_ERRORS
-
-T = TypeVar("T")
 
 FORMAT: Final = 1
 """Version of the format of state files."""
@@ -62,8 +60,8 @@ class StateFile:
             raise
         files.sync_directory(self.path.parent)
 
-    def load(self, parse: Callable[[Any], T]) -> tuple[T, int] | None:
-        """The parsed state and its revision; None if there is no usable file."""
+    def load(self, restore: Callable[[Any, int], None]) -> bool:
+        """Call `restore` with the saved state and its revision. Return False if either the file or that call fails."""
         try:
             document: Any = json.loads(self.path.read_bytes())
             if document["format"] != FORMAT:
@@ -71,10 +69,11 @@ class StateFile:
             elif document["of"] != self._of:
                 problem = f"it was written for {document['of']!r}, expected {self._of!r}"
             else:
-                return parse(document["state"]), int(document["revision"])
+                restore(document["state"], int(document["revision"]))
+                return True
         except FileNotFoundError:
-            return None
+            return False
         except (OSError, *PARSE_ERRORS) as error:
             problem = repr(error)
         self._logger.warning("ignoring the last known state in %s: %s", self.path, problem)
-        return None
+        return False

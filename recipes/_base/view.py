@@ -10,56 +10,28 @@ import os
 import threading
 import weakref
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Callable
-from contextlib import closing
-from typing import Any, ClassVar, Final, Generic, Protocol, Self, TypeVar
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import closing, contextmanager
+from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
 from coord._core import fork
 from coord._core.backend import Backend
-from coord._core.coroutines import run_async, run_blocking
+from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout
-from coord._core.waiting import AsyncMailbox
+from coord._core.waiting import AsyncMailbox, Listeners, Mailbox, async_caller
 from coord.errors import CallTimeout, ClosedError, ForkedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
+from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.state_file import StateFile
 
 C = TypeVar("C")  # a change
-M = TypeVar("M", bound="Source")
+M = TypeVar("M", bound=Mirror[Any])
+B = TypeVar("B", Mailbox, AsyncMailbox)
 
 logger = logging.getLogger("coord.live")
 
 STALE_SECONDS: Final = 20.0
 """A view is stale after this long without contact with the server. An idle watch is checked more often than that."""
-
-
-class Source(Protocol):
-    """What a view follows: a `coord.recipes._base.mirror.Mirror`, or an object that wraps one."""
-
-    @property
-    def snapshot(self) -> Any:
-        """The latest state, which is immutable."""
-        ...
-
-    def diff(self, before: Any, after: Any) -> list[Any]:
-        """The changes between two snapshots. If `before` is None, every entry is new."""
-        ...
-
-    @property
-    def age(self) -> float:
-        """Seconds since the server last confirmed the state."""
-        ...
-
-    def move(self, backend: Backend) -> None:
-        """Use another backend of the same client from now on."""
-        ...
-
-    async def next(self, deadline: float | None) -> list[Any]:
-        """Wait for the next changes. The first call returns the existing entries."""
-        ...
-
-    def close(self) -> None:
-        """Stop following."""
-        ...
 
 
 class FollowTask(Generic[M]):
@@ -73,7 +45,8 @@ class FollowTask(Generic[M]):
 
     def __init__(self, follower: M) -> None:
         self.follower = follower
-        self._listeners: dict[object, Callable[[], None]] = {}
+        self._listeners = Listeners()
+        self.notify = self._listeners.notify
         self._pid = os.getpid()
         self.closed = False
         self.failure: Exception | None = None
@@ -122,24 +95,23 @@ class FollowTask(Generic[M]):
             raise self.failure.with_traceback(None)
 
     @property
+    def active(self) -> bool:
+        """Whether changes can still arrive."""
+        return not self.closed and self.failure is None
+
+    @property
     def inherited(self) -> bool:
         """True in a forked child of the process that opened the view."""
         return os.getpid() != self._pid
 
-    def listen(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after every change; returns a function that removes it."""
-        token = object()
-        self._listeners[token] = callback
-
-        def remove() -> None:
-            self._listeners.pop(token, None)
-
-        return remove
-
-    def notify(self) -> None:
-        """Notify the listeners."""
-        for callback in tuple(self._listeners.values()):
-            callback()
+    @contextmanager
+    def waking(self, mailbox: B) -> Iterator[B]:
+        """Post to `mailbox` after every change, for the duration of the block."""
+        remove = self._listeners.add(mailbox.post)
+        try:
+            yield mailbox
+        finally:
+            remove()
 
 
 _reopen_lock = threading.RLock()  # in a forked child, only one thread reopens a view
@@ -159,7 +131,10 @@ class LiveViewBase(Generic[M]):
     _ends_when_dropped: ClassVar[bool] = False
     """Stop following when the view is garbage-collected. Only works if the follower does not refer to the view."""
 
-    def __init__(self, client: RecipeClient, timeout: Timeout) -> None:
+    _reopen: Callable[[], None]
+
+    def __init__(self, client: RecipeClient, timeout: Timeout, label: str) -> None:
+        self._label = label  # for messages and thread names, such as "the instances of 'orders'"
         self._client = client
         self._timeout = timeout
         self._opening = threading.Lock()  # only ever tried, never waited for
@@ -176,11 +151,6 @@ class LiveViewBase(Generic[M]):
     def closed(self) -> bool:
         """Whether it has been closed and not opened again."""
         return self._closed and self._following is None
-
-    @property
-    @abstractmethod
-    def _label(self) -> str:
-        """Description for messages and the name of the thread, such as "the instances of 'orders'"."""
 
     @abstractmethod
     def _follow(self) -> M:
@@ -214,13 +184,9 @@ class LiveViewBase(Generic[M]):
 
     @property
     def _mirror(self) -> M:
-        return self._open_following().follower
-
-    def _open_following(self) -> FollowTask[M]:
-        """Like `_followed`, but also raises the error that stopped the task."""
         following = self._followed()
         following.check()
-        return following
+        return following.follower
 
     def _followed(self) -> FollowTask[M]:
         """Return the background task of this process. A forked child reopens the view first.
@@ -239,10 +205,6 @@ class LiveViewBase(Generic[M]):
             self._reopen()
             return self._followed()
         return following
-
-    def _reopen(self) -> None:
-        """Reopen a view after a fork. Not possible with asyncio, because properties cannot await."""
-        raise ForkedError(f"{self._label}: opened in the parent process; open it again in this process")
 
     def _left(self, until: float | None) -> float | None:
         """Seconds until the deadline, or None if there is none."""
@@ -272,32 +234,24 @@ class LiveViewBase(Generic[M]):
             if self._opening.locked():
                 self._opening.release()
             if following is not None:
-                self._give_up(following)
+                following.close()
+                if self._following is following:
+                    self._following = None
+                running, self._running = self._running, None
+                if running is not None:  # a signal handler raised after it was started
+                    running.abandon()
             if isinstance(error, CallTimeout):
                 raise CallTimeout(f"timed out reading {self._label}") from error.__cause__
             raise
-
-    def _give_up(self, following: FollowTask[M]) -> None:
-        """Clean up after a failed attempt to open the view."""
-        following.close()
-        if self._following is following:
-            self._following = None
-        running, self._running = self._running, None
-        if running is not None:  # a signal handler raised after it was started
-            running.abandon()
 
     async def _begin(self, follower: M, deadline: float | None) -> None:
         """Perform the initial read, falling back to the state file if the server is unreachable."""
         try:
             await follower.next(deadline)
         except CallTimeout as late:
-            if self._file is None or not self._restored(follower, self._file):
+            if self._file is None or not self._file.load(follower.restore):
                 raise
             logger.warning("%s: the server is unreachable; using %s", self._label, self._file.path, exc_info=late)
-
-    def _restored(self, follower: M, file: StateFile) -> bool:
-        """Load the state file into the follower; False if that is not possible."""
-        return False
 
     def _stop(self) -> Background | None:
         self._closed = True
@@ -308,40 +262,25 @@ class LiveViewBase(Generic[M]):
         return running
 
 
-class Openable(LiveViewBase[M]):
-    """The blocking way to open a view. A forked child reopens it on first access."""
+def reopen_after_fork(view: Any) -> None:
+    """Reopen a view that a forked child has inherited, unless another thread already has."""
+    with _reopen_lock:
+        if view._following is not None and view._following.inherited:
+            view.open()
 
-    def open(self) -> Self:
-        """Read the current state, and keep it up to date in the background until `close`.
 
-        Raises:
-            CallTimeout: If the server did not respond in time.
-            RequestRefused: If the server denied access.
-            UsageError: If it is already open.
-        """
-        run_blocking(self._open())
-        return self
-
-    def __enter__(self) -> Self:
-        return self.open()
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Stop following. Calling this again has no effect."""
-        running = self._stop()
-        if running is not None:
-            running.stop()
-
-    def _reopen(self) -> None:
-        with _reopen_lock:
-            if self._following is not None and self._following.inherited:  # no other thread did it meanwhile
-                self.open()
+def async_reopen_after_fork(view: Any) -> None:
+    """Raise `ForkedError`: the properties that notice a fork cannot await."""
+    raise ForkedError(f"{view._label}: opened in the parent process; open it again in this process")
 
 
 class AsyncOpenable(LiveViewBase[M]):
-    """The asyncio way to open a view."""
+    """A view that is opened with ``async with``, or with `open` and `close`."""
+
+    _reopen = async_reopen_after_fork
+    _has_consumer = False  # whether `_consume` is needed
+    _consumer: Background | None = None
+    _consumer_caller: object = None  # its thread or task
 
     async def open(self) -> Self:
         """Read the current state, and keep it up to date in the background until `close`.
@@ -351,7 +290,9 @@ class AsyncOpenable(LiveViewBase[M]):
             RequestRefused: If the server denied access.
             UsageError: If it is already open.
         """
-        await self._open()
+        await run_async(self._open())
+        if self._has_consumer:
+            self._consumer = self._client._background(self._run_consumer, name=f"consume {self._label}")
         return self
 
     async def __aenter__(self) -> Self:
@@ -362,9 +303,22 @@ class AsyncOpenable(LiveViewBase[M]):
 
     async def close(self) -> None:
         """Stop following. Calling this again has no effect."""
-        running = self._stop()
-        if running is not None:
+        if (running := self._stop()) is not None:
             await running.stop()
+        consumer, self._consumer = self._consumer, None
+        # A callback that closes the view must not wait for itself.
+        if consumer is not None and async_caller() is not self._consumer_caller:
+            await consumer.stop()
+
+    @async_as_coroutine
+    async def _run_consumer(self, backend: Backend) -> None:
+        self._consumer_caller = async_caller()
+        if (following := self._following) is not None:
+            with following.waking(AsyncMailbox()) as news:
+                await self._consume(following, news, backend)
+
+    async def _consume(self, following: FollowTask[M], news: AsyncMailbox, backend: Backend) -> None:
+        """Do slow work after changes, such as writing the state file, in a second background task."""
 
 
 class AsyncLiveView(AsyncOpenable[M], Generic[M, C]):
@@ -388,14 +342,10 @@ class AsyncLiveView(AsyncOpenable[M], Generic[M, C]):
                         yield change
         following = self._followed()
         state = None
-        news = AsyncMailbox()
-        forget = following.listen(news.post)
-        try:
+        with following.waking(AsyncMailbox()) as news:
             while not following.closed:
                 following.check()
                 before, state = state, following.follower.snapshot
                 for change in following.follower.diff(before, state):
                     yield change
                 await news.wait()
-        finally:
-            forget()

@@ -10,12 +10,10 @@ Go's ``concurrency.Mutex`` and ``concurrency.Election`` use the same layout, so 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Any, Final, NamedTuple, TypeVar
-from weakref import WeakKeyDictionary
+from typing import Any, NamedTuple, TypeVar
 
 from coord._core.backend import Backend, Session, Ticket, WatchTarget
 from coord._core.durations import Timeout, timeout_seconds
@@ -28,13 +26,7 @@ from coord.recipes._base.client import call_deadline
 from coord.recipes._base.keys import both_of, is_contender, permits_of, readers_of, writers_of
 from coord.recipes._base.retry import Retrier, timeout_error
 
-logger = logging.getLogger("coord.lock")
 G = TypeVar("G")
-
-UNRELATED_KEYS: Final = 100
-"""Log a warning if more unrelated keys than this are stored under a lock's name, because every waiter reads them."""
-
-_warned: Final[WeakKeyDictionary[Backend, set[bytes]]] = WeakKeyDictionary()
 
 
 class Ownership(NamedTuple):
@@ -75,6 +67,13 @@ class Waiter:
     """Owns the ticket of a waiting call, so that the key is deleted even if a second Ctrl-C interrupts the cleanup."""
 
     __slots__ = ("__weakref__",)
+
+
+@dataclass(eq=False)
+class Turn:
+    """Owns the first place in a queue, for callers that need no guard."""
+
+    place: Ownership
 
 
 class QueueRules(NamedTuple):
@@ -215,14 +214,7 @@ class WaitQueue:
         return self._rivals((await self._backend.range(request, deadline=deadline)).items)
 
     def _rivals(self, items: Sequence[KeyValue]) -> list[KeyValue]:
-        rivals = [item for item in items if self._rules.is_rival(item)]
-        warned = _warned.setdefault(self._backend, set())
-        if len(items) - len(rivals) > UNRELATED_KEYS and self._rules.name not in warned:
-            warned.add(self._rules.name)
-            others = [item.key for item in items if not self._rules.is_rival(item)]
-            text = "%d unrelated keys such as %r are stored under the lock %r; every waiter has to read them"
-            logger.warning(text, len(others), min(others), self._rules.name)
-        return rivals
+        return [item for item in items if self._rules.is_rival(item)]
 
 
 async def with_session(
@@ -268,13 +260,3 @@ def check_place(seen: TxnResult, fence: int) -> None:
     mine = seen.range(0).first
     if mine is None or mine.create_revision != fence:
         raise PlaceLost
-
-
-def create_revision(result: TxnResult) -> int:
-    """Return the create revision of a claimed key, whether this attempt created it or an earlier one did."""
-    if result.succeeded:
-        return result.header.revision
-    found = result.range(0).first
-    if found is None:  # possible only if the server violates atomicity
-        raise PlaceLost
-    return found.create_revision

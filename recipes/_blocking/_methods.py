@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from coord._core.durations import Duration, Timeout
     from coord.recipes._base.client import HasBackend, RecipeClient
-    from coord.recipes._base.guard import Guard
+    from coord.recipes._blocking._base.guard import Guard
     from coord.recipes._blocking.barriers.barrier import Barrier
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
     from coord.recipes._blocking.barriers.event import Event
@@ -174,7 +174,7 @@ class Recipes:
         return lock_graph(self, prefix, timeout=timeout)
 
     def election(
-        self: RecipeClient,
+        self: HasBackend,
         name: str | bytes,
         *,
         ttl: Duration = 10,

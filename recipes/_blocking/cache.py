@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
-from coord._core.keys import to_bytes
+from coord._core.keys import as_text, to_bytes
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.ops import span
 from coord._core.validation import check_int
@@ -55,10 +55,9 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
     ) -> None:
         if max_bytes is not None:
             check_int(max_bytes, "max_bytes", minimum=1)
-        self._key = to_bytes(key)
         self._start, self._end = span(key, prefix=prefix)
         self._max_bytes = max_bytes
-        super().__init__(client, timeout)
+        super().__init__(client, timeout, f"the cache of {as_text(to_bytes(key))!r}")
 
     @property
     def snapshot(self) -> RangeSnapshot[KeyValue]:
@@ -117,25 +116,13 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
             ClosedError, CacheFull, RequestRefused, HistoryLost.
         """
         deadline = client_deadline(self._client, timeout)
-        while True:
-            news = Mailbox()
-            forget = self._open_following().listen(news.post)
-            try:
-                mirror = self._mirror
-                if mirror.revision < revision:
-                    run_blocking(confirm_current(self._client._backend, self._start, self._end, mirror, deadline))
-                if mirror.revision >= revision:
-                    return mirror.snapshot
-                if not news.wait(self._left(deadline)):
-                    raise WaitTimeout(
-                        f"timed out waiting for {self._label} to reach revision {revision}", revision=revision
-                    )
-            finally:
-                forget()
-
-    @property
-    def _label(self) -> str:
-        return f"the cache of {self._key.decode('utf-8', 'backslashreplace')!r}"
+        with self._followed().waking(Mailbox()) as news:
+            while (mirror := self._mirror).revision < revision:
+                run_blocking(confirm_current(self._client._backend, self._start, self._end, mirror, deadline))
+                if mirror.revision < revision and not news.wait(self._left(deadline)):
+                    text = f"timed out waiting for {self._label} to reach revision {revision}"
+                    raise WaitTimeout(text, revision=revision)
+        return mirror.snapshot
 
     def _follow(self) -> CacheMirror:
         return CacheMirror(self._client._backend, self._start, self._end, self._max_bytes)

@@ -19,11 +19,12 @@ from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord.errors import HistoryLost, LeadershipLost, NotOwner, UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
-from coord.recipes._base.guard import Guard, lost_on_close
+from coord.recipes._base.guard import lost_on_close
 from coord.recipes._base.owner import describe_candidate
 from coord.recipes._base.retry import grace_period_end, logger, retry_forever
 from coord.recipes._base.wait_queue import Ownership, WaitQueue, acquire_options, election_rules
 from coord.recipes._blocking._base.contended import Contended
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.election import (
     Candidacy,
     Candidate,
@@ -101,17 +102,7 @@ class Election(Contended[Leadership]):
     _what: ClassVar[str] = "an election"
     _client: RecipeClient
 
-    def __init__(
-        self,
-        client: RecipeClient,
-        name: str | bytes,
-        *,
-        ttl: Duration = 10,
-        timeout: Timeout = DEFAULT,
-        on_lost: Callable[[Leadership], object] | None = None,
-    ) -> None:
-        super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._won_last: Leadership | None = None
+    _won_last: Leadership | None = None
 
     # --- leading
 
@@ -260,7 +251,8 @@ class Election(Contended[Leadership]):
         if not pause:
             raise UsageError("interval must be more than 0 seconds")
         backend, stored = self._client._backend, self._stored_value(value)
-        return self._transitions(Candidacy(backend, self._key, stored, self._ttl, pause, partial(self._won, backend)))
+        candidacy = Candidacy(backend, election_rules(self._key), stored, self._ttl, pause, partial(self._won, backend))
+        return self._transitions(candidacy)
 
     def _transitions(self, candidacy: Candidacy[Leadership]) -> Iterator[RoleTransition[Leadership]]:
         try:

@@ -12,7 +12,7 @@ from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord._core.waiting import mutex
 from coord.recipes._base.client import Named, PerBackend, RecipeClient
-from coord.recipes.sequence import MAX_BLOCK, IdAllocator, _Block, current_scope
+from coord.recipes.sequence import MAX_BLOCK, IdAllocator, _Block
 
 
 class IdSequence(Named):
@@ -45,7 +45,7 @@ class IdSequence(Named):
         check_int(start, "start")
         self._block_size = check_int(block, "block", minimum=1, maximum=MAX_BLOCK)
         self._allocator = PerBackend(client, lambda backend: IdAllocator(backend, key, start, secrets.token_bytes(4)))
-        self._current: _Block | None = None
+        self._block = PerBackend(client, lambda _: _Block(mutex()))
 
     def next(self, *, timeout: Timeout = DEFAULT) -> int:
         """Return the next id.
@@ -54,7 +54,7 @@ class IdSequence(Named):
             CallTimeout: If the timeout expires. This may leave a gap.
         """
         deadline = self._deadline(timeout)
-        block = self._shared_block()
+        block = self._block()
         with block.mutex:
             if not block.unused:
                 block.unused = run_blocking(self._allocator().reserve(self._block_size, deadline))
@@ -69,7 +69,7 @@ class IdSequence(Named):
             CallTimeout: If the timeout expires. This may leave a gap.
         """
         count, deadline = check_int(n, "n", minimum=1, maximum=MAX_BLOCK), self._deadline(timeout)
-        block = self._shared_block()
+        block = self._block()
         with block.mutex:
             # Discard the unused ids, or the next call would return them after larger ones.
             block.unused = range(0)
@@ -88,9 +88,3 @@ class IdSequence(Named):
     def __iter__(self) -> Iterator[int]:
         while True:
             yield self.next()
-
-    def _shared_block(self) -> _Block:
-        scope, block = current_scope(), self._current
-        if block is None or block.scope != scope:
-            block = self._current = _Block(scope, mutex())
-        return block

@@ -327,16 +327,11 @@ class AsyncBarrier(Named):
         ttl: Duration = 10,
     ) -> None:
         super().__init__(client, name)
-        self._parties = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
+        self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
         self._timeout = timeout_seconds(timeout, None)
         self._ttl = ttl_seconds(ttl)
         async_check_callback(action)
         self._action = action
-
-    @property
-    def parties(self) -> int:
-        """The number of parties required to pass the barrier."""
-        return self._parties
 
     @property
     async def n_waiting(self) -> int:
@@ -395,10 +390,7 @@ class AsyncBarrier(Named):
 
     @property
     def _stored(self) -> StoredBarrier:
-        return StoredBarrier(self._client._backend, self._key, self._parties)
-
-    def _retrier(self, timeout: Timeout) -> Retrier:
-        return Retrier(self._client._backend, self._deadline(timeout))
+        return StoredBarrier(self._client._backend, self._key, self.parties)
 
     @async_as_coroutine
     async def _call_action(self) -> None:

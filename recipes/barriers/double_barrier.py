@@ -157,16 +157,11 @@ class AsyncDoubleBarrier(Named):
         timeout: Duration | None = None,
     ) -> None:
         super().__init__(client, name)
-        self._parties = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
+        self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
         self._ttl = ttl_seconds(ttl)
         self._timeout = timeout_seconds(timeout, None)
         self._party: Participant | None = None
         self._entering = threading.Lock()  # only ever acquired without blocking
-
-    @property
-    def parties(self) -> int:
-        """The size of a group."""
-        return self._parties
 
     async def enter(self, timeout: Duration | None = None) -> None:
         """Wait until the group is complete.
@@ -216,7 +211,7 @@ class AsyncDoubleBarrier(Named):
 
     @property
     def _stored(self) -> StoredDoubleBarrier:
-        return StoredDoubleBarrier(self._client._backend, self._key, self._parties)
+        return StoredDoubleBarrier(self._client._backend, self._key, self.parties)
 
     def _limit(self, timeout: Duration | None) -> WaitLimit:
         return wait_limit(self._client._backend, self._timeout if timeout is None else timeout)

@@ -135,4 +135,4 @@ class AsyncEvent(Named):
         return True
 
     async def _write(self, state: bytes, timeout: Timeout) -> None:
-        await run_async(write_state(self._state_key, state, Retrier(self._client._backend, self._deadline(timeout))))
+        await run_async(write_state(self._state_key, state, self._retrier(timeout)))

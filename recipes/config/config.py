@@ -14,15 +14,17 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from coord._core.backend import Backend
-from coord._core.callables import async_call, async_check_callback
+from coord._core.callables import async_check_callback
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Timeout
+from coord._core.keys import as_text
 from coord._core.model import DEFAULT, Default
 from coord._core.validation import check_int
-from coord._core.waiting import AsyncMailbox, async_caller, async_in_thread
+from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import CallTimeout, ClosedError, ConfigConflict, ConfigInvalid, CoordError, UsageError
-from coord.recipes._base.client import Background, RecipeClient, client_deadline
-from coord.recipes._base.failures import ended_itself
+from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.failures import async_try_call
+from coord.recipes._base.names import check_text, check_text_mapping
 from coord.recipes._base.state_file import StateFile
 from coord.recipes._base.view import AsyncLiveView, FollowTask
 from coord.recipes.config.history import (
@@ -39,7 +41,6 @@ from coord.recipes.config.rollout import (
     Rollout,
     abort_rollout,
     change_rollout,
-    check_labels,
     check_percent,
     parse_rollout,
     promote_rollout,
@@ -134,29 +135,22 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         timeout: Timeout = DEFAULT,
     ) -> None:
         check_int(keep, "keep", minimum=1)
-        if author is not None and not (isinstance(author, str) and author):
-            raise UsageError(f"author must be a non-empty str, got {author!r}")
         async_check_callback(on_change)
         self._keys = key_ranges_of(prefix)
         self._model = model
         self._schema = schema_of(model)
         self._sources = (defaults, file, env_prefix)
         self._keep = keep
-        self._author = author
+        self._author = None if author is None else check_text(author, "author")
         self._on_change = on_change
         self._process = this_process(id, labels)
         self._unknown_fields: set[str] = set()
-        self._notifier: Background | None = None
-        self._notifier_caller: object = None  # the thread or task that runs on_change
+        self._has_consumer = cache is not None or on_change is not None
         self._saved_texts: Mapping[str, str] | None = None
-        super().__init__(client, timeout)
+        self.prefix: Final = as_text(self._keys.prefix)
+        super().__init__(client, timeout, f"the configuration {self.prefix!r}")
         if cache is not None:
             self._file = StateFile(cache, self.prefix, logger)
-
-    @property
-    def prefix(self) -> str:
-        """The prefix of the keys of its fields."""
-        return self._keys.prefix.decode("utf-8", "backslashreplace")
 
     # --- the shown state
 
@@ -228,24 +222,6 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
 
     # --- following
 
-    @async_as_coroutine
-    async def _open(self) -> None:
-        await run_async(super()._open())
-        if self._file is not None or self._on_change is not None:
-            self._notifier = self._client._background(self._notify, name=f"notify {self._label}")
-
-    async def close(self) -> None:
-        """Stop following. Waits up to two seconds for a running `on_change`. Closing again has no effect."""
-        await super().close()
-        notifier, self._notifier = self._notifier, None
-        # on_change may close the configuration itself. It is not waited for then.
-        if notifier is not None and async_caller() is not self._notifier_caller:
-            await notifier.stop()
-
-    @property
-    def _label(self) -> str:
-        return f"the configuration {self.prefix!r}"
-
     @cached_property
     def _layers(self) -> Layers:
         (defaults, file, env_prefix), schema = self._sources, self._schema
@@ -284,57 +260,24 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         error = follower.snapshot.error
         if follower.snapshot.valid or error is None:
             return
-        if self._file is None or not self._restored(follower, self._file):
+        if self._file is None or not self._file.load(follower.restore):
             raise error
 
-    def _restored(self, follower: ConfigMirror[T], file: StateFile) -> bool:
-        found = file.load(lambda state: {str(path): str(text) for path, text in state.items()})
-        if found is None:
-            return False
-        try:
-            follower.restore(*found)
-        except ConfigInvalid as error:
-            logger.error("%s: the last good state in %s is no longer valid: %s", self._label, file.path, error)
-            return False
-        return True
-
-    @async_as_coroutine
-    async def _notify(self, backend: Backend) -> None:
-        """Save each valid state to the last-good-state file, and call `on_change` for each change."""
-        following = self._following
-        if following is None:
-            return
-        self._notifier_caller = async_caller()
-        news = AsyncMailbox()
-        forget = following.listen(news.post)
+    async def _consume(self, following: FollowTask[ConfigMirror[T]], news: AsyncMailbox, backend: Backend) -> None:
+        """Save each valid state to the cache file, and call `on_change` for each change."""
         state, pending = following.follower.snapshot, PendingChange[T](self._label)
         if state.error is not None:  # otherwise `on_change` is not called for the first state
             pending.add([ConfigChange(state.value, state.value, (), state.stored_revision, state.error)])
-        try:
-            while not following.closed:
-                following.check()
-                before, state = state, following.follower.snapshot
-                await async_in_thread(self._save_state, following)
-                pending.add(following.follower.diff(before, state))
-                if pending.change is not None and pending.delay(backend.now()) == 0:
-                    await self._call_on_change(pending, pending.change, backend)
-                else:
-                    await news.wait(pending.delay(backend.now()))
-        except CoordError:
-            return  # the background task that follows reports it
-        finally:
-            forget()
-
-    async def _call_on_change(self, pending: PendingChange[T], change: ConfigChange[T], backend: Backend) -> None:
-        try:
-            if self._on_change is not None:
-                await async_call(self._on_change, change)
-        except BaseException as error:
-            if not ended_itself(error):
-                raise
-            pending.failed(error, backend.now())
-        else:
-            pending.succeeded()
+        while following.active:
+            before, state = state, following.follower.snapshot
+            await async_in_thread(self._save_state, following)
+            pending.add(following.follower.diff(before, state))
+            if pending.change is None or pending.delay(backend.now()):
+                await news.wait(pending.delay(backend.now()))
+            elif (error := await async_try_call(self._on_change, pending.change)) is not None:
+                pending.failed(error, backend.now())
+            else:
+                pending.succeeded()
 
     def _save_state(self, following: FollowTask[ConfigMirror[T]]) -> None:
         state = following.follower.snapshot
@@ -370,8 +313,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             OutcomeUnknown: If the change may have been written.
             RequestRefused, HistoryLost, ClosedError.
         """
-        deadline = client_deadline(self._client, timeout)
-        return await self._apply(self._update_transform(changes, fields, timeout), deadline)
+        return await self._apply(self._update_transform(changes, fields, timeout), timeout)
 
     async def stored(self, *, timeout: Timeout = DEFAULT) -> StoredConfig:
         """Read the stored text of every field, even if it is invalid. The configuration need not be open.
@@ -405,7 +347,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             self._check_unchanged(found, if_revision)
             return self._validated(apply_texts(found.texts, texts))
 
-        return await self._apply(transform, client_deadline(self._client, timeout))
+        return await self._apply(transform, timeout)
 
     async def rollback(
         self, revision: int, *, if_revision: int | None = None, timeout: Timeout = DEFAULT
@@ -427,7 +369,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             self._check_unchanged(found, if_revision)
             return self._validated(goal)
 
-        return await self._apply(transform, deadline)
+        return await self._apply(transform, self._left(deadline))
 
     def _check_unchanged(self, found: Snapshot, revision: int | None) -> None:
         if revision is not None and found.last_modified > revision:
@@ -459,8 +401,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             OutcomeUnknown: If the change may have been written.
             RequestRefused, HistoryLost, ClosedError.
         """
-        deadline = client_deadline(self._client, timeout)
-        return await self._apply(self._rollout_transform(changes, percent, labels, raw), deadline)
+        return await self._apply(self._rollout_transform(changes, percent, labels, raw), timeout)
 
     async def promote(self, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
         """Apply the staged values to all processes atomically, and end the rollout.
@@ -469,8 +410,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             ConfigConflict: If no rollout is in progress.
             ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
-        deadline = client_deadline(self._client, timeout)
-        return await self._apply(lambda found: self._validated(promote_rollout(found.texts)), deadline)
+        return await self._apply(lambda found: self._validated(promote_rollout(found.texts)), timeout)
 
     async def abort(self, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
         """Remove the staged values. All processes see the values from before the rollout again.
@@ -480,8 +420,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             ConfigInvalid, CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
         # Not validated: what was stored before the rollout is restored even if it is invalid.
-        deadline = client_deadline(self._client, timeout)
-        return await self._apply(lambda found: abort_rollout(found.texts), deadline)
+        return await self._apply(lambda found: abort_rollout(found.texts), timeout)
 
     async def history(self, *, timeout: Timeout = DEFAULT) -> tuple[HistoryEntry, ...]:
         """Return past states with their authors, oldest first, including edits made without coord.
@@ -489,12 +428,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
-        try:
-            return await run_async(
-                read_history(self._client._backend, self._keys, client_deadline(self._client, timeout))
-            )
-        except CallTimeout as late:
-            raise CallTimeout(f"timed out reading the history of {self._label}") from late.__cause__
+        return await run_async(read_history(self._client._backend, self._keys, client_deadline(self._client, timeout)))
 
     async def diff(
         self, before: int, after: int | None = None, *, timeout: Timeout = DEFAULT
@@ -512,35 +446,21 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         now = await self.stored(timeout=timeout)
         return text_differences(old, now.texts)
 
-    async def _apply(self, transform: Transform, deadline: float | None) -> ConfigChange[T]:
-        """Write a change and wait until `current` reflects it."""
-        metadata = new_metadata(self._author)
-        try:
-            applied = await run_async(
-                Update(self._client._backend, self._keys, metadata, self._keep, deadline).apply(transform)
-            )
-        except CallTimeout as late:
-            raise CallTimeout(f"{self._label} was not changed before the timeout") from late.__cause__
-        await self._wait_until_shown(applied.revision, deadline)
+    async def _apply(self, transform: Transform, timeout: Timeout) -> ConfigChange[T]:
+        """Write a change, and wait until `current` reflects it or the timeout expires."""
+        deadline = client_deadline(self._client, timeout)
+        update = Update(self._client._backend, self._keys, new_metadata(self._author), self._keep, deadline)
+        applied = await run_async(update.apply(transform))
+        if self._following is not None:
+            await self._wait_until_shown(applied.revision, deadline)
         return self._change_of(applied)
 
     async def _wait_until_shown(self, revision: int, deadline: float | None) -> None:
-        """Wait until the watch reaches this revision, or return silently at the deadline."""
-        if self._following is None:
-            return
         following = self._followed()
-        news = AsyncMailbox()
-        forget = following.listen(news.post)
-        try:
-            while (
-                not following.closed
-                and following.failure is None
-                and following.follower.snapshot.stored_revision < revision
-                and await news.wait(self._left(deadline))
-            ):
-                pass
-        finally:
-            forget()
+        with following.waking(AsyncMailbox()) as news:
+            while following.active and following.follower.snapshot.stored_revision < revision:
+                if not await news.wait(self._left(deadline)):
+                    break
 
     def _change_of(self, applied: AppliedChange) -> ConfigChange[T]:
         """An applied change as this process sees it."""
@@ -580,11 +500,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
             if base is not None and base.stored_revision:
                 others = changed_fields(self._keys.field_texts(base.items.values()), found.texts)
                 if others:
-                    raise ConfigConflict(
-                        f"{self._label} was changed by another client: {', '.join(others)}",
-                        fields=others,
-                        revision=found.last_modified,
-                    )
+                    text = f"{self._label} was changed by another client: {', '.join(others)}"
+                    raise ConfigConflict(text, fields=others, revision=found.last_modified)
             return self._validated(apply_changes(found.texts, values, self._schema), values)
 
         return transform
@@ -594,7 +511,7 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
     ) -> Transform:
         """Build the transform that starts a rollout or retargets the current one."""
         percent = None if percent is None else check_percent(percent)
-        labels = None if labels is None else check_labels(labels)
+        labels = None if labels is None else check_text_mapping(labels, "labels")
         if changes is None:
             return lambda found: self._validated(change_rollout(found.texts, percent, labels))
         if not isinstance(changes, Mapping):

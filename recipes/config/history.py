@@ -8,8 +8,7 @@ import secrets
 import socket
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import asdict, dataclass, field
 
 from coord._core.backend import Backend
 from coord._core.model import KeyValue
@@ -50,13 +49,10 @@ class HistoryEntry:
     time: float
     author: str
     changed: tuple[str, ...]
-    texts: Mapping[str, str]
+    texts: Mapping[str, str] = field(hash=False)
 
     def __post_init__(self) -> None:
         freeze_fields(self, "texts")
-
-    def __hash__(self) -> int:
-        return hash(self.revision)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,13 +77,7 @@ def encode_entry(
     `found_at` is for a state that others wrote without coord: the revision at which it was read. For all other entries
     the revision is that of the key itself.
     """
-    facts: dict[str, Any] = {
-        "id": metadata.id,
-        "time": round(metadata.time, 3),
-        "author": metadata.author,
-        "changed": sorted(changed),
-        "state": dict(texts),
-    }
+    facts = asdict(metadata) | {"time": round(metadata.time, 3), "changed": sorted(changed), "state": dict(texts)}
     if found_at:
         facts |= {"id": "", "author": "", "found": found_at}
     return json.dumps(facts, separators=(",", ":")).encode()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import socket
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from typing import Any
 
@@ -17,6 +17,7 @@ from coord._core.validation import check_number
 from coord.errors import ConfigConflict, UsageError
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.frozen import freeze_fields
+from coord.recipes._base.names import check_text, check_text_mapping
 from coord.recipes.config.keys import ROLLOUT_PATH, changed_fields
 
 
@@ -39,9 +40,9 @@ def this_process(name: str | None, labels: Mapping[str, str] | None) -> Process:
     Raises:
         UsageError: If an argument is invalid.
     """
-    if name is not None and not (isinstance(name, str) and name):
-        raise UsageError(f"id must be a non-empty str, got {name!r}")
-    return Process(name or socket.gethostname(), check_labels(labels))
+    if name is not None:
+        check_text(name, "id")
+    return Process(name or socket.gethostname(), check_text_mapping(labels, "labels"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,14 +59,11 @@ class Rollout:
 
     id: str
     percent: float
-    labels: Mapping[str, str]
-    fields: Mapping[str, str | None]
+    labels: Mapping[str, str] = field(hash=False)
+    fields: Mapping[str, str | None] = field(hash=False)
 
     def __post_init__(self) -> None:
         freeze_fields(self, "labels", "fields")
-
-    def __hash__(self) -> int:
-        return hash(self.id)
 
     def _includes(self, process: Process) -> bool:
         """True if this process sees the staged values."""
@@ -86,10 +84,8 @@ class Rollout:
 
 def parse_rollout(text: str | None) -> Rollout | None:
     """Parse a stored rollout, or return None if it is missing or invalid."""
-    if text is None:
-        return None
     try:
-        facts: Any = json.loads(text)
+        facts: Any = json.loads(text or "")
         labels, fields = dict(facts["labels"]), dict(facts["fields"])
         if not all(isinstance(each, str) for each in (facts["id"], *labels.values(), *fields)):
             return None
@@ -107,19 +103,6 @@ def check_percent(percent: object) -> float:
         UsageError: If it is not a number from 0 to 100.
     """
     return check_number(percent, "percent", minimum=0, maximum=100)
-
-
-def check_labels(labels: Mapping[str, str] | None) -> dict[str, str]:
-    """Labels of a process, or labels that a rollout requires.
-
-    Raises:
-        UsageError: If they are not a mapping of strings to strings.
-    """
-    if not isinstance(labels, Mapping | None) or not all(
-        isinstance(each, str) for pair in (labels or {}).items() for each in pair
-    ):
-        raise UsageError(f"labels must be a mapping of str to str, got {labels!r}")
-    return dict(labels or {})
 
 
 def without_rollout(texts: Mapping[str, str]) -> dict[str, str]:
@@ -185,7 +168,7 @@ def abort_rollout(texts: Mapping[str, str]) -> dict[str, str]:
         ConfigConflict: If no rollout is in progress.
     """
     if ROLLOUT_PATH not in texts:
-        raise _no_rollout()
+        raise ConfigConflict("no rollout is in progress")
     return without_rollout(texts)
 
 
@@ -197,9 +180,5 @@ def current_rollout(texts: Mapping[str, str]) -> Rollout:
     """
     rollout = parse_rollout(texts.get(ROLLOUT_PATH))
     if rollout is None:
-        raise _no_rollout()
+        raise ConfigConflict("no rollout is in progress")
     return rollout
-
-
-def _no_rollout() -> ConfigConflict:
-    return ConfigConflict("no rollout is in progress", fields=(), revision=0)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from coord.errors import ConfigInvalid, UsageError
+from coord.recipes._base.names import check_text
 from coord.recipes.config.rollout import without_rollout
 from coord.recipes.config.schema import (
     UNTYPED,
@@ -50,6 +51,7 @@ class BuiltConfig:
     origins: Mapping[str, str]
 
 
+@dataclass
 class Layers:
     """A model and the layers below the stored fields, which are read once.
 
@@ -60,11 +62,10 @@ class Layers:
         on_unknown: Called with the paths of stored keys that belong to no field.
     """
 
-    def __init__(self, model: Any, schema: Record, below: tuple[Layer, ...], on_unknown: OnUnknownField) -> None:
-        self.model = model
-        self.schema = schema
-        self._below = below
-        self._on_unknown = on_unknown
+    model: Any
+    schema: Record
+    _below: tuple[Layer, ...]
+    _on_unknown: OnUnknownField
 
     def build(self, texts: Mapping[str, str]) -> BuiltConfig:
         """The model object for the stored texts on top of the layers, without a rollout.
@@ -175,8 +176,7 @@ def read_environment(prefix: str, schema: Record) -> Layer:
         UsageError: If the prefix is empty.
         ConfigInvalid: If a variable cannot be the value of its field.
     """
-    if not isinstance(prefix, str) or not prefix:
-        raise UsageError(f"env_prefix must be a non-empty str, got {prefix!r}")
+    check_text(prefix, "env_prefix")
     texts: dict[str, str] = {}
     for name, text in os.environ.items():
         if name.startswith(prefix):

@@ -118,22 +118,16 @@ class ConfigMirror(Mirror[ConfigChange[T]]):
             )
         return self.diff(before, self.snapshot)
 
-    def restore(self, texts: Mapping[str, str], revision: int) -> None:
+    def restore(self, state: Any, revision: int) -> None:
         """Show the last good state, which was loaded from its file.
 
         Raises:
             ConfigInvalid: If it no longer fits the model.
         """
-        built = self._layers.build(texts)
-        self.snapshot = replace(
-            self.snapshot,
-            value=built.value,
-            valid=True,
-            texts=texts,
-            origins=built.origins,
-            revision=revision,
-            stale=True,
-        )
+        texts = {str(path): str(text) for path, text in state.items()}
+        built, stored = self._layers.build(texts), self.snapshot
+        restored = replace(stored, value=built.value, texts=texts, origins=built.origins, revision=revision)
+        self.snapshot = replace(restored, valid=True, stale=True)
 
     def diff(self, before: ConfigState[T] | None, after: ConfigState[T]) -> list[ConfigChange[T]]:
         """The change between two states, if any. Without a valid earlier state, all fields count as changed."""
@@ -142,13 +136,9 @@ class ConfigMirror(Mirror[ConfigChange[T]]):
         if before is None or not before.valid:
             return [ConfigChange(None, after.value, tuple(sorted(after.texts)), after.stored_revision, after.error)]
         fields = changed_fields(before.texts, after.texts)
-        if not fields and _error_text(before) == _error_text(after):
+        if not fields and str(before.error) == str(after.error):
             return []
         return [ConfigChange(before.value, after.value, fields, after.stored_revision, after.error)]
-
-
-def _error_text(state: ConfigState[Any]) -> str | None:
-    return None if state.error is None else str(state.error)
 
 
 # --- Calling on_change

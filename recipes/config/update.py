@@ -17,8 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from coord._core.backend import Backend
-from coord._core.error_groups import TRANSIENT
-from coord._core.model import Default, KeyValue, RangeResult, TxnResult
+from coord._core.model import Default, KeyValue, RangeResult
 from coord.errors import ConfigInvalid, CoordError, OutcomeUnknown, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn
 from coord.recipes._base.retry import Retrier
@@ -192,10 +191,9 @@ class Update:
         self._keys = keys
         self._metadata = metadata
         self._keep = keep
-        self._backend = backend
-        self._patience = Retrier(backend, deadline)
-        self._unknown: CoordError | None = None  # set while an earlier request may have succeeded, or still may
-        self._attempts: list[tuple[int, AppliedChange]] = []  # those requests, each with its number in the history
+        self._retrier = Retrier(backend, deadline)
+        # Requests that may have been applied, or still may be, each with its number in the history.
+        self._attempts: list[tuple[int, AppliedChange]] = []
 
     async def apply(self, transform: Transform) -> AppliedChange:
         """Write the texts that `transform` returns. It is called again if others wrote in the meantime.
@@ -205,48 +203,31 @@ class Update:
             OutcomeUnknown: If the change may have been made.
             RequestRefused, HistoryLost, ClosedError, and any error of `transform`.
         """
-        seen = await read_snapshot(self._backend, self._keys, self._patience.deadline)
-        while True:
-            try:
-                texts = transform(seen)
-            except CoordError as error:
-                raise self._final_error(error) from error.__cause__
-            if texts == seen.texts and self._unknown is None:
-                return AppliedChange(seen.texts, texts, seen.last_modified)
-            answer = await self._commit(seen, texts)
-            if isinstance(answer, AppliedChange):
-                return answer
-            own = self._find_own_entry(answer.range(2).items)
-            if own is not None:
-                return own
-            fresh = _snapshot(self._keys, answer.range(0), answer.range(1))
-            if fresh.last_entry is not None and fresh.last_entry.mod_revision > seen.revision:
-                # Others added to the history, so none of the earlier requests can succeed any more.
-                self._unknown = None
-                self._attempts.clear()
-            seen = fresh
+        try:
+            return await self._apply(transform)
+        except CoordError as error:
+            if self._retrier.in_doubt and not isinstance(error, OutcomeUnknown):
+                raise OutcomeUnknown(f"the configuration may or may not have been changed: {error}") from error
+            raise
 
-    async def _commit(self, seen: Snapshot, texts: Mapping[str, str]) -> AppliedChange | TxnResult:
-        """Send the transaction until it is answered. Returns the change, or the answer if a condition failed."""
-        number = self._next_number(seen)
-        request = self._request(seen, texts, number)
-        change = AppliedChange(seen.texts, texts, 0)
-        while True:
-            try:
-                answer = await self._backend.txn(request, deadline=self._patience.attempt())
-            except TRANSIENT as error:
-                trouble: CoordError = error
-            except CoordError as error:
-                raise self._final_error(error) from error
-            else:
-                return replace(change, revision=answer.header.revision) if answer.succeeded else answer
-            if isinstance(trouble, OutcomeUnknown):
-                self._unknown = trouble
+    async def _apply(self, transform: Transform) -> AppliedChange:
+        retrier = self._retrier
+        seen = await read_snapshot(retrier.backend, self._keys, retrier.deadline)
+        while (texts := transform(seen)) != seen.texts or self._attempts:
+            number = self._next_number(seen)
+            answer, in_doubt = await retrier.resolve(self._request(seen, texts, number), in_doubt=retrier.in_doubt)
+            change = AppliedChange(seen.texts, texts, answer.header.revision)
+            if answer.succeeded:
+                return change
+            if in_doubt:
                 self._attempts.append((number, change))
-            try:
-                await self._patience.pause(trouble)
-            except CoordError as error:
-                raise self._final_error(error) from trouble
+            if (own := self._find_own_entry(answer.range(2).items)) is not None:
+                return own
+            previous, seen = seen, _snapshot(self._keys, answer.range(0), answer.range(1))
+            if seen.last_entry is not None and seen.last_entry.mod_revision > previous.revision:
+                # Another client has added to the history, so none of the earlier requests can succeed any more.
+                retrier.in_doubt, self._attempts = False, []
+        return AppliedChange(seen.texts, texts, seen.last_modified)
 
     def _request(self, seen: Snapshot, texts: Mapping[str, str], number: int) -> Txn:
         keys = self._keys
@@ -308,15 +289,9 @@ class Update:
                 assert entry is not None  # this update wrote it
                 made = [each for _, each in self._attempts if each.after == entry.texts]
                 return replace(made[0], revision=item.mod_revision)
-        if self._unknown is not None and later and self._keys.entry_number(later[0].key) > self._attempts[0][0]:
-            raise OutcomeUnknown("the history is too short to tell whether the change was made") from self._unknown
+        if self._attempts and later and self._keys.entry_number(later[0].key) > self._attempts[0][0]:
+            raise OutcomeUnknown("the history is too short to tell whether the change was made")
         return None
-
-    def _final_error(self, error: CoordError) -> CoordError:
-        """The error to raise: `OutcomeUnknown` while an earlier request may have succeeded."""
-        if self._unknown is None or isinstance(error, OutcomeUnknown):
-            return error
-        return OutcomeUnknown(f"it is not known whether the configuration was changed: {error}")
 
 
 def group_operations(ops: tuple[Op, ...]) -> tuple[Op, ...]:

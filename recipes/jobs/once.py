@@ -14,6 +14,7 @@ import json
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Generic, ParamSpec, TypeVar
 
 from coord._core.backend import Backend, Session
@@ -24,7 +25,7 @@ from coord._core.keys import as_text, prefix_end
 from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
 from coord.errors import AlreadyDone, AlreadyRunning, CoordError, LeaseLost, OnceFailed, UsageError
-from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
+from coord.ops import Delete, Get, Put, Txn, unchanged
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.contended import AsyncGuarded
 from coord.recipes._base.guard import AsyncGuard, GuardBase
@@ -51,39 +52,24 @@ G = TypeVar("G", bound=GuardBase)
 MAX_RESULT_BYTES: Final = 64 * 1024
 
 
-def once_state_of(name: bytes) -> bytes:
-    """Return the key that records the latest run of a job."""
-    return own_range(b"once", name) + b"/state"
-
-
-def once_queue_of(name: bytes) -> bytes:
-    """Return the name of a job's wait queue."""
-    return own_range(b"once", name) + b"/line"
-
-
+@dataclass(eq=False, repr=False)
 class OnceJob(Generic[G]):
     """The algorithm. `wall` returns the Unix time, and `make_guard` wraps an ownership in a guard."""
 
-    def __init__(
-        self,
-        backend: Backend,
-        name: bytes,
-        max_attempts: int | None,
-        wall: Callable[[], float],
-        make_guard: Callable[[Ownership], G],
-    ) -> None:
-        self._name = name
-        self._backend = backend
-        self._max_attempts = max_attempts
-        self._wall = wall
-        self._make_guard = make_guard
-        self._state = once_state_of(name)
-        self._line = once_queue_of(name)
-        self._queue = WaitQueue(backend, election_rules(self._line)._replace(name=name))
+    _backend: Backend
+    _name: bytes
+    _max_attempts: int | None
+    _wall: Callable[[], float]
+    _make_guard: Callable[[Ownership], G]
+
+    def __post_init__(self) -> None:
+        self._state = own_range(b"once", self._name) + b"/state"
+        self.line = own_range(b"once", self._name) + b"/line"
+        self._queue = WaitQueue(self._backend, election_rules(self.line)._replace(name=self._name))
 
     async def status(self, deadline: float | None) -> JobRun | None:
         """Return the latest run, or None if the job has never started."""
-        line = self._line + b"/"
+        line = self.line + b"/"
         request = Txn(then=(Get(self._state), Get(line, prefix_end(line), keys_only=True)))
         seen = await self._backend.txn(request, deadline=deadline)
         stored = seen.range(0).first
@@ -107,10 +93,6 @@ class OnceJob(Generic[G]):
 
         return await with_session(self._backend, options, attempt, self._name)
 
-    async def enter_or_skip(self, by: bytes, ttl: float) -> tuple[G, JobRun]:
-        """Like `enter`, but raise `AlreadyRunning` instead of waiting for a live owner."""
-        return await enter_or_skip(self._backend, self._name, self._line, ttl, functools.partial(self.enter, by))
-
     def _next_attempt(self, stored: KeyValue | None) -> int:
         """Return the number of the next attempt, or raise `AlreadyDone` or `OnceFailed` if there must not be one."""
         if stored is None:
@@ -128,9 +110,9 @@ class OnceJob(Generic[G]):
     async def _begin(self, guard: G, by: bytes, retrier: Retrier, seen: KeyValue | None) -> JobRun:
         while True:
             run = new_run(guard, by, self._wall(), self._next_attempt(seen))
-            unchanged = Compare(self._state, Attribute.MOD, Relation.EQUAL, 0 if seen is None else seen.mod_revision)
+            compares = (*guard.proof, unchanged(self._state, seen))
             reads = (Get(guard.key, keys_only=True), Get(self._state))
-            result = await retrier.txn(Txn((*guard.proof, unchanged), (Put(self._state, run._encode()),), reads))
+            result = await retrier.txn(Txn(compares, (Put(self._state, run._encode()),), reads))
             if result.succeeded:
                 return run
             check_place(result, guard.fence)
@@ -330,8 +312,11 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
 
     async def _acquire(self, timeout: Timeout) -> AsyncOnceGuard:
         job, by = self._job(), describe_caller(self._client)
-        options = acquire_options(self._client._backend, self._ttl, timeout)
-        guard, run = await run_async(job.enter(by, options) if self._wait else job.enter_or_skip(by, self._ttl))
+        backend, enter = self._client._backend, functools.partial(job.enter, by)
+        if self._wait:
+            guard, run = await run_async(enter(acquire_options(backend, self._ttl, timeout)))
+        else:
+            guard, run = await run_async(enter_or_skip(backend, self._key, job.line, self._ttl, enter))
         guard._job, guard._run = job, run
         return guard
 

@@ -31,7 +31,7 @@ from coord._core.callables import async_call, async_check_callback
 from coord._core.coroutines import async_as_coroutine
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.error_groups import RECOVERABLE, TRANSIENT
-from coord._core.keys import prefix_end
+from coord._core.keys import as_text, prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, LeaseState, WatchEvent
 from coord._core.validation import check_int
 from coord.errors import CallTimeout, ClosedError, ForkedError, LeaseLost, ShardLost
@@ -133,33 +133,21 @@ class GroupKeys:
         return int(number)
 
 
-class ShardOwner(NamedTuple):
-    """The owner of a shard.
-
-    Attributes:
-        member: Name of the member.
-        key: The key that proves ownership.
-    """
-
-    member: str
-    key: bytes
-
-
-class GroupMirror(Mirror[bytes]):
+class GroupMirror(Mirror[Any]):
     """Members and owners, kept up to date from events.
 
     Attributes:
         members: The number of shards that each member uses.
-        owners: The owner of each shard, for this member's number of shards.
+        owners: The key of each shard's owner, for this member's number of shards.
         others: Owners' keys for other numbers of shards, with that number.
         revision: Revision of the latest change that was seen.
     """
 
     def __init__(self, backend: Backend, keys: GroupKeys) -> None:
         super().__init__(backend, keys.start, keys.end, "the shards")
-        self._keys = keys
+        self.keys = keys
         self.members: dict[str, int] = {}
-        self.owners: dict[int, ShardOwner] = {}
+        self.owners: dict[int, KeyValue] = {}
         self.others: dict[bytes, int] = {}
         self.revision = 0
 
@@ -183,29 +171,29 @@ class GroupMirror(Mirror[bytes]):
         ]
 
     def _put(self, item: KeyValue) -> bytes:
-        shard = self._keys.shard_of(item.key)
+        shard = self.keys.shard_of(item.key)
         if shard is not None:
-            self.owners[shard] = ShardOwner(item.value.decode("utf-8", "backslashreplace"), item.key)
-        elif item.key.startswith(self._keys.all_shards) and not item.key.startswith(self._keys.shards):
-            count = item.key.removeprefix(self._keys.all_shards).partition(b"/")[0]
+            self.owners[shard] = item
+        elif item.key.startswith(self.keys.all_shards) and not item.key.startswith(self.keys.shards):
+            count = item.key.removeprefix(self.keys.all_shards).partition(b"/")[0]
             self.others[item.key] = int(count) if count.isdigit() else 0
-        elif item.key.startswith(self._keys.members) and item.value.isdigit():
+        elif item.key.startswith(self.keys.members) and item.value.isdigit():
             self.members[self._member(item.key)] = int(item.value)
         return item.key
 
     def _delete(self, key: bytes) -> bytes:
-        shard = self._keys.shard_of(key)
+        shard = self.keys.shard_of(key)
         if shard is not None:
             if shard in self.owners and self.owners[shard].key == key:
                 del self.owners[shard]
         elif key in self.others:
             del self.others[key]
-        elif key.startswith(self._keys.members):
+        elif key.startswith(self.keys.members):
             self.members.pop(self._member(key), None)
         return key
 
     def _member(self, key: bytes) -> str:
-        return key.removeprefix(self._keys.members).decode("utf-8", "replace")
+        return key.removeprefix(self.keys.members).decode("utf-8", "replace")
 
 
 # --- Guards of shards
@@ -311,7 +299,7 @@ class ShareOptions(NamedTuple):
     grace: float
 
 
-class Share:
+class Share(GroupMirror):
     """One member and its shards. Only one task may drive it, but any thread may read `snapshot`.
 
     Args:
@@ -330,14 +318,12 @@ class Share:
         on_release: ReleaseCallback | None,
         run_in_background: BackgroundRunner,
     ) -> None:
-        self._backend = backend
+        super().__init__(backend, GroupKeys(options.name, options.shards))
         self._options = options
         self._make_guard = make_guard
         self._on_release = on_release
         self._run_in_background = run_in_background
-        self.keys = GroupKeys(options.name, options.shards)
         self.name = options.member
-        self.group = GroupMirror(backend, self.keys)
         self._declared: Declared | None = None  # the member's own key
         self._held: dict[int, ShardBase] = {}
         self._releasing: dict[int, ShardBase] = {}
@@ -351,21 +337,11 @@ class Share:
         held = {number: shard for number, shard in self._held.copy().items() if shard.state is not LeaseState.LOST}
         return MappingProxyType(held)
 
-    @property
-    def age(self) -> float:
-        """Seconds since the server last confirmed the state of the group."""
-        return self.group.age
-
     def diff(self, before: Owned | None, after: Owned) -> list[ShardChange[ShardBase]]:
         """The changes between two snapshots: lost shards first, then gained ones."""
         before = before or {}
         lost = [ShardChange(False, shard) for number, shard in before.items() if after.get(number) is not shard]
         return lost + [ShardChange(True, shard) for number, shard in after.items() if before.get(number) is not shard]
-
-    def move(self, backend: Backend) -> None:
-        """Continue with another backend of the same client."""
-        self._backend = backend
-        self.group.move(backend)
 
     async def next(self, deadline: float | None) -> list[ShardChange[ShardBase]]:
         """Join the group on the first call; afterwards, wait until the owned shards change.
@@ -396,11 +372,11 @@ class Share:
             raise
 
     async def _join(self, deadline: float | None) -> None:
-        await self.group.read(deadline)
+        await self.read(deadline)
         value = b"%d" % self._options.shards
         self._declared = self._backend.declare(self.keys.member(self.name), value, ttl=self._options.ttl, owner=self)
         await self._declared.settled(deadline=deadline)
-        await self.group.read(deadline)
+        await self.read(deadline)
         await self._rebalance(deadline, inf)
 
     async def _wait_for_events(self, deadline: float | None) -> None:
@@ -410,7 +386,7 @@ class Share:
             retry_at = self._backend.now() + RETRY_SECONDS
             until = retry_at if deadline is None else min(retry_at, deadline)
         try:
-            await self.group.next(until)
+            await super().next(until)
         except CallTimeout:
             if until == deadline:
                 raise
@@ -428,7 +404,7 @@ class Share:
         await self._backend.sleep(until=collected if deadline is None else min(collected, deadline))
         with suppress(CallTimeout):  # no more events
             for _ in range(self._options.shards):
-                await self.group.next(self._backend.now())
+                await super().next(self._backend.now())
 
     async def _rebalance(self, deadline: float | None, seconds: float) -> None:
         """Release the shards that others should own, and claim those that this member should own.
@@ -436,14 +412,14 @@ class Share:
         Claims that are not made within `seconds` are left for the next call.
         """
         self._drop_lost()
-        members = [name for name, count in self.group.members.items() if count == self._options.shards]
-        owners = {number: owner.member for number, owner in self.group.owners.items()}
+        members = [name for name, count in self.members.items() if count == self._options.shards]
+        owners = {number: as_text(owner.value) for number, owner in self.owners.items()}
         plan = assign_shards(members, owners, self._options.shards) if self._uses_valid_count() else {}
         surplus = [shard for number, shard in self._held.items() if plan.get(number) != self.name]
         if surplus:
             await self._release(surplus)
         self._retry = False
-        if self.group.others:
+        if self.others:
             return  # Shards of another number are still owned. Their deletion is an event.
         until = inf if deadline is None else deadline
         end = min(until, self._backend.now() + seconds)
@@ -463,7 +439,7 @@ class Share:
     def _uses_valid_count(self) -> bool:
         """True if this member uses the valid number of shards."""
         own = self._options.shards
-        valid = self.group.valid_count(own)
+        valid = self.valid_count(own)
         if valid != own and not self._outvoted:
             text = "most members of %r use %d shards; this one uses %d, and owns none until most members do"
             logger.warning(text, self._options.name, valid, own)
@@ -473,8 +449,8 @@ class Share:
     def _drop_lost(self) -> None:
         for shards in (self._held, self._releasing):
             for number, shard in list(shards.items()):
-                owner = self.group.owners.get(number)
-                if self.group.revision >= shard.fence and (owner is None or owner.key != shard.key):
+                owner = self.owners.get(number)
+                if self.revision >= shard.fence and (owner is None or owner.key != shard.key):
                     shard._mark_lost()
                 if shard.state is LeaseState.LOST:
                     del shards[number]
@@ -533,7 +509,7 @@ class Share:
     async def leave(self) -> None:
         """Leave the group and release all shards. Calling this again has no effect."""
         declared, self._declared = self._declared, None
-        self.group.close()
+        self.close()
         shards, self._held = [shard for shard in self._held.values() if shard.state is not LeaseState.LOST], {}
         deadline = self._backend.now() + self._options.grace
         for shard in shards:
@@ -545,10 +521,6 @@ class Share:
         finally:
             if shards:
                 await self._call_and_release(shards, self._backend)
-
-    def close(self) -> None:
-        """Stop watching the group, which makes the background task leave it."""
-        self.group.close()
 
 
 # --- The partitioner
@@ -595,21 +567,12 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> None:
-        check_int(shards, "shards", minimum=1, maximum=MAX_SHARDS)
+        self.name: Final = name
+        self.shards: Final = check_int(shards, "shards", minimum=1, maximum=MAX_SHARDS)
         GroupKeys(name, shards)  # checks the name
         self._options = ShareOptions(name, secrets.token_hex(8), shards, ttl_seconds(ttl), seconds(grace, "grace"))
         self._on_release = on_release
-        super().__init__(client, timeout)
-
-    @property
-    def name(self) -> str:
-        """Name of the group."""
-        return self._options.name
-
-    @property
-    def shards(self) -> int:
-        """Number of shards."""
-        return self._options.shards
+        super().__init__(client, timeout, f"the shards of {name!r}")
 
     @property
     def owned(self) -> Mapping[int, AsyncShard]:
@@ -621,10 +584,6 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
             RequestRefused: If the client may not read or write the group any more.
         """
         return cast("Mapping[int, AsyncShard]", self._mirror.snapshot)
-
-    @property
-    def _label(self) -> str:
-        return f"the shards of {self._options.name!r}"
 
     def _follow(self) -> Share:
         # This must not refer to `self`: the background task would keep it alive.

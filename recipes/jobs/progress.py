@@ -21,7 +21,6 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import closing
 from dataclasses import dataclass, field, replace
-from types import TracebackType
 from typing import Any, ClassVar, Final, NamedTuple
 from urllib.parse import unquote
 
@@ -36,7 +35,7 @@ from coord.ops import Delete, Get, Order, Put, Txn
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.ephemeral import EphemeralBase
 from coord.recipes._base.failures import PARSE_ERRORS
-from coord.recipes._base.keys import quoted
+from coord.recipes._base.keys import milliseconds, quoted
 from coord.recipes._base.mirror import Mirror
 from coord.recipes._base.retry import Retrier
 
@@ -365,17 +364,12 @@ async def prepare_part(client: RecipeClient, part: ProgressPart, now: float, tim
     retrier = Retrier(client._backend, client_deadline(client, timeout))
     get_oldest = Get(END_TIMES, prefix_end(END_TIMES), limit=DELETE_BATCH, order=Order.ASCEND)
     found = await retrier.read(get_oldest)
-    until = END_TIMES + b"%016x" % _milliseconds(now - KEEP_ENDED_SECONDS)
+    until = END_TIMES + b"%016x" % milliseconds(now - KEEP_ENDED_SECONDS)
     # The value names the key to delete. If another program wrote it, nothing but progress must be deleted.
     old = [item for item in found.items if item.key < until and item.value.startswith(ROOT)]
     if old:
         await retrier.txn(Txn(then=tuple(Delete(key) for item in old for key in (item.key, item.value))))
     return start_part(part, found.header.revision)
-
-
-def _milliseconds(instant: float) -> int:
-    """Convert a Unix timestamp to its stored form."""
-    return max(0, int(instant * 1000))
 
 
 class AsyncReporter(EphemeralBase[ProgressPart]):
@@ -384,7 +378,7 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
 
     def __init__(self, client: RecipeClient, part: ProgressPart, ttl: Duration, wall: Callable[[], float]) -> None:
-        super().__init__(client, part, ttl)
+        super().__init__(client, part, f"the progress of {part.job!r}", ttl)
         self._wall = wall
         self._start(scoped=True)
 
@@ -433,10 +427,6 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
         """
         await self._finish(PartState.FAILED, error, timeout)
 
-    @property
-    def _label(self) -> str:
-        return f"the progress of {self._value.job!r}"
-
     def _last_value(self, value: ProgressPart) -> ProgressPart:
         return value
 
@@ -448,7 +438,7 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
             self._closed = True
             part = self._value = end_part(self._value, state, error)
         last_value: bytes | None = part._encode()
-        end_time_key = END_TIMES + b"%016x-%s" % (_milliseconds(self._wall()), part.run.id.encode())
+        end_time_key = END_TIMES + b"%016x-%s" % (milliseconds(self._wall()), part.run.id.encode())
         try:
             # This may be repeated or arrive late, because only this worker uses these keys.
             ops = (Put(part.ended_key, part._encode()), Put(end_time_key, part.ended_key), Delete(part.key))
@@ -496,23 +486,18 @@ class AsyncProgress:
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> None:
+        self.job: Final = job
         self._keys = ProgressKeys(job)
         new_part(job, part, total)  # raises if an argument is invalid
-        ttl_seconds(ttl)
         self._client = client
         self._total = total
         self._part = part
-        self._ttl = ttl
+        self._ttl = ttl_seconds(ttl)
         self._timeout = timeout
         self._reporter: AsyncReporter | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._keys.job!r}>"
-
-    @property
-    def job(self) -> str:
-        """The name of the job."""
-        return self._keys.job
 
     async def begin(self) -> AsyncReporter:
         """Start a part without a block. End it with `AsyncReporter.finish` or `AsyncReporter.fail`.
@@ -537,9 +522,7 @@ class AsyncProgress:
         self._reporter = await self.begin()
         return self._reporter
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         reporter, self._reporter = self._reporter, None
         if reporter is None:
             return

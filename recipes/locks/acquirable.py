@@ -22,7 +22,7 @@ from coord.recipes._base.contended import AsyncGuarded
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import PROBE_SECONDS
-from coord.recipes._base.wait_queue import WaitQueue, acquire_options, lock_rules
+from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, acquire_options, lock_rules
 from coord.recipes.locks.contenders import Contender, lock_contenders
 
 P = ParamSpec("P")
@@ -186,8 +186,10 @@ class AsyncAcquirable(AsyncGuarded[A]):
         if self._releasing:
             await async_finish_releases(self._releasing)
         backend = self._client._backend
+        return await self._contend(backend, acquire_options(backend, self._ttl, timeout))
+
+    async def _contend(self, backend: Backend, options: AcquireOptions) -> A:
         own = functools.partial(self._guard, backend, self.name, on_lost=self._on_lost)
-        options = acquire_options(backend, self._ttl, timeout)
         return await run_async(self._queue(backend).take(describe_caller(self._client), options, own))
 
     async def _acquire(self, timeout: Timeout) -> A:

@@ -29,12 +29,12 @@ from coord.recipes._base.wait_queue import (
     AcquireOptions,
     Ownership,
     PlaceLost,
+    Turn,
     WaitQueue,
-    acquire_options,
     lock_rules,
     with_session,
 )
-from coord.recipes.locks.acquirable import AsyncAcquirable, async_finish_releases
+from coord.recipes.locks.acquirable import AsyncAcquirable
 from coord.recipes.locks.contenders import Contender, lock_contenders
 
 G = TypeVar("G")
@@ -44,24 +44,17 @@ MAX_NAMES: Final = 100
 """etcd allows 128 conditions in a transaction, and a fenced write needs one for each name."""
 
 
-class _Kept:
-    """Owns one key while the caller waits for the remaining locks."""
-
-    def __init__(self, ownership: Ownership) -> None:
-        self.ownership = ownership
-
-
 async def take_all(
     backend: Backend, names: Sequence[bytes], value: bytes, options: AcquireOptions, own: Callable[[Won], G]
 ) -> G:
     """Like `WaitQueue.take`, for several names. If one of them is lost along the way, start again with the first."""
 
     async def attempt(session: Session) -> G:
-        kept: list[_Kept] = []
+        kept: list[Turn] = []
         try:
             for name in names:
-                kept.append(await WaitQueue(backend, lock_rules(name)).take_with(session, value, options, _Kept))
-            won = {as_text(name): each.ownership for name, each in zip(names, kept, strict=True)}
+                kept.append(await WaitQueue(backend, lock_rules(name)).take_with(session, value, options, Turn))
+            won = {as_text(name): each.place for name, each in zip(names, kept, strict=True)}
             # The first key may have been deleted during the wait for the last.
             retrier = Retrier(backend, options.deadline, session)
             if len(kept) > 1 and not (await retrier.txn(Txn(compares=proof_of(won)))).succeeded:
@@ -69,10 +62,10 @@ async def take_all(
             session.check()
             owner = own(won)
             for each in kept:
-                backend.hold(each.ownership.ticket, owner)
+                backend.hold(each.place.ticket, owner)
             return owner
         except BaseException:
-            await backend.withdraw(*(each.ownership.ticket for each in kept))
+            await backend.withdraw(*(each.place.ticket for each in kept))
             raise
 
     return await with_session(backend, options, attempt, b", ".join(names))
@@ -166,12 +159,8 @@ class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
 
         return named
 
-    async def _take(self, timeout: Timeout) -> AsyncMultiGuard:
-        if self._releasing:
-            await async_finish_releases(self._releasing)
-        backend = self._client._backend
+    async def _contend(self, backend: Backend, options: AcquireOptions) -> AsyncMultiGuard:
         own = partial(AsyncMultiGuard, backend, self.name, on_lost=self._on_lost)
-        options = acquire_options(backend, self._ttl, timeout)
         return await run_async(take_all(backend, self._names, describe_caller(self._client), options, own))
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from coord._core import fork
 from coord._core.backend import Backend
@@ -19,14 +19,13 @@ from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT, LeaseState
 from coord._core.waiting import async_acquire_lock, async_caller, async_mutex
-from coord.errors import LockLost, LockTimeout, UsageError
+from coord.errors import LockLost, LockTimeout
 from coord.recipes._base.client import HasBackend
 from coord.recipes._base.guard import AsyncGuard, GuardBase
+from coord.recipes._base.names import check_text
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import Ownership, acquire_options
-from coord.recipes.locks.acquirable import AsyncAcquirable, async_finish_releases
-
-M = TypeVar("M")
+from coord.recipes._base.wait_queue import AcquireOptions, Ownership
+from coord.recipes.locks.acquirable import AsyncAcquirable
 
 Owner = tuple[bytes, Hashable]
 """The name of a lock, and who holds it."""
@@ -40,45 +39,33 @@ class SharedHold:
         gone: Whether the server said that the key does not exist anymore.
     """
 
-    __slots__ = ("__weakref__", "_ended", "_guards", "_lock", "gone", "ownership")
-
     def __init__(self, lock: AbstractContextManager[object], ownership: Ownership) -> None:
         self.ownership = ownership
         self.gone = False
         self._lock = lock
-        self._guards: weakref.WeakSet[GuardBase] = weakref.WeakSet()
-        self._ended = False
-
-    @property
-    def depth(self) -> int:
-        """The number of guards."""
-        return len(self._guards)
-
-    @property
-    def active(self) -> bool:
-        """Whether any guard is unreleased. Always False in a forked child."""
-        return not self._ended and self.ownership.ticket.session.cause != "forked"
+        self.guards: weakref.WeakSet[GuardBase] = weakref.WeakSet()
+        self.ended = False
 
     def join(self, guard: GuardBase) -> bool:
         """Add a guard; returns False if the last one was released meanwhile, or the key is gone."""
         with self._lock:
-            joins = not (self._ended or self.gone)
+            joins = not (self.ended or self.gone)
             if joins:
-                self._guards.add(guard)
+                self.guards.add(guard)
             return joins
 
     def leave(self, guard: GuardBase) -> bool:
         """Remove a guard; returns whether it was the last one."""
         with self._lock:
-            self._guards.discard(guard)
-            self._ended = not self._guards
-            return self._ended
+            self.guards.discard(guard)
+            self.ended = not self.guards
+            return self.ended
 
     def end(self) -> list[GuardBase]:
         """Mark the key as deleted and return all guards."""
         with self._lock:
             self.gone = True
-            return list(self._guards)
+            return list(self.guards)
 
 
 class Holds:
@@ -89,15 +76,10 @@ class Holds:
     """
 
     def __init__(self, lock: AbstractContextManager[object]) -> None:
-        self._lock = lock
+        self.lock = lock
         self._holds: weakref.WeakValueDictionary[Owner, SharedHold] = weakref.WeakValueDictionary()
-        self._gates: weakref.WeakValueDictionary[Owner, Any] = weakref.WeakValueDictionary()
-
-    def gate(self, owner: Owner, make: Callable[[], M]) -> M:
-        """Return the mutex that keeps two callers with the same owner name from both joining the queue."""
-        with self._lock:
-            found: M = self._gates.setdefault(owner, make())
-            return found
+        # These mutexes keep two callers with the same owner name from both joining the queue.
+        self.gates: weakref.WeakValueDictionary[Owner, Any] = weakref.WeakValueDictionary()
 
     def find(self, owner: Owner) -> SharedHold | None:
         """Return the owner's hold, if any.
@@ -106,7 +88,7 @@ class Holds:
             LockLost: If it was lost and the blocks under it were not left yet. No further block may begin.
         """
         found = self._holds.get(owner)
-        if found is None or not found.active:
+        if found is None or found.ended or found.ownership.ticket.session.cause == "forked":
             return None
         session = found.ownership.ticket.session
         if found.gone or session.state is LeaseState.LOST:
@@ -125,7 +107,7 @@ class Holds:
         """
         found = self.find(owner)
         if found is None:
-            found = self._holds[owner] = await take(partial(SharedHold, self._lock))
+            found = self._holds[owner] = await take(partial(SharedHold, self.lock))
         return found
 
 
@@ -136,12 +118,12 @@ class ReentrantBase(GuardBase):
         self, backend: Backend, name: str, hold: SharedHold, on_lost: Callable[[Any], object] | None = None
     ) -> None:
         self._hold = hold
-        super().__init__(backend, name, hold.ownership._replace(waited=0.0) if hold.depth else hold.ownership, on_lost)
+        super().__init__(backend, name, hold.ownership._replace(waited=0.0) if hold.guards else hold.ownership, on_lost)
 
     @property
     def depth(self) -> int:
         """The number of guards that the owner currently holds."""
-        return self._hold.depth
+        return len(self._hold.guards)
 
     def _mark_lost(self) -> None:
         """Mark all guards of the owner as lost."""
@@ -202,21 +184,16 @@ class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):
         on_lost: Callable[[AsyncReentrantGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        if owner is not None and (not isinstance(owner, str) or not owner):
-            raise UsageError(f"owner must be a non-empty str or None, got {owner!r}")
-        self._owner = owner
+        self._owner = None if owner is None else check_text(owner, "owner")
 
     def _caller(self) -> Hashable:
         return self._owner or async_caller()
 
-    async def _take(self, timeout: Timeout) -> AsyncReentrantGuard:
-        if self._releasing:
-            await async_finish_releases(self._releasing)
-        backend = self._client._backend
-        options = acquire_options(backend, self._ttl, timeout)
+    async def _contend(self, backend: Backend, options: AcquireOptions) -> AsyncReentrantGuard:
         holds = _holds.get(backend) or _holds.setdefault(backend, Holds(threading.RLock()))
         owner = (self._key, self._caller())
-        gate = holds.gate(owner, async_mutex)
+        with holds.lock:
+            gate = holds.gates.setdefault(owner, async_mutex())
         left = None if options.deadline is None else max(0.0, options.deadline - backend.now())
         if not await async_acquire_lock(gate, left if options.wait else 0.0):
             raise LockTimeout(f"another call with the same owner is waiting for {self.name!r}", name=self.name)

@@ -7,6 +7,7 @@ waiter watches only the nearest key that blocks it.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
@@ -79,14 +80,10 @@ class AsyncRWLock:
     ) -> None:
         self._read = AsyncReadLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
         self._write = AsyncWriteLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        self.name: Final = self._read.name
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
-
-    @property
-    def name(self) -> str:
-        """The name as text."""
-        return self._read.name
 
     def read(self) -> AsyncReadLock:
         """The read side."""

@@ -17,10 +17,11 @@ from typing import Final
 from coord._core.backend import Backend, Ticket, WatchTarget
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
+from coord._core.keys import as_text
 from coord._core.model import DEFAULT, KeyValue, TxnResult
 from coord._core.validation import check_int
 from coord.errors import UsageError
-from coord.ops import Attribute, Compare, Get, Order, Put, Relation, Target, Txn, missing
+from coord.ops import Attribute, Compare, Get, Order, Put, Relation, Target, Txn, missing, unchanged
 from coord.recipes._base.client import HasBackend, call_deadline
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard
@@ -67,20 +68,11 @@ class PermitQueue(WaitQueue):
             mine = result.range(0).first
             if mine is not None:
                 return mine.create_revision, False
-            self._check_number(result.range(1).first)
+            if (stored := result.range(1).first) is not None and stored.value != number:
+                name, permits = as_text(self._rules.name), self._permits
+                text = f"semaphore {name!r} has {as_text(stored.value)} permits, not {permits}; see resize()"
+                raise UsageError(text, name=name, stored=parse_count(stored.value), asked=permits)
             await retrier.txn(Txn((missing(self._count_key),), (Put(self._count_key, number),)))
-
-    def _check_number(self, stored: KeyValue | None) -> None:
-        if stored is None or stored.value == b"%d" % self._permits:
-            return
-        name = self._rules.name.decode("utf-8", "backslashreplace")
-        there = stored.value.decode("utf-8", "backslashreplace")
-        raise UsageError(
-            f"semaphore {name!r} has {there} permits, not {self._permits}; resize() changes it foreverybody",
-            name=name,
-            stored=parse_count(stored.value),
-            asked=self._permits,
-        )
 
     async def _advance(self, ticket: Ticket, fence: int, options: AcquireOptions, retrier: Retrier) -> bool:
         """Return True if a permit is available. Otherwise wait until that may have changed."""
@@ -108,21 +100,15 @@ class PermitQueue(WaitQueue):
     async def _look(self, ticket: Ticket, fence: int, retrier: Retrier) -> tuple[TxnResult, int]:
         """Read our key, the number of permits, the oldest key, the keys ahead and one key behind."""
         start, end = self._rules.start, self._rules.end
+        own = Get(ticket.key, keys_only=True)
         oldest = Get(start, end, limit=1, order=Order.ASCEND, target=Target.CREATE, keys_only=True)
         behind = Get(start, end, limit=1, keys_only=True, min_create_revision=fence + 1)
         permits = self._permits
         while True:
-            reads = (
-                Get(ticket.key, keys_only=True),
-                Get(self._count_key),
-                oldest,
-                self._ahead(fence, permits + 1),
-                behind,
-            )
+            reads = (own, Get(self._count_key), oldest, self._ahead(fence, permits + 1), behind)
             seen = await retrier.txn(Txn(then=reads))
             check_place(seen, fence)
-            stored = seen.range(1).first
-            count = self._permits if stored is None else parse_count(stored.value) or self._permits
+            count = self._permits_in(seen.range(1).first)
             if count == permits:
                 return seen, permits
             permits = count  # the semaphore was resized; read as many places as it has permits now
@@ -155,8 +141,10 @@ class PermitQueue(WaitQueue):
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
         """
         places = await self.places(deadline, limit)
-        stored = (await self._backend.range(Get(self._count_key), deadline=deadline)).first
-        return places, (0 if stored is None else parse_count(stored.value)) or self._permits
+        return places, self._permits_in((await self._backend.range(Get(self._count_key), deadline=deadline)).first)
+
+    def _permits_in(self, stored: KeyValue | None) -> int:
+        return (0 if stored is None else parse_count(stored.value)) or self._permits
 
 
 async def resize(backend: Backend, name: bytes, permits: int, deadline: float | None) -> None:
@@ -172,8 +160,7 @@ async def resize(backend: Backend, name: bytes, permits: int, deadline: float | 
         if found is not None and found.value == number:
             return
         # The condition keeps a late copy of this write from undoing a later resize of another client.
-        seen = Compare(key, Attribute.MOD, Relation.EQUAL, 0 if found is None else found.mod_revision)
-        if (await retrier.txn(Txn((seen,), (Put(key, number),)))).succeeded:
+        if (await retrier.txn(Txn((unchanged(key, found),), (Put(key, number),)))).succeeded:
             return
 
 
@@ -225,15 +212,11 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
         on_lost: Callable[[AsyncPermit], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._permits = check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
+        self.value = check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
+        """The total number of permits, as configured on this object."""
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} value={self._permits} ttl={self._ttl:g}>"
-
-    @property
-    def value(self) -> int:
-        """The total number of permits, as configured on this object."""
-        return self._permits
+        return f"<{type(self).__name__} {self.name!r} value={self.value} ttl={self._ttl:g}>"
 
     async def resize(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
         """Change the number of permits for all clients. Current holders keep theirs.
@@ -248,13 +231,13 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
         check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
         backend = self._client._backend
         await run_async(resize(backend, self._key, value, call_deadline(backend, timeout)))
-        self._permits = value
+        self.value = value
 
     def _queue(self, backend: Backend) -> PermitQueue:
-        return PermitQueue(backend, self._key, self._permits)
+        return PermitQueue(backend, self._key, self.value)
 
     async def _locked(self, timeout: Timeout) -> bool:
-        return len(await self._contenders(timeout)) >= self._permits
+        return len(await self._contenders(timeout)) >= self.value
 
     async def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend

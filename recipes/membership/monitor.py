@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coord._core.backend import Backend
-from coord._core.callables import async_call, async_check_callback
+from coord._core.callables import async_check_callback
 from coord._core.coroutines import run_async
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.validation import check_number
 from coord.errors import UsageError
 from coord.recipes._base.client import RecipeClient
-from coord.recipes._base.failures import ended_itself
+from coord.recipes._base.failures import async_try_call
 from coord.recipes._base.members import by_age
 from coord.recipes._base.snapshot import Pairs
 from coord.recipes._base.view import AsyncOpenable
@@ -187,13 +187,8 @@ class MonitorMirror(PartyMirrorBase[MonitorEvent]):
         """Wait for the next events, and call `on_event` with each."""
         events = await super().next(deadline)
         for event in events:
-            try:
-                if self._on_event is not None:
-                    await async_call(self._on_event, event)
-            except BaseException as error:
-                if not ended_itself(error):
-                    raise
-                logger.exception("%s: on_event failed", self._label)
+            if (error := await async_try_call(self._on_event, event)) is not None:
+                logger.error("%s: on_event failed", self._label, exc_info=error)
         return events
 
 
@@ -239,7 +234,7 @@ class AsyncMonitor(AsyncOpenable[MonitorMirror]):
         self._party = party
         self._on_event = on_event
         self._mass = mass
-        super().__init__(client, timeout)
+        super().__init__(client, timeout, f"the monitor of {party!r}")
 
     @property
     def members(self) -> tuple[PartyMember, ...]:
@@ -251,10 +246,6 @@ class AsyncMonitor(AsyncOpenable[MonitorMirror]):
             RequestRefused: If the client may not read the party any more.
         """
         return self._mirror.members
-
-    @property
-    def _label(self) -> str:
-        return f"the monitor of {self._party!r}"
 
     def _follow(self) -> MonitorMirror:
         return MonitorMirror(self._client._backend, self._party, MassExpiryDetector(self._mass), self._on_event)

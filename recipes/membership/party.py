@@ -18,21 +18,21 @@ from urllib.parse import unquote
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_async
-from coord._core.durations import Duration, Timeout, waits
+from coord._core.durations import Duration, Timeout
 from coord._core.keys import prefix_end
-from coord._core.model import DEFAULT, Default, KeyValue
+from coord._core.model import DEFAULT, KeyValue
 from coord._core.validation import check_int
-from coord.errors import CallTimeout, UsageError, WaitTimeout
-from coord.recipes._base.client import RecipeClient, call_deadline
+from coord.errors import UsageError, WaitTimeout
+from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.ephemeral import AsyncEphemeral
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.frozen import freeze_fields
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.members import ChangeKind, MemberMirror, member_changes
-from coord.recipes._base.retry import timeout_error
+from coord.recipes._base.names import check_text_mapping
 from coord.recipes._base.snapshot import Pairs
 from coord.recipes._base.view import AsyncLiveView
-from coord.recipes.registry.instance import checked_metadata
+from coord.recipes._base.waiting import wait_limit
 
 C = TypeVar("C")
 
@@ -58,15 +58,12 @@ class PartyMember:
 
     party: str
     id: str
-    metadata: Mapping[str, str] = field(default_factory=dict)
+    metadata: Mapping[str, str] = field(default_factory=dict, hash=False)
     revision: int = 0
     leaving: bool = False
 
     def __post_init__(self) -> None:
         freeze_fields(self, "metadata")
-
-    def __hash__(self) -> int:
-        return hash((self.party, self.id))
 
     @property
     def key(self) -> bytes:
@@ -93,7 +90,7 @@ def new_member(
     """
     if id is not None and not (isinstance(id, str) and _ID.fullmatch(id)):
         raise UsageError(f"an id must consist of up to 128 letters, digits, '.', '_', '~' and '-', got {id!r}")
-    made = PartyMember(party, id or secrets.token_hex(8), checked_metadata(metadata))
+    made = PartyMember(party, id or secrets.token_hex(8), check_text_mapping(metadata, "metadata"))
     try:
         _ = made.key, made._encode()  # Check that both can be encoded.
     except UnicodeEncodeError as error:
@@ -171,18 +168,10 @@ class AsyncMembership(AsyncEphemeral[PartyMember]):
     It lasts for the duration of an ``async with`` block, or from `open` until it or the client is closed.
     """
 
-    def __repr__(self) -> str:
-        state = "closed" if self._closed else "not open" if self._pid is None else "open"
-        return f"<{type(self).__name__} {self._value.party!r} {self._value.id} {state}>"
-
     @property
     def member(self) -> PartyMember:
         """The member as it is stored."""
         return self._value
-
-    @property
-    def _label(self) -> str:
-        return f"the membership of {self._value.party!r}"
 
     def _last_value(self, value: PartyMember) -> PartyMember:
         return replace(value, leaving=True)
@@ -224,13 +213,8 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
 
     def __init__(self, client: RecipeClient, name: str, *, timeout: Timeout = DEFAULT) -> None:
         party_prefix(name)  # checks the name
-        self._name = name
-        super().__init__(client, timeout)
-
-    @property
-    def name(self) -> str:
-        """Name of the party."""
-        return self._name
+        self.name: Final = name
+        super().__init__(client, timeout, f"the members of {name!r}")
 
     @property
     def members(self) -> tuple[PartyMember, ...]:
@@ -245,12 +229,8 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
         """
         return self._mirror.members
 
-    @property
-    def _label(self) -> str:
-        return f"the members of {self._name!r}"
-
     def _follow(self) -> PartyMirror:
-        return PartyMirror(self._client._backend, self._name)
+        return PartyMirror(self._client._backend, self.name)
 
     def join(
         self,
@@ -274,7 +254,8 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
         Raises:
             UsageError: If an argument is invalid.
         """
-        return AsyncMembership(self._client, new_member(self._name, metadata, id), ttl, timeout)
+        member = new_member(self.name, metadata, id)
+        return AsyncMembership(self._client, member, f"the membership of {self.name!r}", ttl, timeout)
 
     async def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[PartyMember, ...]:
         """Wait until the party has `count` members and return them, oldest first. The party need not be open.
@@ -291,15 +272,15 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
         """
         check_int(count, "count", minimum=0)
         backend = self._client._backend
-        deadline = call_deadline(backend, None if isinstance(timeout, Default) else timeout)
+        limit = wait_limit(backend, timeout)
         with closing(self._follow()) as mirror:
-            await run_async(mirror.next(deadline))
+
+            def expired() -> WaitTimeout:
+                return WaitTimeout(f"timed out with {len(mirror.members)} of {count} members", name=self.name)
+
+            await run_async(mirror.next(limit.deadline))
             while len(mirror.members) < count:
-                late = WaitTimeout(f"timed out with {len(mirror.members)} of {count} members", name=self._name)
-                if not waits(timeout):
-                    raise late
-                try:
-                    await run_async(mirror.next(deadline))
-                except CallTimeout as error:
-                    raise await run_async(timeout_error(backend, error, late, wait=True)) from error
+                if not limit.wait:
+                    raise expired()
+                await run_async(limit.run(backend, mirror.next(limit.deadline), expired))
             return mirror.members

@@ -18,10 +18,17 @@ from coord.ops import Delete, Get, Txn
 from coord.recipes._base.failures import SHUTDOWN
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import AcquireOptions, Ownership, PlaceLost, WaitQueue, election_rules, with_session
+from coord.recipes._base.wait_queue import (
+    AcquireOptions,
+    Ownership,
+    PlaceLost,
+    Turn,
+    WaitQueue,
+    election_rules,
+    with_session,
+)
 from coord.recipes.queue.claim import Claim
 from coord.recipes.queue.head import HeadPage, QueueHead, ReadyJob
-from coord.recipes.queue.producer import Turn
 from coord.recipes.queue.requeue import Requeuer
 from coord.recipes.queue.storage import QueueEntry, all_of, parse_content, parse_entry, parse_ready
 

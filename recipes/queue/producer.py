@@ -17,12 +17,13 @@ from coord.errors import CoordError, OutcomeUnknown
 from coord.ops import Compare, Delete, Get, Op, Put, Txn, unchanged
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.fencing import owns
+from coord.recipes._base.keys import milliseconds
 from coord.recipes._base.receipts import Receipt, ReceiptPool
 from coord.recipes._base.retry import Retrier
-from coord.recipes._base.wait_queue import AcquireOptions, Ownership, PlaceLost, WaitQueue, election_rules, with_session
+from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, Turn, WaitQueue, election_rules, with_session
 from coord.recipes._base.waiting import WaitLimit
 from coord.recipes.queue.depth import wait_for_depth
-from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, encode_json, milliseconds
+from coord.recipes.queue.storage import Content, QueueEntry, QueueKeys, encode_json
 
 EXPIRED_KEYS_PER_PUT: Final = 4
 """How many expired deduplication keys a put deletes. It adds only one, so they cannot pile up."""
@@ -47,13 +48,6 @@ class NewJob(NamedTuple):
     due: float | None
     dedup_key: bytes | None
     task_key: bytes | None
-
-
-class Turn:
-    """The first place in a wait queue. Unlike the tuple that it wraps, it supports weak references."""
-
-    def __init__(self, place: Ownership) -> None:
-        self.place = place
 
 
 class Producer:

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from coord._core.callables import async_check_callback
 from coord._core.coroutines import async_as_coroutine, run_async
@@ -16,7 +16,7 @@ from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import QueueEmpty, QueueFull, UsageError, WaitTimeout
-from coord.recipes._base.client import PerBackend, RecipeClient, client_deadline
+from coord.recipes._base.client import Named, PerBackend, RecipeClient, client_deadline
 from coord.recipes._base.eager import AsyncOrderedCalls, async_start_call
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.owner import describe_caller
@@ -37,7 +37,7 @@ from coord.recipes.queue.requeue import Requeuer
 from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys, encode_item
 
 
-class AsyncQueue(AsyncDelivery[AsyncJob]):
+class AsyncQueue(Named, AsyncDelivery[AsyncJob]):
     """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
 
     Each job is enqueued once and processed at least once, by one consumer at a time. It is redelivered unless its
@@ -67,6 +67,8 @@ class AsyncQueue(AsyncDelivery[AsyncJob]):
         {'to': 'alice'}
     """
 
+    _what = "queue"
+
     def __init__(
         self,
         client: RecipeClient,
@@ -80,10 +82,11 @@ class AsyncQueue(AsyncDelivery[AsyncJob]):
         ttl: Duration = 10,
         on_lost: Callable[[AsyncJob], object] | None = None,
     ) -> None:
-        super().__init__()
-        self._client = client
+        Named.__init__(self, client, name)
+        AsyncDelivery.__init__(self)
         self._ttl = ttl_seconds(ttl)
-        self._maxsize = maxsize = max(0, check_int(maxsize, "maxsize"))
+        maxsize = max(0, check_int(maxsize, "maxsize"))
+        self.maxsize: Final = maxsize
         self._visibility = None if visibility_timeout is None else seconds(visibility_timeout, "visibility_timeout")
         if self._visibility == 0:
             raise UsageError("visibility_timeout must be greater than 0, or None for no limit")
@@ -102,19 +105,6 @@ class AsyncQueue(AsyncDelivery[AsyncJob]):
         self._consumer = PerBackend(client, lambda backend: Consumer(backend, head, requeuer))
         self._producer = PerBackend(client, lambda backend: Producer(backend, keys, time.time, maxsize, window))
         self._background_puts = AsyncOrderedCalls()
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r}>"
-
-    @property
-    def name(self) -> str:
-        """The name of the queue."""
-        return self._keys.queue
-
-    @property
-    def maxsize(self) -> int:
-        """The maximum number of queued jobs; 0 if there is no limit."""
-        return self._maxsize
 
     async def put(
         self,
@@ -225,7 +215,7 @@ class AsyncQueue(AsyncDelivery[AsyncJob]):
 
     async def full(self) -> bool:
         """Return whether `qsize` has reached `maxsize`."""
-        return self._maxsize > 0 and await self.qsize() >= self._maxsize
+        return self.maxsize > 0 and await self.qsize() >= self.maxsize
 
     async def depth(self, *, timeout: Timeout = DEFAULT) -> QueueDepth:
         """Return the number of jobs in each state.
@@ -320,7 +310,7 @@ class AsyncQueue(AsyncDelivery[AsyncJob]):
         )
 
     async def _put(self, job: NewJob, timeout: Timeout) -> str:
-        if not self._maxsize:
+        if not self.maxsize:
             deadline = client_deadline(self._client, DEFAULT if timeout == 0 else timeout)
             return await run_async(self._producer().put(job, AcquireOptions(self._ttl, deadline)))
         limit = wait_limit(self._client._backend, timeout)
@@ -349,9 +339,6 @@ class AsyncQueue(AsyncDelivery[AsyncJob]):
 
     def _error(self, kind: type[WaitTimeout], text: str) -> Callable[[], WaitTimeout]:
         return partial(kind, f"queue {self.name!r} {text}", name=self.name)
-
-    def _retrier(self, timeout: Timeout) -> Retrier:
-        return Retrier(self._client._backend, client_deadline(self._client, timeout))
 
 
 def _due_time(delay: Duration | datetime) -> float | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -12,7 +11,7 @@ from coord._core.model import KeyValue
 from coord.errors import UsageError
 from coord.ops import Attribute, Compare, Delete, Op, Put, Relation, Txn
 from coord.recipes._base.failures import PARSE_ERRORS
-from coord.recipes._base.keys import quoted
+from coord.recipes._base.keys import milliseconds, quoted
 
 DEFAULT_PRIORITY: Final = 100
 
@@ -92,11 +91,6 @@ class QueueKeys:
             return int(due, 16) if key.startswith(self.delayed) and dash and len(due) == 16 else None
         except ValueError:
             return None
-
-
-def milliseconds(instant: float) -> int:
-    """Convert a Unix time to milliseconds, rounding up so that no job is delivered early."""
-    return max(0, math.ceil(instant * 1000))
 
 
 def all_of(prefix: bytes) -> tuple[bytes, bytes]:

@@ -11,151 +11,82 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import accumulate
-from typing import Final, Literal, Protocol
+from typing import Final, Literal, get_args
 
 from coord.errors import NoInstances, UsageError
+from coord.recipes._base.names import check_text
 from coord.recipes._base.snapshot import RangeSnapshot
-from coord.recipes.registry.instance import (
-    Instance,
-)
+from coord.recipes.registry.instance import Instance
 from coord.recipes.registry.panic_mode import NONE_RETAINED
 
 BalanceName = Literal["round_robin", "random", "weighted", "least_loaded", "sticky", "zone_first"]
 
 
-class Balance(Protocol):
+class Balance:
     """A load balancing strategy.
 
-    `instances` is non-empty, sorted by key, and contains only positive weights. The same object is passed until the
-    instances change, so strategies can cache derived data.
+    Raises:
+        UsageError: If there is no strategy with this name, or a zone is missing or superfluous.
     """
 
+    def __init__(self, name: str, zone: str | None, rng: random.Random) -> None:
+        if name not in get_args(BalanceName):
+            raise UsageError(f"balance must be one of {', '.join(get_args(BalanceName))}, got {name!r}")
+        if (zone is not None) != (name == "zone_first"):
+            raise UsageError('balance="zone_first" needs zone=, the zone of the caller; no other balance takes it')
+        self._name = name
+        self._zone = None if zone is None else check_text(zone, "zone")
+        self._rng = rng
+        self._turn = rng.randrange(1 << 32)  # random, so that clients that start together spread out
+        self._weights: tuple[Sequence[Instance], Sequence[Instance], list[int]] = ((), (), [])
+
     def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
-        """The instance for the next call. `load` counts the calls in progress by the key of the instance.
+        """Return the instance for the next request.
+
+        Args:
+            instances: Non-empty, sorted by key, with positive weights. The same object is passed until they change.
+            key: What "sticky" chooses by.
+            load: The number of requests in progress, by the key of the instance.
 
         Raises:
-            UsageError: If the balance needs a key and there is none.
+            UsageError: If the strategy needs a key and there is none.
         """
-        ...
+        match self._name:
+            case "round_robin":
+                self._turn += 1
+                return instances[self._turn % len(instances)]
+            case "random":
+                return self._rng.choice(instances)
+            case "least_loaded":
+                loads = [(load.get(each.key, 0) + 1) / each.weight for each in instances]
+                least = min(loads)
+                return self._rng.choice([each for each, own in zip(instances, loads, strict=True) if own == least])
+            case "sticky":
+                if key is None:
+                    raise UsageError('balance="sticky" chooses by a key: pick(key)')
+                return max(instances, key=lambda each: _score(key, each))
+        return self._weighted(instances)
 
-
-class RoundRobin:
-    """Picks instances in turn, from a random offset so that clients starting together spread out."""
-
-    def __init__(self, rng: random.Random) -> None:
-        self._count = rng.randrange(1 << 32)
-
-    def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
-        """The next instance."""
-        self._count += 1
-        return instances[self._count % len(instances)]
-
-
-class Random:
-    """A random instance."""
-
-    def __init__(self, rng: random.Random) -> None:
-        self._rng = rng
-
-    def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
-        """A random instance."""
-        return self._rng.choice(instances)
-
-
-class Weighted:
-    """A random instance, in proportion to the weights."""
-
-    def __init__(self, rng: random.Random) -> None:
-        self._rng = rng
-        self._instances: Sequence[Instance] = ()
-        self._cumulative: list[int] = []
-
-    def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
-        """A random instance by weight."""
-        if instances is not self._instances:
-            self._instances, self._cumulative = instances, list(accumulate(each.weight for each in instances))
-        return instances[bisect(self._cumulative, self._rng.randrange(self._cumulative[-1]))]
-
-
-class LeastLoaded:
-    """Picks the instance with the fewest active requests relative to its weight. Ties are broken at random."""
-
-    def __init__(self, rng: random.Random) -> None:
-        self._rng = rng
-
-    def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
-        """The instance with the lowest load, counting this request."""
-        loads = [(load.get(each.key, 0) + 1) / each.weight for each in instances]
-        least = min(loads)
-        return self._rng.choice([each for each, loaded in zip(instances, loads, strict=True) if loaded == least])
-
-
-class Sticky:
-    """Maps a key to the same instance in every process, and remaps as few keys as possible on changes.
-
-    This is weighted rendezvous hashing (Thaler and Ravishankar 1998; Schindelhauer and Schomaker 2005).
-    """
-
-    def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
-        """The instance with the highest score for the key.
-
-        Raises:
-            UsageError: If there is no key.
-        """
-        if key is None:
-            raise UsageError('balance="sticky" chooses by a key: pick(key)')
-        return max(instances, key=lambda each: _score(key, each))
+    def _weighted(self, instances: Sequence[Instance]) -> Instance:
+        """Choose at random by weight, within the caller's zone if it has any instances."""
+        if instances is not self._weights[0]:
+            local = [each for each in instances if each.zone == self._zone] or instances
+            self._weights = (instances, local, list(accumulate(each.weight for each in local)))
+        _, local, cumulative = self._weights
+        return local[bisect(cumulative, self._rng.randrange(cumulative[-1]))]
 
 
 _MAX_WEIGHT: Final = 10**18  # a stored weight may be too large for a float
 
 
 def _score(key: bytes, instance: Instance) -> float:
+    """Weighted rendezvous hashing (Thaler and Ravishankar 1998; Schindelhauer and Schomaker 2005).
+
+    A key maps to the same instance in every process, and a change remaps as few keys as possible.
+    """
     digest = blake2b(instance.key, key=blake2b(key, digest_size=16).digest(), digest_size=8).digest()
     uniform = (int.from_bytes(digest, "big") + 0.5) / 2.0**64  # rounding may make it 1
     return min(instance.weight, _MAX_WEIGHT) / -math.log(min(uniform, 1.0 - 2.0**-53))
-
-
-class ZoneFirst:
-    """Picks by weight within the caller's zone, falling back to all instances if that zone has none."""
-
-    def __init__(self, rng: random.Random, zone: str) -> None:
-        self._zone = zone
-        self._weighted = Weighted(rng)
-        self._instances: Sequence[Instance] = ()
-        self._local: Sequence[Instance] = ()
-
-    def choose(self, instances: Sequence[Instance], key: bytes | None, load: Mapping[bytes, int]) -> Instance:
-        """An instance of the zone if there is one."""
-        if instances is not self._instances:
-            self._instances, self._local = instances, [each for each in instances if each.zone == self._zone]
-        return self._weighted.choose(self._local or instances, key, load)
-
-
-_SIMPLE_BALANCES: Final[Mapping[str, type[RoundRobin | Random | Weighted | LeastLoaded]]] = {
-    "round_robin": RoundRobin,
-    "random": Random,
-    "weighted": Weighted,
-    "least_loaded": LeastLoaded,
-}
-_BALANCE_NAMES: Final = (*_SIMPLE_BALANCES, "sticky", "zone_first")
-
-
-def make_balance(name: str, zone: str | None, rng: random.Random) -> Balance:
-    """Create the strategy with this name.
-
-    Raises:
-        UsageError: If there is none, or a zone is missing or superfluous.
-    """
-    if name not in _BALANCE_NAMES:
-        raise UsageError(f"balance must be one of {', '.join(_BALANCE_NAMES)}, got {name!r}")
-    if (zone is not None) != (name == "zone_first"):
-        raise UsageError('balance="zone_first" needs zone=, the zone of the caller; no other balance takes it')
-    if zone is not None:
-        if not isinstance(zone, str) or not zone:
-            raise UsageError(f"zone must be a non-empty str, got {zone!r}")
-        return ZoneFirst(rng, zone)
-    return Sticky() if name == "sticky" else _SIMPLE_BALANCES[name](rng)
 
 
 FIRST_EJECTION_SECONDS: Final = 5.0

@@ -9,31 +9,24 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, replace
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 from coord._core.backend import Backend
-from coord._core.coroutines import async_as_coroutine, run_async
+from coord._core.coroutines import run_async
 from coord._core.durations import Timeout, waits
 from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, EventKind, KeyValue, WatchEvent
 from coord._core.waiting import AsyncMailbox, async_in_thread
 from coord.errors import NoInstances, UsageError
-from coord.recipes._base.client import Background, RecipeClient, client_deadline
+from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.members import ChangeKind, MemberMirror, by_age, member_changes
+from coord.recipes._base.names import check_text_mapping
 from coord.recipes._base.snapshot import Pairs, RangeSnapshot
 from coord.recipes._base.state_file import StateFile
 from coord.recipes._base.view import AsyncLiveView, FollowTask
-from coord.recipes.registry.balance import BalanceName, Picker, make_balance
+from coord.recipes.registry.balance import Balance, BalanceName, Picker
 from coord.recipes.registry.drain import Drain, parse_drain
-from coord.recipes.registry.instance import (
-    LEAVING,
-    Instance,
-    checked_metadata,
-    from_json,
-    parse_instance,
-    service_prefix,
-    to_json,
-)
+from coord.recipes.registry.instance import LEAVING, Instance, from_json, parse_instance, service_prefix, to_json
 from coord.recipes.registry.layouts import Layout
 from coord.recipes.registry.panic_mode import PANIC_THRESHOLD, PanicMode
 
@@ -115,8 +108,9 @@ class InstanceMirror(MemberMirror[Instance, InstanceChange]):
         with self._lock:
             self._panic_mode.update(self._apply_drains)
 
-    def restore(self, instances: Iterable[Instance], revision: int) -> None:
+    def restore(self, state: Any, revision: int) -> None:
         """Use the instances of a state file until the first read."""
+        instances = [from_json(each, self._service, self._layout) for each in state]
         self._update({each.key: each for each in instances}, revision)
         self.from_file = True
 
@@ -195,23 +189,18 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
         timeout: Timeout = DEFAULT,
     ) -> None:
         service_prefix(service, layout)
-        self._service = service
+        self.service: Final = service
         self._layout: Layout = layout
         self._panic_threshold = panic_threshold
-        self._tags = checked_metadata(tags)
+        self._tags = check_text_mapping(tags, "tags")
         PanicMode(self._panic_threshold)  # only to validate it
         # Its own generator, because programs may seed the global one. Nothing here needs secure randomness.
-        self._picker = Picker(service, make_balance(balance, zone, random.Random()))
-        self._saver: Background | None = None
+        self._picker = Picker(service, Balance(balance, zone, random.Random()))
+        self._has_consumer = cache is not None
         self._saved: RangeSnapshot[Instance] | None = None
-        super().__init__(client, timeout)
+        super().__init__(client, timeout, f"the instances of {repr(service) if service else 'all services'}")
         if cache is not None:
             self._file = StateFile(cache, {"service": service, "layout": layout, "tags": self._tags}, logger)
-
-    @property
-    def service(self) -> str:
-        """Name of the service; empty for all services."""
-        return self._service
 
     @property
     def instances(self) -> tuple[Instance, ...]:
@@ -274,49 +263,24 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
         backend = self._client._backend
         # With 0 not `client_deadline`, which would add time for a request: none is made.
         until = client_deadline(self._client, timeout) if waits(timeout) else backend.now()
-        while True:
-            news = AsyncMailbox()
-            forget = self._followed().listen(news.post)
-            try:
-                mirror = self._mirror
-                chosen = self._picker.pick(
-                    mirror.snapshot, mirror.retained, _as_bytes(key), backend.now(), counted=counted
-                )
-                return replace(chosen, _report=self.failed)
-            except NoInstances:
-                if not await news.wait(self._left(until)):
-                    raise
-            finally:
-                forget()
+        with self._followed().waking(AsyncMailbox()) as news:
+            while True:
+                mirror, now = self._mirror, backend.now()
+                try:
+                    chosen = self._picker.pick(mirror.snapshot, mirror.retained, _as_bytes(key), now, counted=counted)
+                    return replace(chosen, _report=self.failed)
+                except NoInstances:
+                    if not await news.wait(self._left(until)):
+                        raise
 
-    async def close(self) -> None:
-        """Stop following the service. Calling this again has no effect."""
-        await super().close()
-        saver, self._saver = self._saver, None
-        if saver is not None:
-            await saver.stop()
-
-    @async_as_coroutine
-    async def _open(self) -> None:
-        await run_async(super()._open())
-        if self._file is not None:
-            self._saver = self._client._background(self._save_changes, name=f"save {self._label}")
-
-    @async_as_coroutine
-    async def _save_changes(self, backend: Backend) -> None:
+    async def _consume(self, following: FollowTask[InstanceMirror], news: AsyncMailbox, backend: Backend) -> None:
         """Write the state file now and after changes, at most once every `SAVE_SECONDS`."""
-        following = self._following
-        if following is None:
-            return
-        news = AsyncMailbox()
-        forget = following.listen(news.post)
         try:
-            while not following.closed and following.failure is None:
+            while following.active:
                 await async_in_thread(self._save, following)
                 await news.wait()
                 await run_async(backend.sleep(until=backend.now() + SAVE_SECONDS))
         finally:
-            forget()
             self._save(following)  # not in a thread: the event loop may be closing
 
     def _save(self, following: FollowTask[InstanceMirror]) -> None:
@@ -328,20 +292,9 @@ class AsyncView(AsyncLiveView[InstanceMirror, InstanceChange]):
         if self._file.save([to_json(each) for each in sorted(snapshot.values(), key=by_age)], snapshot.revision):
             self._saved = snapshot
 
-    def _restored(self, follower: InstanceMirror, file: StateFile) -> bool:
-        found = file.load(lambda state: [from_json(each, self._service, self._layout) for each in state])
-        if found is None:
-            return False
-        follower.restore(*found)
-        return True
-
-    @property
-    def _label(self) -> str:
-        return f"the instances of {self._service!r}" if self._service else "the instances of all services"
-
     def _follow(self) -> InstanceMirror:
         panic_mode = PanicMode(self._panic_threshold)
-        return InstanceMirror(self._client._backend, self._service, panic_mode, self._tags, self._layout)
+        return InstanceMirror(self._client._backend, self.service, panic_mode, self._tags, self._layout)
 
 
 def _as_bytes(key: object) -> bytes | None:

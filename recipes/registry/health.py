@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coord._core.backend import Backend
-from coord._core.callables import async_check_callback, is_async
+from coord._core.callables import is_async
 from coord._core.durations import Duration, seconds
 from coord._core.validation import check_int
 from coord.errors import CallTimeout, CheckFailed, UsageError
@@ -59,7 +59,6 @@ def make_check(call: Callable[[], Any] | None, every: Duration, timeout: Duratio
         return None
     if not callable(call):
         raise UsageError(f"check must be a function without arguments, got {call!r}")
-    async_check_callback(call)
     return Check(call, period, limit, failures)
 
 
@@ -78,7 +77,7 @@ class CheckRun:
         self.task: asyncio.Task[None] | None = None
 
 
-class HealthCheckerBase:
+class HealthChecker:
     """Runs a health check periodically and records the results.
 
     The instance starts unhealthy. It becomes healthy after one successful check, and unhealthy after several
@@ -183,16 +182,7 @@ class HealthCheckerBase:
             logger.warning("the check of %s failed", self._label, exc_info=error)
 
 
-class HealthChecker(HealthCheckerBase):
-    """Runs the checks of a registration in blocking code."""
-
-    def __init__(self, check: Check, label: str) -> None:
-        if is_async(check.call):
-            raise UsageError(f"{check.call!r} is a coroutine function; register with coord.aio instead")
-        super().__init__(check, label)
-
-
-class AsyncHealthChecker(HealthCheckerBase):
+class AsyncHealthChecker(HealthChecker):
     """Runs the checks of a registration in asyncio: coroutine functions on the event loop, others in threads."""
 
     def _begin(self, run: CheckRun) -> None:

@@ -20,7 +20,7 @@ from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.frozen import freeze_fields
-from coord.recipes._base.names import check_stable
+from coord.recipes._base.names import check_stable, check_text, check_text_mapping
 from coord.recipes.registry.layouts import FOREIGN_LAYOUTS, Layout
 
 UP: Final = "up"
@@ -124,13 +124,13 @@ def new_instance(
     Raises:
         UsageError: If a field is invalid.
     """
-    _check_text("service", service)
-    _check_text("address", address)
+    check_text(service, "service")
+    check_text(address, "address")
     if not isinstance(zone, str):
         raise UsageError(f"zone must be a str, got {type(zone).__name__}")
-    _check_text("state", state)
+    check_text(state, "state")
     check_int(weight, "weight", minimum=0)
-    copied = checked_metadata(metadata)
+    copied = check_text_mapping(metadata, "metadata")
     foreign = FOREIGN_LAYOUTS.get(layout)
     if foreign is not None and (weight != 1 or zone):
         raise UsageError(f'layout="{layout}" cannot store a weight or a zone')
@@ -145,27 +145,6 @@ def new_instance(
     except UnicodeEncodeError as error:
         raise UsageError(f"a field cannot be encoded as UTF-8: {error}") from error
     return instance
-
-
-def checked_metadata(metadata: Mapping[str, str] | None) -> dict[str, str]:
-    """A validated copy of metadata or tags.
-
-    Raises:
-        UsageError: If it does not map text to text.
-    """
-    if not isinstance(metadata, Mapping | None):
-        raise UsageError(f"metadata must be a mapping of str to str, got {metadata!r}")
-    for name, value in (metadata or {}).items():
-        if not isinstance(name, str) or not isinstance(value, str):
-            raise UsageError(f"metadata must be a mapping of str to str, got {name!r}: {value!r}")
-    return dict(metadata or {})
-
-
-def _check_text(what: str, value: object) -> None:
-    if not isinstance(value, str):
-        raise UsageError(f"{what} must be a str, got {type(value).__name__}")
-    if not value:
-        raise UsageError(f"{what} must not be empty")
 
 
 def service_prefix(service: str, layout: Layout = "coord") -> bytes:
@@ -206,37 +185,24 @@ def parse_instance(item: KeyValue, service: str = "", layout: Layout = "coord") 
             found = _parse(item) if layout == "coord" else _parse_foreign(item, service, layout)
         except PARSE_ERRORS:
             return None
-        if found is not None:
-            found = _parsed[identity] = replace(found, revision=item.create_revision)
+        if found.key != item.key:
+            return None  # a name that is quoted in another way would give one instance two keys
+        found = _parsed[identity] = replace(found, revision=item.create_revision)
     return found
 
 
-def _parse(item: KeyValue) -> Instance | None:
-    if not item.key.startswith(SERVICES_PREFIX):
-        return None
-    service, slash, name = item.key.removeprefix(SERVICES_PREFIX).decode("ascii").partition("/")
-    if not slash or not _ID.fullmatch(name):
-        return None
+def _parse(item: KeyValue) -> Instance:
+    service, _, name = item.key.removeprefix(SERVICES_PREFIX).decode("ascii").partition("/")
     stored: Any = json.loads(item.value)
-    found = new_instance(
-        unquote(service, errors="strict"),
-        stored["address"],
-        metadata=stored.get("metadata", {}),
-        weight=stored.get("weight", 1),
-        zone=stored.get("zone", ""),
-        id=name,
-        state=stored.get("state", UP),
-    )
-    # A name that is quoted in another way would give two keys for one instance.
-    return found if found.key == item.key else None
+    known = {option: stored[option] for option in ("metadata", "weight", "zone", "state") if option in stored}
+    return new_instance(unquote(service, errors="strict"), stored["address"], id=name, **known)
 
 
-def _parse_foreign(item: KeyValue, service: str, layout: Layout) -> Instance | None:
+def _parse_foreign(item: KeyValue, service: str, layout: Layout) -> Instance:
     foreign = FOREIGN_LAYOUTS[layout]
     address, metadata = foreign.decode(item.value)
     name = item.key.removeprefix(service_prefix(service, layout)).decode().removesuffix(foreign.suffix)
-    found = new_instance(service, address, metadata=metadata, id=name, layout=layout)
-    return found if found.key == item.key else None
+    return new_instance(service, address, metadata=metadata, id=name, layout=layout)
 
 
 def to_json(instance: Instance) -> dict[str, Any]:

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final
 
 from coord._core.validation import check_number
 from coord.errors import UsageError
-from coord.recipes.registry.instance import (
-    Instance,
-)
+from coord.recipes.registry.instance import Instance
 
 logger = logging.getLogger("coord.registry")
 
@@ -32,6 +31,7 @@ PANIC_MINIMUM: Final = 3
 """Keeps a single crash in a small service from triggering panic mode."""
 
 
+@dataclass
 class PanicMode:
     """Retains instances that vanished at about the same time as most of the others.
 
@@ -48,20 +48,14 @@ class PanicMode:
         until: When panic mode ends.
     """
 
-    def __init__(
-        self,
-        threshold: float,
-        *,
-        window: float = PANIC_WINDOW_SECONDS,
-        duration: float = PANIC_SECONDS,
-        minimum: int = PANIC_MINIMUM,
-    ) -> None:
-        if check_number(threshold, "panic_threshold", minimum=0) >= 1:
-            raise UsageError(f"panic_threshold must be less than 1, got {threshold}")
-        self._threshold = threshold
-        self._window = window
-        self._duration = duration
-        self._minimum = minimum
+    threshold: float
+    window: float = PANIC_WINDOW_SECONDS
+    duration: float = PANIC_SECONDS
+    minimum: int = PANIC_MINIMUM
+
+    def __post_init__(self) -> None:
+        if check_number(self.threshold, "panic_threshold", minimum=0) >= 1:
+            raise UsageError(f"panic_threshold must be less than 1, got {self.threshold}")
         self._vanished: dict[bytes, tuple[float, Instance]] = {}  # oldest first, with the time of each
         self._retained: Mapping[bytes, Instance] = NONE_RETAINED
         self._total = 0  # number of instances when panic mode started
@@ -86,26 +80,26 @@ class PanicMode:
         self._vanished = {
             key: entry
             for key, entry in self._vanished.items()
-            if key not in stored and (self._retained or now - entry[0] < self._window)
+            if key not in stored and (self._retained or now - entry[0] < self.window)
         }
         self._vanished |= {instance.key: (now, instance) for instance in vanished}
         gone = len(self._vanished)
         if self._retained:
-            if present > self._threshold * self._total:
+            if present > self.threshold * self._total:
                 self._stop("enough instances are registered again")
             elif not gone:
                 self._stop("none of them is missing any more")
             else:
                 self._retain()
-        elif gone >= self._minimum and present < self._threshold * (present + gone):
-            self._total, self.until = present + gone, now + self._duration
+        elif gone >= self.minimum and present < self.threshold * (present + gone):
+            self._total, self.until = present + gone, now + self.duration
             self._retain()
             logger.warning(
                 "%d of %d instances vanished within %g s and none was closed; they stay in use for %g s",
                 gone,
                 self._total,
-                self._window,
-                self._duration,
+                self.window,
+                self.duration,
             )
 
     def update(self, transform: Callable[[Instance], Instance]) -> None:

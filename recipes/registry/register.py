@@ -5,13 +5,11 @@ from __future__ import annotations
 import functools
 import logging
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import replace
-from types import TracebackType
 from typing import Any, ClassVar, ParamSpec, TypedDict, TypeVar, Unpack
 
-from coord._core.callables import async_call, async_check_function
+from coord._core.callables import async_call, async_check_callback, async_check_function
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
@@ -19,13 +17,13 @@ from coord._core.signals import exit_on_sigterm
 from coord.errors import ClosedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient
 from coord.recipes._base.ephemeral import AsyncEphemeral
-from coord.recipes._base.names import CallName
+from coord.recipes._base.names import CallName, check_text
 from coord.recipes.registry.health import (
     CHECK_EVERY_SECONDS,
     CHECK_FAILURES,
     CHECK_TIMEOUT_SECONDS,
     AsyncHealthChecker,
-    HealthCheckerBase,
+    HealthChecker,
     make_check,
 )
 from coord.recipes.registry.instance import LEAVING, UNHEALTHY, UP, Instance, new_instance, service_prefix
@@ -74,7 +72,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
         ['10.0.0.7:8080']
     """
 
-    _checker_type: ClassVar[type[HealthCheckerBase]] = AsyncHealthChecker
+    _checker_type: ClassVar[type[HealthChecker]] = AsyncHealthChecker
 
     def __init__(
         self,
@@ -96,16 +94,13 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
     ) -> None:
         instance = new_instance(service, address, metadata=metadata, weight=weight, zone=zone, id=id, layout=layout)
         checked = make_check(check, check_every, check_timeout, check_failures)
-        self._checker: HealthCheckerBase | None = None
+        async_check_callback(check)
+        self._checker: HealthChecker | None = None
         self._check_task: Background | None = None
         if checked is not None:
             instance = replace(instance, state=UNHEALTHY)
             self._checker = self._checker_type(checked, f"{service!r} at {address}")
-        super().__init__(client, instance, ttl, timeout)
-
-    def __repr__(self) -> str:
-        state = "closed" if self._closed else "not open" if self._pid is None else "open"
-        return f"<{type(self).__name__} {self._value.service!r} {self._value.id} {state}>"
+        super().__init__(client, instance, f"the registration of {service!r}", ttl, timeout)
 
     @property
     def instance(self) -> Instance:
@@ -170,10 +165,6 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
             # The checker must not keep a scoped registration alive.
             self._checker.target = weakref.WeakMethod(self._set_healthy) if scoped else lambda: self._set_healthy
             self._check_task = self._client._background(self._checker.run, name=f"check {self._value.id}")
-
-    @property
-    def _label(self) -> str:
-        return f"the registration of {self._value.service!r}"
 
     def _last_value(self, value: Instance) -> Instance | None:
         # Other layouts have no state: their readers would go on using the instance.
@@ -245,16 +236,14 @@ class AsyncService:
     def __init__(
         self, client: RecipeClient, service: str, *, address: Address, **options: Unpack[RegisterOptions]
     ) -> None:
-        service_prefix(service)
-        if not service:
-            raise UsageError("service must not be empty")
+        service_prefix(check_text(service, "service"))
         if not (isinstance(address, str) and address) and not callable(address):
             raise UsageError(f"address must be a str or a function that returns one, got {address!r}")
         self._client = client
         self._service = service
         self._address = address
         self._options = options
-        self._entered: AbstractAsyncContextManager[AsyncRegistration] | None = None
+        self._entered: AsyncRegistration | None = None
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
         """Decorate a function: the instance is registered while it runs.
@@ -268,29 +257,23 @@ class AsyncService:
 
         @functools.wraps(function)
         async def registered(*args: P.args, **kwargs: P.kwargs) -> R:
-            async with self._registered(str(name.fill(args, kwargs))):
+            async with self._registration(str(name.fill(args, kwargs))):
                 return await async_call(function, *args, **kwargs)
 
         return registered
 
-    @asynccontextmanager
-    async def _registered(self, service: str) -> AsyncIterator[AsyncRegistration]:
+    def _registration(self, service: str) -> AsyncRegistration:
         exit_on_sigterm()
         address = self._address() if callable(self._address) else self._address
-        async with AsyncRegistration(self._client, service, address, **self._options) as registration:
-            yield registration
+        return AsyncRegistration(self._client, service, address, **self._options)
 
     async def __aenter__(self) -> AsyncRegistration:
         if self._entered is not None:
             raise UsageError(f"{self._service!r} is already open")
-        entered = self._registered(self._service)
-        registration = await entered.__aenter__()
-        self._entered = entered
-        return registration
+        self._entered = await self._registration(self._service).__aenter__()
+        return self._entered
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         entered, self._entered = self._entered, None
         if entered is not None:
-            await entered.__aexit__(kind, error, trace)
+            await entered.close()

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import pytest
 
 import coord
-from coord.recipes._base.guard import Guard
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.election import Leadership
 from coord.recipes.election import AsyncLeadership
 

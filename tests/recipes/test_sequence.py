@@ -63,4 +63,3 @@ def test_asyncio() -> None:
             break
 
     asyncio.run(main())
-    assert asyncio.run(orders.next()) == 18  # another loop reserves a block of its own

@@ -16,9 +16,9 @@ from coord._core.waiting import caller
 from coord.errors import NotOwner
 from coord.recipes._base.client import HasBackend
 from coord.recipes._base.contended import Guards
-from coord.recipes._base.guard import Guard
 from coord.recipes._base.keys import check_unreserved
 from coord.recipes._base.names import CallName, encode_name
+from coord.recipes._blocking._base.guard import Guard
 
 A = TypeVar("A", bound=Guard)
 

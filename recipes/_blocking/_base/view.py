@@ -5,11 +5,62 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
-from typing import Generic
+from typing import Generic, Self, TypeVar
 
-from coord._core.coroutines import run_blocking
-from coord._core.waiting import Mailbox
-from coord.recipes._base.view import C, M, Openable
+from coord._core.backend import Backend
+from coord._core.coroutines import as_coroutine, run_blocking
+from coord._core.waiting import Mailbox, caller
+from coord.recipes._base.client import Background
+from coord.recipes._base.view import C, FollowTask, LiveViewBase, M, reopen_after_fork
+
+B = TypeVar("B", Mailbox, Mailbox)
+
+
+class Openable(LiveViewBase[M]):
+    """A view that is opened with ``with``, or with `open` and `close`."""
+
+    _reopen = reopen_after_fork
+    _has_consumer = False  # whether `_consume` is needed
+    _consumer: Background | None = None
+    _consumer_caller: object = None  # its thread or task
+
+    def open(self) -> Self:
+        """Read the current state, and keep it up to date in the background until `close`.
+
+        Raises:
+            CallTimeout: If the server did not respond in time.
+            RequestRefused: If the server denied access.
+            UsageError: If it is already open.
+        """
+        run_blocking(self._open())
+        if self._has_consumer:
+            self._consumer = self._client._background(self._run_consumer, name=f"consume {self._label}")
+        return self
+
+    def __enter__(self) -> Self:
+        return self.open()
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Stop following. Calling this again has no effect."""
+        if (running := self._stop()) is not None:
+            running.stop()
+        consumer, self._consumer = self._consumer, None
+        # A callback that closes the view must not wait for itself.
+        if consumer is not None and caller() is not self._consumer_caller:
+            consumer.stop()
+
+    @as_coroutine
+    def _run_consumer(self, backend: Backend) -> None:
+        self._consumer_caller = caller()
+        if (following := self._following) is not None:
+            with following.waking(Mailbox()) as news:
+                self._consume(following, news, backend)
+
+    def _consume(self, following: FollowTask[M], news: Mailbox, backend: Backend) -> None:
+        """Do slow work after changes, such as writing the state file, in a second background task."""
 
 
 class LiveView(Openable[M], Generic[M, C]):
@@ -33,14 +84,10 @@ class LiveView(Openable[M], Generic[M, C]):
                         yield change
         following = self._followed()
         state = None
-        news = Mailbox()
-        forget = following.listen(news.post)
-        try:
+        with following.waking(Mailbox()) as news:
             while not following.closed:
                 following.check()
                 before, state = state, following.follower.snapshot
                 for change in following.follower.diff(before, state):
                     yield change
                 news.wait()
-        finally:
-            forget()

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from coord._core.callables import call, check_callback
 from coord._core.coroutines import as_coroutine, run_blocking
@@ -12,7 +13,6 @@ from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import BarrierBroken
 from coord.recipes._base.client import Named, RecipeClient
-from coord.recipes._base.retry import Retrier
 from coord.recipes._base.waiting import wait_limit
 from coord.recipes.barriers.barrier import MAX_PARTIES, StoredBarrier
 
@@ -57,16 +57,11 @@ class Barrier(Named):
         ttl: Duration = 10,
     ) -> None:
         super().__init__(client, name)
-        self._parties = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
+        self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
         self._timeout = timeout_seconds(timeout, None)
         self._ttl = ttl_seconds(ttl)
         check_callback(action)
         self._action = action
-
-    @property
-    def parties(self) -> int:
-        """The number of parties required to pass the barrier."""
-        return self._parties
 
     @property
     def n_waiting(self) -> int:
@@ -125,10 +120,7 @@ class Barrier(Named):
 
     @property
     def _stored(self) -> StoredBarrier:
-        return StoredBarrier(self._client._backend, self._key, self._parties)
-
-    def _retrier(self, timeout: Timeout) -> Retrier:
-        return Retrier(self._client._backend, self._deadline(timeout))
+        return StoredBarrier(self._client._backend, self._key, self.parties)
 
     @as_coroutine
     def _call_action(self) -> None:

@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 import threading
-from typing import Self
+from typing import Final, Self
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, timeout_seconds, ttl_seconds
@@ -51,16 +51,11 @@ class DoubleBarrier(Named):
         timeout: Duration | None = None,
     ) -> None:
         super().__init__(client, name)
-        self._parties = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
+        self.parties: Final = check_int(parties, "parties", minimum=1, maximum=MAX_PARTIES)
         self._ttl = ttl_seconds(ttl)
         self._timeout = timeout_seconds(timeout, None)
         self._party: Participant | None = None
         self._entering = threading.Lock()  # only ever acquired without blocking
-
-    @property
-    def parties(self) -> int:
-        """The size of a group."""
-        return self._parties
 
     def enter(self, timeout: Duration | None = None) -> None:
         """Wait until the group is complete.
@@ -110,7 +105,7 @@ class DoubleBarrier(Named):
 
     @property
     def _stored(self) -> StoredDoubleBarrier:
-        return StoredDoubleBarrier(self._client._backend, self._key, self._parties)
+        return StoredDoubleBarrier(self._client._backend, self._key, self.parties)
 
     def _limit(self, timeout: Duration | None) -> WaitLimit:
         return wait_limit(self._client._backend, self._timeout if timeout is None else timeout)

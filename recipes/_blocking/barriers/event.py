@@ -12,7 +12,6 @@ from coord.errors import WaitTimeout
 from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.eager import OrderedCalls
 from coord.recipes._base.keys import own_range
-from coord.recipes._base.retry import Retrier
 from coord.recipes._base.waiting import wait_limit
 from coord.recipes.barriers.event import CLEAR, SET, is_set, wait_for_key, write_state
 
@@ -88,4 +87,4 @@ class Event(Named):
         return True
 
     def _write(self, state: bytes, timeout: Timeout) -> None:
-        run_blocking(write_state(self._state_key, state, Retrier(self._client._backend, self._deadline(timeout))))
+        run_blocking(write_state(self._state_key, state, self._retrier(timeout)))

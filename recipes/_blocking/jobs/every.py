@@ -19,10 +19,11 @@ from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.recipes._base.client import Background, RecipeClient, client_deadline
 from coord.recipes._base.failures import ended_itself
-from coord.recipes._base.guard import Guard, lost_on_close
+from coord.recipes._base.guard import lost_on_close
 from coord.recipes._base.names import encode_name, name_fields
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import retry_forever
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.jobs.every import (
     LEADERSHIP_ENDED,
     MAX_KEPT_RUNS,

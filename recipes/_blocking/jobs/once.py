@@ -16,12 +16,13 @@ from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import AlreadyDone, AlreadyRunning
 from coord.recipes._base.client import RecipeClient, client_deadline
-from coord.recipes._base.guard import Guard
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.wait_queue import acquire_options
 from coord.recipes._blocking._base.contended import Guarded
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.jobs.once import OnceGuardBase, OnceJob, P
 from coord.recipes.jobs.runs import JobRun
+from coord.recipes.jobs.skipping import enter_or_skip
 
 
 class OnceGuard(OnceGuardBase, Guard):
@@ -149,8 +150,11 @@ class Once(Guarded[OnceGuard]):
 
     def _acquire(self, timeout: Timeout) -> OnceGuard:
         job, by = self._job(), describe_caller(self._client)
-        options = acquire_options(self._client._backend, self._ttl, timeout)
-        guard, run = run_blocking(job.enter(by, options) if self._wait else job.enter_or_skip(by, self._ttl))
+        backend, enter = self._client._backend, functools.partial(job.enter, by)
+        if self._wait:
+            guard, run = run_blocking(enter(acquire_options(backend, self._ttl, timeout)))
+        else:
+            guard, run = run_blocking(enter_or_skip(backend, self._key, job.line, self._ttl, enter))
         guard._job, guard._run = job, run
         return guard
 

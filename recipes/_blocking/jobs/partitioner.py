@@ -6,7 +6,7 @@ from __future__ import annotations
 import secrets
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, cast
+from typing import Any, Final, cast
 
 from coord._core.callables import call, check_callback
 from coord._core.coroutines import as_coroutine
@@ -15,7 +15,7 @@ from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import ForkedError
 from coord.recipes._base.client import RecipeClient
-from coord.recipes._base.guard import Guard
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking._base.view import LiveView
 from coord.recipes.jobs.partitioner import (
     _CLOSE_SECONDS,
@@ -77,21 +77,12 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> None:
-        check_int(shards, "shards", minimum=1, maximum=MAX_SHARDS)
+        self.name: Final = name
+        self.shards: Final = check_int(shards, "shards", minimum=1, maximum=MAX_SHARDS)
         GroupKeys(name, shards)  # checks the name
         self._options = ShareOptions(name, secrets.token_hex(8), shards, ttl_seconds(ttl), seconds(grace, "grace"))
         self._on_release = on_release
-        super().__init__(client, timeout)
-
-    @property
-    def name(self) -> str:
-        """Name of the group."""
-        return self._options.name
-
-    @property
-    def shards(self) -> int:
-        """Number of shards."""
-        return self._options.shards
+        super().__init__(client, timeout, f"the shards of {name!r}")
 
     @property
     def owned(self) -> Mapping[int, Shard]:
@@ -103,10 +94,6 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
             RequestRefused: If the client may not read or write the group any more.
         """
         return cast("Mapping[int, Shard]", self._mirror.snapshot)
-
-    @property
-    def _label(self) -> str:
-        return f"the shards of {self._options.name!r}"
 
     def _follow(self) -> Share:
         # This must not refer to `self`: the background task would keep it alive.

@@ -6,8 +6,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from types import TracebackType
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, ttl_seconds
@@ -17,6 +16,7 @@ from coord.errors import CoordError, UsageError
 from coord.ops import Delete, Put, Txn
 from coord.recipes._base.client import RecipeClient, client_deadline
 from coord.recipes._base.ephemeral import EphemeralBase
+from coord.recipes._base.keys import milliseconds
 from coord.recipes._base.retry import Retrier
 from coord.recipes.jobs.progress import (
     END_TIMES,
@@ -26,7 +26,6 @@ from coord.recipes.jobs.progress import (
     ProgressPart,
     ProgressStatus,
     StatusMirror,
-    _milliseconds,
     end_part,
     new_part,
     prepare_part,
@@ -40,7 +39,7 @@ class Reporter(EphemeralBase[ProgressPart]):
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
 
     def __init__(self, client: RecipeClient, part: ProgressPart, ttl: Duration, wall: Callable[[], float]) -> None:
-        super().__init__(client, part, ttl)
+        super().__init__(client, part, f"the progress of {part.job!r}", ttl)
         self._wall = wall
         self._start(scoped=True)
 
@@ -89,10 +88,6 @@ class Reporter(EphemeralBase[ProgressPart]):
         """
         self._finish(PartState.FAILED, error, timeout)
 
-    @property
-    def _label(self) -> str:
-        return f"the progress of {self._value.job!r}"
-
     def _last_value(self, value: ProgressPart) -> ProgressPart:
         return value
 
@@ -104,7 +99,7 @@ class Reporter(EphemeralBase[ProgressPart]):
             self._closed = True
             part = self._value = end_part(self._value, state, error)
         last_value: bytes | None = part._encode()
-        end_time_key = END_TIMES + b"%016x-%s" % (_milliseconds(self._wall()), part.run.id.encode())
+        end_time_key = END_TIMES + b"%016x-%s" % (milliseconds(self._wall()), part.run.id.encode())
         try:
             # This may be repeated or arrive late, because only this worker uses these keys.
             ops = (Put(part.ended_key, part._encode()), Put(end_time_key, part.ended_key), Delete(part.key))
@@ -152,23 +147,18 @@ class Progress:
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> None:
+        self.job: Final = job
         self._keys = ProgressKeys(job)
         new_part(job, part, total)  # raises if an argument is invalid
-        ttl_seconds(ttl)
         self._client = client
         self._total = total
         self._part = part
-        self._ttl = ttl
+        self._ttl = ttl_seconds(ttl)
         self._timeout = timeout
         self._reporter: Reporter | None = None
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._keys.job!r}>"
-
-    @property
-    def job(self) -> str:
-        """The name of the job."""
-        return self._keys.job
 
     def begin(self) -> Reporter:
         """Start a part without a block. End it with `Reporter.finish` or `Reporter.fail`.
@@ -193,9 +183,7 @@ class Progress:
         self._reporter = self.begin()
         return self._reporter
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         reporter, self._reporter = self._reporter, None
         if reporter is None:
             return

@@ -13,10 +13,10 @@ from coord._core.durations import Duration, Timeout, seconds
 from coord._core.model import DEFAULT, LONGEST_TTL
 from coord.errors import AlreadyDone, AlreadyRunning, LockTimeout, UsageError
 from coord.recipes._base.client import HasBackend
-from coord.recipes._base.guard import Guard
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.wait_queue import acquire_options
 from coord.recipes._blocking._base.contended import Guarded
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.jobs.skipping import already_running, enter_or_skip
 from coord.recipes.jobs.unique import P, R, UniqueGuardBase, UniqueRuns
 

@@ -17,11 +17,11 @@ from coord._core.durations import Timeout
 from coord._core.model import DEFAULT, Default
 from coord.errors import CertificateError, CoordError, LockTimeout, NotOwner, UsageError
 from coord.recipes._base.client import call_deadline
-from coord.recipes._base.guard import Guard
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import PROBE_SECONDS
-from coord.recipes._base.wait_queue import WaitQueue, acquire_options, lock_rules
+from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, acquire_options, lock_rules
 from coord.recipes._blocking._base.contended import Guarded
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.locks.acquirable import HOLDER_KEYS, P, R, finish_releases, has_exited, start_release
 from coord.recipes.locks.contenders import Contender, lock_contenders
 
@@ -152,8 +152,10 @@ class Acquirable(Guarded[A]):
         if self._releasing:
             finish_releases(self._releasing)
         backend = self._client._backend
+        return self._contend(backend, acquire_options(backend, self._ttl, timeout))
+
+    def _contend(self, backend: Backend, options: AcquireOptions) -> A:
         own = functools.partial(self._guard, backend, self.name, on_lost=self._on_lost)
-        options = acquire_options(backend, self._ttl, timeout)
         return run_blocking(self._queue(backend).take(describe_caller(self._client), options, own))
 
     def _acquire(self, timeout: Timeout) -> A:

@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from coord.recipes._base.guard import Guard
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.acquirable import Acquirable
 
 

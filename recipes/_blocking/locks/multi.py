@@ -8,16 +8,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Self
 
+from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import HasBackend, call_deadline
-from coord.recipes._base.guard import Guard
 from coord.recipes._base.names import CallName
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import WaitQueue, acquire_options, lock_rules
+from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, lock_rules
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.acquirable import Acquirable
-from coord.recipes.locks.acquirable import finish_releases
 from coord.recipes.locks.contenders import Contender, lock_contenders
 from coord.recipes.locks.multi import MultiGuardBase, in_order, take_all
 
@@ -70,12 +70,8 @@ class Locks(Acquirable[MultiGuard]):
 
         return named
 
-    def _take(self, timeout: Timeout) -> MultiGuard:
-        if self._releasing:
-            finish_releases(self._releasing)
-        backend = self._client._backend
+    def _contend(self, backend: Backend, options: AcquireOptions) -> MultiGuard:
         own = partial(MultiGuard, backend, self.name, on_lost=self._on_lost)
-        options = acquire_options(backend, self._ttl, timeout)
         return run_blocking(take_all(backend, self._names, describe_caller(self._client), options, own))
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:

@@ -7,17 +7,18 @@ import threading
 from collections.abc import Callable, Hashable
 from functools import partial
 
+from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord._core.waiting import acquire_lock, caller, mutex
-from coord.errors import LockTimeout, UsageError
+from coord.errors import LockTimeout
 from coord.recipes._base.client import HasBackend
-from coord.recipes._base.guard import Guard
+from coord.recipes._base.names import check_text
 from coord.recipes._base.owner import describe_caller
-from coord.recipes._base.wait_queue import acquire_options
+from coord.recipes._base.wait_queue import AcquireOptions
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.acquirable import Acquirable
-from coord.recipes.locks.acquirable import finish_releases
 from coord.recipes.locks.rlock import Holds, ReentrantBase, _holds
 
 
@@ -62,21 +63,16 @@ class RLock(Acquirable[ReentrantGuard]):
         on_lost: Callable[[ReentrantGuard], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        if owner is not None and (not isinstance(owner, str) or not owner):
-            raise UsageError(f"owner must be a non-empty str or None, got {owner!r}")
-        self._owner = owner
+        self._owner = None if owner is None else check_text(owner, "owner")
 
     def _caller(self) -> Hashable:
         return self._owner or caller()
 
-    def _take(self, timeout: Timeout) -> ReentrantGuard:
-        if self._releasing:
-            finish_releases(self._releasing)
-        backend = self._client._backend
-        options = acquire_options(backend, self._ttl, timeout)
+    def _contend(self, backend: Backend, options: AcquireOptions) -> ReentrantGuard:
         holds = _holds.get(backend) or _holds.setdefault(backend, Holds(threading.RLock()))
         owner = (self._key, self._caller())
-        gate = holds.gate(owner, mutex)
+        with holds.lock:
+            gate = holds.gates.setdefault(owner, mutex())
         left = None if options.deadline is None else max(0.0, options.deadline - backend.now())
         if not acquire_lock(gate, left if options.wait else 0.0):
             raise LockTimeout(f"another call with the same owner is waiting for {self.name!r}", name=self.name)

@@ -4,14 +4,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import HasBackend, call_deadline
-from coord.recipes._base.guard import Guard
 from coord.recipes._base.wait_queue import WaitQueue, reader_rules, writer_rules
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes.locks.contenders import Contender, rwlock_contenders
 
@@ -76,14 +77,10 @@ class RWLock:
     ) -> None:
         self._read = ReadLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
         self._write = WriteLock(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        self.name: Final = self._read.name
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
-
-    @property
-    def name(self) -> str:
-        """The name as text."""
-        return self._read.name
 
     def read(self) -> ReadLock:
         """The read side."""

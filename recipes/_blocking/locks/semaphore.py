@@ -11,7 +11,7 @@ from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.recipes._base.client import HasBackend, call_deadline
-from coord.recipes._base.guard import Guard
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.acquirable import Acquirable
 from coord.recipes.locks.contenders import Contender, semaphore_contenders
 from coord.recipes.locks.semaphore import MAX_PERMITS, PermitQueue, resize
@@ -60,15 +60,11 @@ class Semaphore(Acquirable[Permit]):
         on_lost: Callable[[Permit], object] | None = None,
     ) -> None:
         super().__init__(client, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
-        self._permits = check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
+        self.value = check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
+        """The total number of permits, as configured on this object."""
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} value={self._permits} ttl={self._ttl:g}>"
-
-    @property
-    def value(self) -> int:
-        """The total number of permits, as configured on this object."""
-        return self._permits
+        return f"<{type(self).__name__} {self.name!r} value={self.value} ttl={self._ttl:g}>"
 
     def resize(self, value: int, *, timeout: Timeout = DEFAULT) -> None:
         """Change the number of permits for all clients. Current holders keep theirs.
@@ -83,13 +79,13 @@ class Semaphore(Acquirable[Permit]):
         check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
         backend = self._client._backend
         run_blocking(resize(backend, self._key, value, call_deadline(backend, timeout)))
-        self._permits = value
+        self.value = value
 
     def _queue(self, backend: Backend) -> PermitQueue:
-        return PermitQueue(backend, self._key, self._permits)
+        return PermitQueue(backend, self._key, self.value)
 
     def _locked(self, timeout: Timeout) -> bool:
-        return len(self._contenders(timeout)) >= self._permits
+        return len(self._contenders(timeout)) >= self.value
 
     def _contenders(self, timeout: Timeout, limit: int = 0) -> list[Contender]:
         backend = self._client._backend

@@ -11,7 +11,7 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Timeout
 from coord._core.model import DEFAULT
 from coord.recipes._base.client import RecipeClient
-from coord.recipes._base.view import Openable
+from coord.recipes._blocking._base.view import Openable
 from coord.recipes.membership.monitor import MassExpiryDetector, MonitorEvent, MonitorMirror, OnEvent
 from coord.recipes.membership.party import PartyMember, party_prefix
 
@@ -58,7 +58,7 @@ class Monitor(Openable[MonitorMirror]):
         self._party = party
         self._on_event = on_event
         self._mass = mass
-        super().__init__(client, timeout)
+        super().__init__(client, timeout, f"the monitor of {party!r}")
 
     @property
     def members(self) -> tuple[PartyMember, ...]:
@@ -70,10 +70,6 @@ class Monitor(Openable[MonitorMirror]):
             RequestRefused: If the client may not read the party any more.
         """
         return self._mirror.members
-
-    @property
-    def _label(self) -> str:
-        return f"the monitor of {self._party!r}"
 
     def _follow(self) -> MonitorMirror:
         return MonitorMirror(self._client._backend, self._party, MassExpiryDetector(self._mass), self._on_event)

@@ -6,14 +6,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import replace
+from typing import Final
 
 from coord._core.coroutines import run_blocking
-from coord._core.durations import Duration, Timeout, waits
-from coord._core.model import DEFAULT, Default
+from coord._core.durations import Duration, Timeout
+from coord._core.model import DEFAULT
 from coord._core.validation import check_int
-from coord.errors import CallTimeout, WaitTimeout
-from coord.recipes._base.client import RecipeClient, call_deadline
-from coord.recipes._base.retry import timeout_error
+from coord.errors import WaitTimeout
+from coord.recipes._base.client import RecipeClient
+from coord.recipes._base.waiting import wait_limit
 from coord.recipes._blocking._base.ephemeral import Ephemeral
 from coord.recipes._blocking._base.view import LiveView
 from coord.recipes.membership.party import PartyChange, PartyMember, PartyMirror, new_member, party_prefix
@@ -25,18 +26,10 @@ class Membership(Ephemeral[PartyMember]):
     It lasts for the duration of an ``with`` block, or from `open` until it or the client is closed.
     """
 
-    def __repr__(self) -> str:
-        state = "closed" if self._closed else "not open" if self._pid is None else "open"
-        return f"<{type(self).__name__} {self._value.party!r} {self._value.id} {state}>"
-
     @property
     def member(self) -> PartyMember:
         """The member as it is stored."""
         return self._value
-
-    @property
-    def _label(self) -> str:
-        return f"the membership of {self._value.party!r}"
 
     def _last_value(self, value: PartyMember) -> PartyMember:
         return replace(value, leaving=True)
@@ -75,13 +68,8 @@ class Party(LiveView[PartyMirror, PartyChange]):
 
     def __init__(self, client: RecipeClient, name: str, *, timeout: Timeout = DEFAULT) -> None:
         party_prefix(name)  # checks the name
-        self._name = name
-        super().__init__(client, timeout)
-
-    @property
-    def name(self) -> str:
-        """Name of the party."""
-        return self._name
+        self.name: Final = name
+        super().__init__(client, timeout, f"the members of {name!r}")
 
     @property
     def members(self) -> tuple[PartyMember, ...]:
@@ -96,12 +84,8 @@ class Party(LiveView[PartyMirror, PartyChange]):
         """
         return self._mirror.members
 
-    @property
-    def _label(self) -> str:
-        return f"the members of {self._name!r}"
-
     def _follow(self) -> PartyMirror:
-        return PartyMirror(self._client._backend, self._name)
+        return PartyMirror(self._client._backend, self.name)
 
     def join(
         self,
@@ -125,7 +109,8 @@ class Party(LiveView[PartyMirror, PartyChange]):
         Raises:
             UsageError: If an argument is invalid.
         """
-        return Membership(self._client, new_member(self._name, metadata, id), ttl, timeout)
+        member = new_member(self.name, metadata, id)
+        return Membership(self._client, member, f"the membership of {self.name!r}", ttl, timeout)
 
     def wait(self, count: int, *, timeout: Timeout = DEFAULT) -> tuple[PartyMember, ...]:
         """Wait until the party has `count` members and return them, oldest first. The party need not be open.
@@ -142,15 +127,15 @@ class Party(LiveView[PartyMirror, PartyChange]):
         """
         check_int(count, "count", minimum=0)
         backend = self._client._backend
-        deadline = call_deadline(backend, None if isinstance(timeout, Default) else timeout)
+        limit = wait_limit(backend, timeout)
         with closing(self._follow()) as mirror:
-            run_blocking(mirror.next(deadline))
+
+            def expired() -> WaitTimeout:
+                return WaitTimeout(f"timed out with {len(mirror.members)} of {count} members", name=self.name)
+
+            run_blocking(mirror.next(limit.deadline))
             while len(mirror.members) < count:
-                late = WaitTimeout(f"timed out with {len(mirror.members)} of {count} members", name=self._name)
-                if not waits(timeout):
-                    raise late
-                try:
-                    run_blocking(mirror.next(deadline))
-                except CallTimeout as error:
-                    raise run_blocking(timeout_error(backend, error, late, wait=True)) from error
+                if not limit.wait:
+                    raise expired()
+                run_blocking(limit.run(backend, mirror.next(limit.deadline), expired))
             return mirror.members

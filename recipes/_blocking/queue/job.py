@@ -6,7 +6,7 @@ from __future__ import annotations
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
-from coord.recipes._base.guard import Guard
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.queue.job import JobBase
 
 

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from coord._core.callables import check_callback
 from coord._core.coroutines import as_coroutine, run_blocking
@@ -17,7 +17,7 @@ from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.validation import check_int
 from coord.errors import QueueEmpty, QueueFull, UsageError, WaitTimeout
-from coord.recipes._base.client import PerBackend, RecipeClient, client_deadline
+from coord.recipes._base.client import Named, PerBackend, RecipeClient, client_deadline
 from coord.recipes._base.eager import OrderedCalls, start_call
 from coord.recipes._base.keys import quoted
 from coord.recipes._base.owner import describe_caller
@@ -39,7 +39,7 @@ from coord.recipes.queue.requeue import Requeuer
 from coord.recipes.queue.storage import DEFAULT_PRIORITY, Content, QueueKeys, encode_item
 
 
-class Queue(Delivery[Job]):
+class Queue(Named, Delivery[Job]):
     """A durable job queue with the interface of `queue.Queue` and `asyncio.Queue`.
 
     Each job is enqueued once and processed at least once, by one consumer at a time. It is redelivered unless its
@@ -69,6 +69,8 @@ class Queue(Delivery[Job]):
         {'to': 'alice'}
     """
 
+    _what = "queue"
+
     def __init__(
         self,
         client: RecipeClient,
@@ -82,10 +84,11 @@ class Queue(Delivery[Job]):
         ttl: Duration = 10,
         on_lost: Callable[[Job], object] | None = None,
     ) -> None:
-        super().__init__()
-        self._client = client
+        Named.__init__(self, client, name)
+        Delivery.__init__(self)
         self._ttl = ttl_seconds(ttl)
-        self._maxsize = maxsize = max(0, check_int(maxsize, "maxsize"))
+        maxsize = max(0, check_int(maxsize, "maxsize"))
+        self.maxsize: Final = maxsize
         self._visibility = None if visibility_timeout is None else seconds(visibility_timeout, "visibility_timeout")
         if self._visibility == 0:
             raise UsageError("visibility_timeout must be greater than 0, or None for no limit")
@@ -104,19 +107,6 @@ class Queue(Delivery[Job]):
         self._consumer = PerBackend(client, lambda backend: Consumer(backend, head, requeuer))
         self._producer = PerBackend(client, lambda backend: Producer(backend, keys, time.time, maxsize, window))
         self._background_puts = OrderedCalls()
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r}>"
-
-    @property
-    def name(self) -> str:
-        """The name of the queue."""
-        return self._keys.queue
-
-    @property
-    def maxsize(self) -> int:
-        """The maximum number of queued jobs; 0 if there is no limit."""
-        return self._maxsize
 
     def put(
         self,
@@ -227,7 +217,7 @@ class Queue(Delivery[Job]):
 
     def full(self) -> bool:
         """Return whether `qsize` has reached `maxsize`."""
-        return self._maxsize > 0 and self.qsize() >= self._maxsize
+        return self.maxsize > 0 and self.qsize() >= self.maxsize
 
     def depth(self, *, timeout: Timeout = DEFAULT) -> QueueDepth:
         """Return the number of jobs in each state.
@@ -322,7 +312,7 @@ class Queue(Delivery[Job]):
         )
 
     def _put(self, job: NewJob, timeout: Timeout) -> str:
-        if not self._maxsize:
+        if not self.maxsize:
             deadline = client_deadline(self._client, DEFAULT if timeout == 0 else timeout)
             return run_blocking(self._producer().put(job, AcquireOptions(self._ttl, deadline)))
         limit = wait_limit(self._client._backend, timeout)
@@ -351,6 +341,3 @@ class Queue(Delivery[Job]):
 
     def _error(self, kind: type[WaitTimeout], text: str) -> Callable[[], WaitTimeout]:
         return partial(kind, f"queue {self.name!r} {text}", name=self.name)
-
-    def _retrier(self, timeout: Timeout) -> Retrier:
-        return Retrier(self._client._backend, client_deadline(self._client, timeout))

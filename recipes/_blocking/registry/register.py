@@ -5,27 +5,24 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from types import TracebackType
 from typing import ClassVar, Unpack
 
-from coord._core.callables import call, check_function
+from coord._core.callables import call, check_callback, check_function
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord.errors import ClosedError, UsageError
 from coord.recipes._base.client import Background, RecipeClient
-from coord.recipes._base.names import CallName
+from coord.recipes._base.names import CallName, check_text
 from coord.recipes._blocking._base.ephemeral import Ephemeral
 from coord.recipes.registry.health import (
     CHECK_EVERY_SECONDS,
     CHECK_FAILURES,
     CHECK_TIMEOUT_SECONDS,
     HealthChecker,
-    HealthCheckerBase,
     make_check,
 )
 from coord.recipes.registry.instance import LEAVING, UNHEALTHY, UP, Instance, new_instance, service_prefix
@@ -69,7 +66,7 @@ class Registration(Ephemeral[Instance]):
         ['10.0.0.7:8080']
     """
 
-    _checker_type: ClassVar[type[HealthCheckerBase]] = HealthChecker
+    _checker_type: ClassVar[type[HealthChecker]] = HealthChecker
 
     def __init__(
         self,
@@ -91,16 +88,13 @@ class Registration(Ephemeral[Instance]):
     ) -> None:
         instance = new_instance(service, address, metadata=metadata, weight=weight, zone=zone, id=id, layout=layout)
         checked = make_check(check, check_every, check_timeout, check_failures)
-        self._checker: HealthCheckerBase | None = None
+        check_callback(check)
+        self._checker: HealthChecker | None = None
         self._check_task: Background | None = None
         if checked is not None:
             instance = replace(instance, state=UNHEALTHY)
             self._checker = self._checker_type(checked, f"{service!r} at {address}")
-        super().__init__(client, instance, ttl, timeout)
-
-    def __repr__(self) -> str:
-        state = "closed" if self._closed else "not open" if self._pid is None else "open"
-        return f"<{type(self).__name__} {self._value.service!r} {self._value.id} {state}>"
+        super().__init__(client, instance, f"the registration of {service!r}", ttl, timeout)
 
     @property
     def instance(self) -> Instance:
@@ -166,10 +160,6 @@ class Registration(Ephemeral[Instance]):
             self._checker.target = weakref.WeakMethod(self._set_healthy) if scoped else lambda: self._set_healthy
             self._check_task = self._client._background(self._checker.run, name=f"check {self._value.id}")
 
-    @property
-    def _label(self) -> str:
-        return f"the registration of {self._value.service!r}"
-
     def _last_value(self, value: Instance) -> Instance | None:
         # Other layouts have no state: their readers would go on using the instance.
         return replace(value, state=LEAVING) if value.layout == "coord" else None
@@ -219,16 +209,14 @@ class Service:
     def __init__(
         self, client: RecipeClient, service: str, *, address: Address, **options: Unpack[RegisterOptions]
     ) -> None:
-        service_prefix(service)
-        if not service:
-            raise UsageError("service must not be empty")
+        service_prefix(check_text(service, "service"))
         if not (isinstance(address, str) and address) and not callable(address):
             raise UsageError(f"address must be a str or a function that returns one, got {address!r}")
         self._client = client
         self._service = service
         self._address = address
         self._options = options
-        self._entered: AbstractContextManager[Registration] | None = None
+        self._entered: Registration | None = None
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate a function: the instance is registered while it runs.
@@ -242,29 +230,23 @@ class Service:
 
         @functools.wraps(function)
         def registered(*args: P.args, **kwargs: P.kwargs) -> R:
-            with self._registered(str(name.fill(args, kwargs))):
+            with self._registration(str(name.fill(args, kwargs))):
                 return call(function, *args, **kwargs)
 
         return registered
 
-    @contextmanager
-    def _registered(self, service: str) -> Iterator[Registration]:
+    def _registration(self, service: str) -> Registration:
         exit_on_sigterm()
         address = self._address() if callable(self._address) else self._address
-        with Registration(self._client, service, address, **self._options) as registration:
-            yield registration
+        return Registration(self._client, service, address, **self._options)
 
     def __enter__(self) -> Registration:
         if self._entered is not None:
             raise UsageError(f"{self._service!r} is already open")
-        entered = self._registered(self._service)
-        registration = entered.__enter__()
-        self._entered = entered
-        return registration
+        self._entered = self._registration(self._service).__enter__()
+        return self._entered
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         entered, self._entered = self._entered, None
         if entered is not None:
-            entered.__exit__(kind, error, trace)
+            entered.close()

@@ -281,5 +281,5 @@ def test_names_among_the_keys_of_other_recipes_are_refused() -> None:
     with coord.connect("memory://") as client:
         for use in (client.lock, client.election, client.config):
             for name in ("coord", "coord/counters"):
-                with pytest.raises(UsageError, match="names under coord/ are reserved"):
+                with pytest.raises(UsageError, match="coord/ are reserved"):
                     use(name)

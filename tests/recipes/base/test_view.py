@@ -37,7 +37,7 @@ class Follower:
 
 def test_closing_is_no_failure() -> None:
     """It ends the watch a moment before it stops the program, whose handle then logged an error."""
-    follower = Follower()
+    follower: Any = Follower()
     following = FollowTask(follower)
     follower.then = following.close
     backend: Any = None
@@ -48,7 +48,7 @@ def test_closing_is_no_failure() -> None:
 
 def test_closing_during_a_step_lets_the_follower_clean_up() -> None:
     """A partitioner that was closed while it took a shard stayed a member, and its shards belonged to nobody."""
-    follower = Follower()
+    follower: Any = Follower()
     following = FollowTask(follower)
     calls = 0
 
@@ -60,14 +60,15 @@ def test_closing_during_a_step_lets_the_follower_clean_up() -> None:
         following.close()
         return []
 
-    follower.next = answered  # type: ignore[method-assign,assignment]  # the answer comes after all
+    follower.next = answered
     backend: Any = None
     run_blocking(following.run(backend))
     assert calls == 2
 
 
 def test_a_watch_closed_by_others_is_a_failure() -> None:
-    following = FollowTask(Follower())
+    follower: Any = Follower()
+    following = FollowTask(follower)
     backend: Any = None
     with pytest.raises(ClosedError):
         run_blocking(following.run(backend))

@@ -291,13 +291,13 @@ def test_an_error_after_a_lost_response_is_an_unknown_outcome(server: Server, cl
 
     commits: list[Txn] = []
     client._commit = commit  # type: ignore[method-assign]  # what the test is about
-    with pytest.raises(OutcomeUnknown, match="not known"):
+    with pytest.raises(OutcomeUnknown, match=r"may (or may not )?have been"):
         run_blocking(made(client).apply(count_up))
 
 
 def test_requests_that_cannot_have_arrived_end_with_a_timeout(server: Server, client: Client) -> None:
     client.failures = [Unavailable("no server")] * 300
-    with pytest.raises(CallTimeout, match="was not changed before the timeout"):
+    with pytest.raises(CallTimeout, match="did not respond in time"):
         config(client).update(level=1)
 
 
@@ -382,7 +382,7 @@ def test_invalid_entries_are_ignored(server: Server, client: Client) -> None:
     opened = config(client)
     opened.update(level=1)
     (entry,) = opened.history()
-    assert hash(entry) == hash(entry.revision)
+    assert {entry} == set(opened.history())
     assert sorted(server.server.keys(history)) == [
         history + key for key in (b"", b"0000000000000007", b"0000000000000008", b"x")
     ]

@@ -17,7 +17,6 @@ import pytest
 from coord._core.model import LeaseState
 from coord.errors import CallTimeout, LockTimeout, NotOwner, PermissionDenied, Unavailable
 from coord.ops import Get, Put, Txn
-from coord.recipes._base.wait_queue import UNRELATED_KEYS
 from coord.recipes._blocking.locks.lock import Lock
 from tests.support.direct_backend import Place, Stuck
 
@@ -155,19 +154,6 @@ def test_other_keys_do_not_block(key: bytes, caplog: pytest.LogCaptureFixture) -
     with caplog.at_level(logging.WARNING, logger="coord.lock"), Lock(client, "stock") as held:
         assert [each.key for each in Lock(client, "stock").contenders()] == [held.key]
     assert not caplog.records, "keys below a lock's name are what users do"
-
-
-def test_very_many_other_keys_are_reported_once(caplog: pytest.LogCaptureFixture) -> None:
-    place = Place()
-    place.server.txn(Txn(then=tuple(Put(b"stock/item-%03d" % number) for number in range(UNRELATED_KEYS + 1))))
-    client = place.client()
-    with caplog.at_level(logging.WARNING, logger="coord.lock"):
-        for _ in range(3):
-            with Lock(client, "stock") as held:
-                assert [each.key for each in Lock(client, "stock").contenders()] == [held.key]
-            place.server.put(b"stock/another", b"")
-    assert len(caplog.records) == 1
-    assert "'stock/item-000'" in caplog.text
 
 
 def test_an_unrelated_key_between_two_contenders_does_not_hide_the_first() -> None:

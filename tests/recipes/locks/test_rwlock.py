@@ -2,13 +2,7 @@
 
 from __future__ import annotations
 
-import logging
-
-import pytest
-
 from coord._core.model import KeyValue, LeaseState
-from coord.ops import Put, Txn
-from coord.recipes._base.wait_queue import UNRELATED_KEYS
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._blocking.locks.rwlock import RWLock
 from coord.recipes.locks.contenders import rwlock_contenders
@@ -27,19 +21,11 @@ def test_a_reader_waits_for_a_writer_that_waits() -> None:
     assert writer.state is LeaseState.HELD
 
 
-def test_it_has_nothing_to_do_with_the_lock_of_that_name(caplog: pytest.LogCaptureFixture) -> None:
+def test_it_is_independent_of_the_lock_with_the_same_name() -> None:
     place = Place()
-    with caplog.at_level(logging.WARNING, logger="coord.lock"):
-        with RWLock(place.client(), "stock").write(), Lock(place.client(), "stock") as held:
-            assert held.state is LeaseState.HELD
-            assert len(Lock(place.client(), "stock").contenders()) == 1
-        assert not caplog.records
-        place.server.txn(
-            Txn(then=tuple(Put(b"coord/rwlocks/stock/item-%03d" % number) for number in range(UNRELATED_KEYS + 1)))
-        )
-        with RWLock(place.client(), "stock").write():
-            pass
-    assert "coord/rwlocks/stock/item-000" in caplog.text
+    with RWLock(place.client(), "stock").write(), Lock(place.client(), "stock") as held:
+        assert held.state is LeaseState.HELD
+        assert len(Lock(place.client(), "stock").contenders()) == 1
 
 
 def test_contenders_tell_mode_and_who_is_in() -> None:

@@ -11,7 +11,8 @@ import pytest
 
 import coord
 from coord.errors import LockTimeout, UsageError
-from coord.recipes._base.guard import AsyncGuard, Guard
+from coord.recipes._base.guard import AsyncGuard
+from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking._methods import Recipes
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes._methods import AsyncRecipes

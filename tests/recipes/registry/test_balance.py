@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from coord.errors import UsageError
-from coord.recipes.registry.balance import Balance, make_balance
+from coord.recipes.registry.balance import Balance
 from coord.recipes.registry.instance import Instance, new_instance
 
 
@@ -24,7 +24,7 @@ def made(*weights: int, zones: Sequence[str] = ("",)) -> list[Instance]:
 
 
 def balance(name: str, zone: str | None = None, seed: int = 1) -> Balance:
-    return make_balance(name, zone, random.Random(seed))
+    return Balance(name, zone, random.Random(seed))
 
 
 def shares(how: Balance, among: Sequence[Instance], calls: int) -> list[float]:
@@ -130,10 +130,10 @@ def test_zone_first_uses_other_zones_while_its_own_is_empty() -> None:
         (None, None, "got None"),
         ("zone_first", None, "needs zone="),
         ("random", "a", "no other balance takes it"),
-        ("zone_first", "", "non-empty str"),
-        ("zone_first", 5, "non-empty str"),
+        ("zone_first", "", "is empty"),
+        ("zone_first", 5, "must be a str"),
     ],
 )
 def test_invalid_balances(name: Any, zone: Any, says: str) -> None:
     with pytest.raises(UsageError, match=says):
-        make_balance(name, zone, random.Random(1))
+        Balance(name, zone, random.Random(1))

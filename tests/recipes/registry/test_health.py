@@ -7,12 +7,13 @@ import functools
 import logging
 import threading
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from coord._core.coroutines import run_blocking
 from coord.errors import CallTimeout, CheckFailed, ClosedError, UsageError
+from coord.recipes._blocking.registry.register import Registration
 from coord.recipes.registry.discover import async_instances
 from coord.recipes.registry.health import AsyncHealthChecker, Check, CheckRun, HealthChecker, failure_of, make_check
 from coord.recipes.registry.instance import new_instance
@@ -198,7 +199,7 @@ async def _check() -> None: ...
 @pytest.mark.parametrize("call", [_check, functools.partial(_check), Called()])
 def test_coroutine_functions_need_asyncio(call: Any) -> None:
     with pytest.raises(UsageError, match=r"coord\.aio"):
-        HealthChecker(Check(call, 1.0, 1.0, 1), "s")
+        Registration(cast(Any, None), "s", "a:1", check=call)
 
 
 # --- on asyncio

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -152,9 +153,9 @@ def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> Non
     view = View(client, "s", cache=file)
     with view:
         keep = client.handles[1]
-        assert keep.name == "save the instances of 's'"
+        assert keep.name == "consume the instances of 's'"
         following: Any = view._following
-        listen = following.listen
+        listen = following._listeners.add
 
         def heard(callback: Any) -> Any:
             forget = listen(callback)
@@ -163,7 +164,7 @@ def test_the_file_is_written_after_changes_and_at_the_end(tmp_path: Path) -> Non
             following.close()
             return forget
 
-        following.listen = heard
+        following._listeners = SimpleNamespace(add=heard)
         run_blocking(keep.program(client))
     assert [each["key"] for each in json.loads(file.read_text())["state"]] == ["coord/services/s/a"]
 

@@ -16,7 +16,6 @@ from coord.recipes._base.retry import Retrier
 from coord.recipes.election import (
     Candidacy,
     Candidate,
-    ElectionState,
     LeadershipBase,
     LeadershipTransfer,
     Observer,
@@ -64,11 +63,11 @@ def as_for_locks(stack: contextlib.ExitStack, name: str) -> None:
     TALK,
 )
 def _(stack: contextlib.ExitStack) -> None:
-    def leader(self: ElectionState) -> Any:
+    def leader(self: Observer) -> Any:
         newest = max(self._candidates.values(), key=lambda each: each.revision, default=None)
         return None if newest is None else as_leader(newest)
 
-    swap(stack, ElectionState, "leader", property(leader))
+    swap(stack, Observer, "leader", property(leader))
 
 
 @mutant(
@@ -81,15 +80,15 @@ def _(stack: contextlib.ExitStack) -> None:
     plain = Observer._step
 
     async def step(self: Any, deadline: float | None) -> Any:
-        before = self.election.leader
+        before = self.leader
         changes = await plain(self, deadline)
         if before is not None and changes and self._watch is not None:
             found = await self._backend.range(Get(self._start, self._end), deadline=deadline)
-            self.election._candidates = {each.key: each for each in parse_candidates(self.election._name, found.items)}
+            self._candidates = {each.key: each for each in parse_candidates(self._name, found.items)}
             self._watch.close()
             revision = found.header.revision
             self._watch = self._backend.watch([WatchTarget(self._start, self._end)], from_revision=revision + 1)
-            return self.election._changed(revision)
+            return self._changed(revision)
         return changes
 
     swap(stack, Observer, "_step", step)
@@ -103,7 +102,7 @@ def _(stack: contextlib.ExitStack) -> None:
     faults=Faults(restart=8, crash=0, close=0),
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = ElectionState.replace
+    plain = Observer.replace
 
     def disconnect(self: SimHub) -> None:
         for watcher in list(self.watchers.values()):
@@ -112,12 +111,12 @@ def _(stack: contextlib.ExitStack) -> None:
                 self.drop([watcher.token])
                 watcher.inbox.fail(Compacted("the watch is made anew", compact_revision=0))
 
-    def replace(self: ElectionState, items: Any, revision: int) -> Any:
+    def replace(self: Observer, items: Any, revision: int) -> Any:
         self._reported = election.NOTHING_REPORTED
         return plain(self, items, revision)
 
     swap(stack, SimHub, "disconnect", disconnect)
-    swap(stack, ElectionState, "replace", replace)
+    swap(stack, Observer, "replace", replace)
 
 
 @mutant(
@@ -126,12 +125,12 @@ def _(stack: contextlib.ExitStack) -> None:
     "told of|waits with|does not settle",
 )
 def _(stack: contextlib.ExitStack) -> None:
-    plain = ElectionState._changed
+    plain = Observer._changed
 
-    def changed(self: ElectionState, revision: int) -> Any:
+    def changed(self: Observer, revision: int) -> Any:
         return [leader for leader in plain(self, revision) if leader is not None]
 
-    swap(stack, ElectionState, "_changed", changed)
+    swap(stack, Observer, "_changed", changed)
 
 
 @mutant(
@@ -141,7 +140,7 @@ def _(stack: contextlib.ExitStack) -> None:
     TALK,
 )
 def _(stack: contextlib.ExitStack) -> None:
-    def apply(self: ElectionState, events: Any, revision: int) -> Any:
+    def apply(self: Observer, events: Any, revision: int) -> Any:
         for event in events:
             if event.kind is not EventKind.PUT:
                 self._candidates.pop(event.item.key, None)
@@ -149,7 +148,7 @@ def _(stack: contextlib.ExitStack) -> None:
                 self._candidates.setdefault(event.item.key, parse_candidate(event.item))
         return self._changed(revision)
 
-    swap(stack, ElectionState, "apply", apply)
+    swap(stack, Observer, "apply", apply)
 
 
 @mutant(

@@ -190,7 +190,7 @@ class ElectionScenario(LockScenario):
     async def _report(self, client: SimClient) -> None:
         backend, world = client.backend, self.world
         own = partial(SimLeadership, backend, "L", on_lost=None)
-        candidacy = Candidacy(backend, NAME, b"reporter", world.ttl, world.ttl / 2, own)
+        candidacy = Candidacy(backend, election_rules(NAME), b"reporter", world.ttl, world.ttl / 2, own)
         reports: list[RoleReport] = []
         guard: SimLeadership | None = None
         try:
@@ -219,13 +219,13 @@ class ElectionScenario(LockScenario):
         observer = Observer(client.backend, NAME)
         self._watching.append((client, observer))
         reads: list[int] = []
-        plain = observer.election.replace
+        plain = observer.replace
 
         def replace(items: Any, revision: int) -> Any:
             reads.append(revision)
             return plain(items, revision)
 
-        observer.election.replace = replace  # type: ignore[method-assign]  # only counts
+        observer.replace = replace  # type: ignore[method-assign]  # only counts
         position = -1
         try:
             while True:
@@ -254,7 +254,7 @@ class ElectionScenario(LockScenario):
             self._past.append((revision, state))
 
     def _check_notified(self, leader: Leader | None, observer: Observer, position: int, *, read: bool) -> int:
-        revision = observer.election.revision
+        revision = observer.revision
         found = bisect_right(self._past, revision, key=lambda entry: entry[0]) - 1
         if _state(leader) != self._past[found][1]:
             raise Violation(f"told of {leader} at revision {revision}, there was {self._past[found]}")
@@ -270,8 +270,8 @@ class ElectionScenario(LockScenario):
         for client, observer in self._watching:
             if client.stopped or client.closing or now < client.cut_until or observer._watch is None:
                 continue
-            if _state(observer.election.leader) != self._past[-1][1]:
-                raise Violation(f"an observer waits with {observer.election.leader}, there is {self._past[-1]}")
+            if _state(observer.leader) != self._past[-1][1]:
+                raise Violation(f"an observer waits with {observer.leader}, there is {self._past[-1]}")
 
     def _follows(self, report: RoleReport, before: list[RoleReport]) -> None:
         first = report in (RoleReport.FIRST_LEADER, RoleReport.FIRST_FOLLOWER)
@@ -320,7 +320,7 @@ class ElectionScenario(LockScenario):
         if any(now < client.cut_until for client, _ in alive) or not super().settled():
             return False
         going_on = [observer for client, observer in alive if not client.programs[0].over]
-        return all(_state(observer.election.leader) == self._past[-1][1] for observer in going_on)
+        return all(_state(observer.leader) == self._past[-1][1] for observer in going_on)
 
 
 def _state(leader: Leader | None) -> State:

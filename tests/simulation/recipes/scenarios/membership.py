@@ -139,7 +139,7 @@ class MembershipScenario(KeptScenario):
         backend, shape = client.backend, self.shape
         for cycle in range(shape.cycles):
             member = new_member(PARTY, {"cycle": str(cycle)}, name)
-            membership = AsyncMembership(SimOwner(client), member, self.world.ttl, None)
+            membership = AsyncMembership(SimOwner(client), member, "a membership", self.world.ttl, None)
             membership._start(scoped=True)
             self._kept[member.key] = (client, membership)
             staying = False

@@ -16,18 +16,22 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass
+from functools import partial
 
 from coord._core.model import EventKind, WatchEvent
 from coord.errors import AlreadyDone, AlreadyRunning, CallTimeout, LockLost, LockTimeout, OnceFailed, OutcomeUnknown
 from coord.ops import Get
+from coord.recipes._base.keys import own_range
 from coord.recipes._base.wait_queue import AcquireOptions, Ownership, election_rules
-from coord.recipes.jobs.once import OnceJob, once_queue_of, once_state_of
+from coord.recipes.jobs.once import OnceJob
 from coord.recipes.jobs.runs import JobRun, RunOutcome, parse_run
+from coord.recipes.jobs.skipping import enter_or_skip
 from tests.simulation.recipes.scenarios.contention import NAME, Contention, SimGuard
 from tests.simulation.recipes.simulator.choices import Choices, RandomChoices
 from tests.simulation.recipes.simulator.world import Faults, SimClient, Violation
 
-STATE = once_state_of(NAME)
+STATE = own_range(b"once", NAME) + b"/state"
+LINE = own_range(b"once", NAME) + b"/line"
 BY = b'{"host":"h","pid":1}'
 
 
@@ -56,7 +60,7 @@ class OnceScenario(Contention):
     def __init__(self, choices: Choices, shape: Shape, *, faults: Faults | None = None, budget: int = 0) -> None:
         super().__init__(choices, faults=faults, budget=budget)
         self.shape = shape
-        self._rules = election_rules(once_queue_of(NAME))
+        self._rules = election_rules(LINE)
         self._recorded: JobRun | None = None
         self._ended: set[int] = set()  # fences of runs in which the job returned
         self._failures = shape.failures
@@ -79,7 +83,8 @@ class OnceScenario(Contention):
 
         job = OnceJob(backend, NAME, self.shape.tries, self.world.clock.now, own)
         try:
-            guard, run = await (job.enter_or_skip(BY, terms.ttl) if limit == 0 else job.enter(BY, terms))
+            enter = partial(job.enter, BY)
+            guard, run = await (enter_or_skip(backend, NAME, LINE, terms.ttl, enter) if limit == 0 else enter(terms))
         except (LockTimeout, CallTimeout, AlreadyRunning):
             self.timeouts += 1
             return
@@ -128,7 +133,7 @@ class OnceScenario(Contention):
             before, run = self._recorded, parse_run(event.item)
             if before is not None and before.outcome is RunOutcome.DONE and run.fence != before.fence:
                 raise Violation("it was begun again, or ended, after it was done")
-            place = once_queue_of(NAME) + b"/" + run.place.encode()
+            place = LINE + b"/" + run.place.encode()
             if self.world.server.create_revision(place) != run.fence:
                 raise Violation(f"recorded at {revision} for a run that owns nothing: {run}")
             if run.outcome is RunOutcome.RUNNING and before is not None and before.fence == run.fence:
@@ -157,7 +162,7 @@ class OnceScenario(Contention):
     @property
     def left_behind(self) -> list[bytes]:
         """Keys of the queue. There must be none after a simulation has settled."""
-        return self.world.server.keys(once_queue_of(NAME))
+        return self.world.server.keys(LINE)
 
 
 def build(seed: int) -> OnceScenario:

@@ -26,7 +26,7 @@ from coord._core.model import EventKind, WatchEvent
 from coord.errors import CheckFailed
 from coord.recipes._base.members import ChangeKind
 from coord.recipes.registry.discover import InstanceChange, InstanceMirror
-from coord.recipes.registry.health import Check, CheckRun, HealthCheckerBase
+from coord.recipes.registry.health import Check, CheckRun, HealthChecker
 from coord.recipes.registry.instance import LEAVING, UP, Instance, new_instance, service_prefix
 from coord.recipes.registry.layouts import Layout
 from coord.recipes.registry.panic_mode import PanicMode
@@ -85,7 +85,7 @@ class CountingFollower(InstanceMirror):
         return await super().read(deadline)
 
 
-class SimHealthChecker(HealthCheckerBase):
+class SimHealthChecker(HealthChecker):
     """Checks that pass, fail or hang at random, and always have the same result in the end."""
 
     def __init__(self, check: Check, label: str) -> None:
