@@ -1,4 +1,4 @@
-"""Customers: place an order every few seconds, so that the console has something to show."""
+"""Simulated customers that place an order every few seconds, so that the console has something to show."""
 
 import itertools
 import random
@@ -8,7 +8,7 @@ import coord
 
 coord.exit_on_sigterm()
 coord.config("/shop/", author="customers.py").update_stored({"discount": "0"})
-# The workers cannot parse an item with a space, so it becomes a dead job.
+# Workers cannot parse an item name that contains a space, so this order becomes a dead job.
 for item in itertools.chain(["apples", "gift card"], itertools.cycle(["pears", "plums", "apples"])):
     coord.queue("orders").put(f"{coord.sequence('orders').next()} {item} 100")
     time.sleep(random.uniform(1, 4))

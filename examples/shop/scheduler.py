@@ -1,16 +1,16 @@
-"""The scheduler: restocks and reports the sales. Start as many as you like; each run happens once."""
+"""The scheduler: restocks and reports sales. Start as many as you like; each run happens only once."""
 
 import coord
 
 
 def report() -> None:
-    """Print what was sold so far."""
+    """Print the sales so far."""
     packed = coord.default_client().range("packed/", prefix=True).items
     print(f"sold {len(packed)} items for {sum(int(item.text.split()[1]) for item in packed)}", flush=True)
 
 
 def restock() -> None:
-    """Refill the shelves, which needs the warehouse."""
+    """Refill the shelves while holding the warehouse lock."""
     with coord.lock("warehouse"):
         print("restocked", flush=True)
 

@@ -1,10 +1,10 @@
-"""What all programs of the shop follow: `coord put /shop/discount 10` changes it while they run."""
+"""Settings shared by all shop processes. Change them at runtime with `coord put /shop/discount 10`."""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
 class Settings:
-    """The configuration below /shop/ with its default values."""
+    """Return the configuration under /shop/, with its defaults."""
 
     discount: int = 0  # per cent

@@ -1,4 +1,4 @@
-"""The stocktaking: has a bug for you to find with the console. It never releases its lock."""
+"""An inventory count with a deliberate bug for you to find in the console: it never releases its lock."""
 
 import signal
 import threading
@@ -11,5 +11,5 @@ try:
     with coord.lock("warehouse") as held:
         held.lost.wait()
 except coord.LockLost:
-    print("the lock was broken; the stocktaking is cancelled", flush=True)
+    print("the lock was revoked; cancelling the inventory count", flush=True)
 signal.pause()

@@ -1,4 +1,4 @@
-"""The web service: accepts orders, and puts them into a queue."""
+"""The web service: accepts orders and enqueues them."""
 
 from typing import Annotated
 
@@ -9,7 +9,7 @@ from settings import Settings
 from coord.aio import Client
 from coord.integrations.fastapi import Coord
 
-coord = Coord("shop")  # registers the service, once for all its workers
+coord = Coord("shop")  # registers one instance for all workers
 app = FastAPI(lifespan=coord.lifespan)
 app.add_route("/ready", coord.ready)
 

@@ -1,4 +1,4 @@
-"""A worker: packs orders. If it is killed, another worker gets its order."""
+"""A worker that packs orders. If it is killed, its order is redelivered to another worker."""
 
 import coord
 
@@ -6,7 +6,7 @@ coord.exit_on_sigterm()
 orders = coord.queue("orders", max_attempts=3)
 while True:
     try:
-        with orders.take() as job:  # done at the end of the block, returned to the queue after an error
+        with orders.take() as job:  # acknowledged at the end of the block, requeued on error
             number, item, price = job.text.split()
             job.txn().put(f"packed/{number}", f"{item} {price}").commit()  # refused if another worker has the order now
             print(f"packed order {number}: {item}", flush=True)
