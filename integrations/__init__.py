@@ -1,1 +1,1 @@
-"""Integrations with frameworks. Each is a module of its own, so that `coord` never imports a framework itself."""
+"""Framework integrations. Each is a separate module, so that `coord` itself never imports a framework."""

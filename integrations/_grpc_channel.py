@@ -1,8 +1,8 @@
 """gRPC channels that follow a service.
 
-In Python, a gRPC channel has a fixed list of addresses. So another channel replaces it when the instances change. Calls
-in progress keep the old one, which closes when the last of them ends. For the same reason a call with
-``wait_for_ready`` waits here: inside gRPC it would wait for instances that no longer exist.
+A gRPC channel in Python has a fixed list of addresses, so it is replaced when the instances change. Calls in progress
+keep the old channel, which closes when the last of them completes. For the same reason, a call with ``wait_for_ready``
+waits here: inside gRPC it would wait for instances that no longer exist.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ OUTLIER_DETECTION: Final = {
     "failurePercentageEjection": {"threshold": 99, "minimumHosts": 2, "requestVolume": 1},
     "childPolicy": [{"round_robin": {}}],
 }
-"""Ejects an instance whose calls all failed during a second in which another one had calls too (gRFC A50)."""
+"""Ejects an instance if all its calls failed during a second in which another one also had calls (gRFC A50)."""
 
 _STATES: Final = {state.value[0]: state for state in ChannelConnectivity}
 
@@ -71,7 +71,7 @@ class _ServiceChannel:
         instances, period = resolved = self._view.instances, time.monotonic() // DNS_SECONDS
         if resolved != self._resolved:
             target = _target(each for one in instances if one.available for each in _resolve(one.address, period))
-            if target and target != self._current[0]:  # if none is registered, the last ones may still respond
+            if target and target != self._current[0]:  # if none is registered, the previous ones may still respond
                 self._current = target, self._connect(target)
             elif not target and any(one.drained for one in instances):
                 self._disconnect()
@@ -124,7 +124,7 @@ class _ServiceChannel:
 
 
 class Channel(_ServiceChannel):
-    """What stubs, interceptors and `grpc.channel_ready_future` use of `grpc.Channel`."""
+    """The subset of `grpc.Channel` that stubs, interceptors and `grpc.channel_ready_future` use."""
 
     _grpc = grpc
 
@@ -166,7 +166,7 @@ class Channel(_ServiceChannel):
 
 
 class AsyncChannel(_ServiceChannel):
-    """What stubs use of `grpc.aio.Channel`."""
+    """The subset of `grpc.aio.Channel` that stubs use."""
 
     _grpc = grpc.aio
 
@@ -222,7 +222,7 @@ def _deadline(options: dict[str, Any]) -> float:
 
 
 def _after_waiting(options: dict[str, Any], deadline: float) -> dict[str, Any]:
-    """The options of a call that has waited. If its time is up, gRPC fails it with DEADLINE_EXCEEDED."""
+    """The options of a delayed call. If its deadline has passed, gRPC fails it with DEADLINE_EXCEEDED."""
     remaining = deadline - time.monotonic()
     timeout = None if deadline == math.inf else max(remaining, 0.001)
     return {**options, "timeout": timeout, "wait_for_ready": remaining <= 0}

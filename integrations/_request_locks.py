@@ -32,7 +32,7 @@ UNWIND_SECONDS: Final = 0.25
 
 
 class RequestLocks:
-    """The locks of one request, held until the response is complete or the request's code has ended."""
+    """The locks of one request, held until the response is complete or the handler has finished."""
 
     def __init__(self, send: Send) -> None:
         self._send = send
@@ -56,7 +56,7 @@ class RequestLocks:
         return locks
 
     async def hold(self, guard: aio.Guard) -> None:
-        """Take over an acquired lock. Losing it cancels the calling task."""
+        """Take ownership of an acquired lock. Losing it cancels the calling task."""
         await self._blocks.enter_async_context(guard)
         self._locked = True
 
@@ -68,7 +68,7 @@ class RequestLocks:
                 await app(scope, receive, self._intercept)
 
     async def cancel(self, task: asyncio.Task[None]) -> None:
-        """Pass the caller's cancellation on to the task in `run`."""
+        """Propagate the caller's cancellation to the task in `run`."""
         self._abandoned = True
         task.add_done_callback(_log_failure)
         if self._locked or anyio.current_effective_deadline() == -math.inf:
@@ -81,7 +81,7 @@ class RequestLocks:
     async def _intercept(self, message: Message) -> None:
         """Send a message, but release the locks before the client can consider the response complete."""
         if self._abandoned:
-            return  # whoever cancelled the request responds
+            return  # the code that cancelled the request sends the response
         if not self._locked:
             await self._send(message)
             return
@@ -113,7 +113,7 @@ def _log_failure(task: asyncio.Task[None]) -> None:
 
 
 class LockMiddleware:
-    """Runs each request in a task of its own, which can outlive the cancellation of the request."""
+    """Runs each request in a separate task, which can outlive the cancellation of the request."""
 
     def __init__(self, app: ASGIApp, running: set[asyncio.Task[None]]) -> None:
         self.app = app
@@ -152,7 +152,7 @@ async def request_locks(app: object) -> AsyncIterator[None]:
 
 
 def _routers(app: object) -> Iterator[Router]:
-    """The routers of an application and of those mounted in it, which may have timeout middleware of their own."""
+    """The routers of an application and of its mounted applications, which may have their own timeout middleware."""
     if isinstance(app, Starlette):
         yield app.router
         for route in app.routes:

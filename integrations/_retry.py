@@ -1,7 +1,7 @@
-"""What the integrations with HTTP clients share: the view of each service, and when a request is sent again.
+"""Service views and the retry policy that the HTTP client integrations share.
 
-A request for ``http://orders.coord.internal/`` goes to an instance of the service "orders". If that fails, it is sent
-to another instance, provided that it cannot take effect twice.
+A request for ``http://orders.coord.internal/`` is sent to an instance of the service "orders". If it fails, it is
+retried on another instance, provided that it cannot take effect twice.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from coord import Instance, aio
 DOMAIN: Final = ".coord.internal"
 
 IDEMPOTENT: Final = frozenset({"GET", "HEAD", "OPTIONS", "PUT", "DELETE"})
-"""Requests with these methods may be processed twice."""
+"""Idempotent HTTP methods."""
 
 TRIES: Final = 3
-"""Number of instances that one request is sent to, at most."""
+"""Maximum number of instances to try for one request."""
 
 
 def service_of(host: str | None) -> str:
-    """The service that a host name stands for; empty if it is an ordinary name."""
+    """Return the service that a host name refers to, or an empty string for an ordinary host."""
     return host.removesuffix(DOMAIN) if host and host.endswith(DOMAIN) else ""
 
 
 class Attempts:
-    """The instances that one request is sent to, one after the other.
+    """The instances that are tried for one request, in order.
 
     Args:
         view: The view of the service.
@@ -40,7 +40,7 @@ class Attempts:
 
     @property
     def address(self) -> str:
-        """Where to send the request now."""
+        """The URL for the current attempt."""
         return self._tried[-1].address
 
     def failed(self) -> None:
@@ -48,11 +48,11 @@ class Attempts:
         self._view.failed(self._tried[-1])
 
     def another(self, method: str, *, sent: bool, rereadable: bool) -> bool:
-        """Report that the instance failed, and go on to another one. False if the request must not be sent again.
+        """Report that the instance failed and select another. Returns False if the request must not be retried.
 
         Args:
             method: The method of the request.
-            sent: False if no connection could be made, so that the request was certainly not processed.
+            sent: False if the connection could not be established, so that the request was certainly not processed.
             rereadable: False if the body of the request can only be read once.
         """
         self.failed()
@@ -66,10 +66,10 @@ class Attempts:
 
 
 class Services:
-    """A view of each service that requests were sent to. It is opened by the first request.
+    """One view per service, opened by the first request to it.
 
-    The first requests do not wait for each other: if coord's server is away, each would wait for the timeouts of all
-    before it. So they may open several views, of which one is kept.
+    Concurrent first requests do not wait for each other: if coord's server is unreachable, their timeouts would add up.
+    They may therefore open several views, of which one is kept.
     """
 
     def __init__(self) -> None:

@@ -22,9 +22,9 @@ def middleware() -> aiohttp.ClientMiddlewareType:
 
     It follows the services until coord's client is closed, so create it once for each event loop.
 
-    It sends requests for ``*.coord.internal`` to instances of services, and all others where their URL says. Besides
-    the errors of aiohttp, a request can raise `NoInstances`, and those of coord's client if it is the first one to its
-    service.
+    It routes requests for ``*.coord.internal`` to service instances and leaves all others unchanged. In addition to
+    aiohttp's errors, a request can raise `NoInstances`. The first request to a service can also raise the errors of
+    coord's client.
     """
     services = AsyncServices()
 
@@ -32,14 +32,14 @@ def middleware() -> aiohttp.ClientMiddlewareType:
         if not (service := service_of(request.url.host)):
             return await handler(request)
         attempts = await services.attempts(service)
-        request.server_hostname = request.url.host  # the certificate is that of the service, not of an address
+        request.server_hostname = request.url.host  # the certificate names the service, not the address
         while True:
             instance = URL(f"//{attempts.address}")
             request.url = request.url.with_host(str(instance.host)).with_port(instance.port)
             try:
                 return await handler(request)
             except (*UNSENT, *BROKEN) as error:
-                await request.close()  # waits until nobody reads the body any more
+                await request.close()  # waits until the body is no longer being read
                 rereadable = not (request.body and request.body.consumed)
                 if not attempts.another(request.method, sent=not isinstance(error, UNSENT), rereadable=rereadable):
                     raise

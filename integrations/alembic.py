@@ -1,4 +1,4 @@
-"""Alembic: many replicas start at the same time, and one of them migrates the database.
+"""Alembic: migrate the database once when many replicas start at the same time.
 
 ::
 
@@ -35,9 +35,9 @@ def upgrade_once(
     timeout: float | None = None,
     ttl: float = 30,
 ) -> None:
-    """Upgrade the database like ``alembic upgrade``, in one process at a time. Returns when it is at the revision.
+    """Upgrade the database like ``alembic upgrade``, in one process at a time. Returns when the upgrade is complete.
 
-    If the database is at the revision already, no lock is taken, and coord's server need not be reachable.
+    If the database is already at the revision, no lock is taken and coord's server does not have to be reachable.
 
     Args:
         config: Path of ``alembic.ini`` or ``pyproject.toml``, or Alembic's own object. Both files are read if they are
@@ -49,9 +49,9 @@ def upgrade_once(
 
     Raises:
         LockTimeout: If another process migrated for longer than the timeout.
-        LockLost: If the lock was lost. Ownership is checked after each migration. What is not committed by then is
-            rolled back.
-        Exception: Whatever a migration raises. The next process tries again.
+        LockLost: If the lock was lost. Ownership is checked after each migration, and uncommitted changes are rolled
+            back.
+        Exception: Any exception that a migration raises. The next process retries the upgrade.
     """
     settings = config if isinstance(config, Config) else _read_config(Path(config))
     script = ScriptDirectory.from_config(settings)
@@ -90,7 +90,7 @@ def _read_config(path: Path) -> Config:
 
 @contextmanager
 def _enabled_loggers() -> Iterator[None]:
-    """Enable the present loggers again at the end: ``env.py`` usually calls `fileConfig`, which disables them."""
+    """Re-enable the existing loggers on exit: ``env.py`` usually calls `fileConfig`, which disables them."""
     enabled = [name for name in list(logging.root.manager.loggerDict) if not logging.getLogger(name).disabled]
     try:
         yield

@@ -1,4 +1,4 @@
-"""APScheduler 3: jobs that run in one process, although several have the same scheduler.
+"""APScheduler 3: run each job in only one of several processes that have the same scheduler.
 
 The scheduler of every process runs, but only the leader of an election processes jobs. For job stores in memory, the
 leader records the time of its last run, so that its successor neither repeats a run nor skips one. It also records its
@@ -43,7 +43,7 @@ logger = logging.getLogger("coord.apscheduler")
 S = TypeVar("S", bound=BaseScheduler)
 
 POLL_SECONDS = 0.5
-"""How often the leader looks for jobs that other processes added. The default `misfire_grace_time` is one second."""
+"""How often the leader polls for jobs that other processes added. The default `misfire_grace_time` is one second."""
 
 MAX_CATCH_UP = timedelta(hours=1)
 """How far back a leader looks for missed runs if no run is recorded, for example after the store has lost its data."""
@@ -55,8 +55,8 @@ MAX_ONE_OFF_RUNS = 200
 def lead(scheduler: S, name: str, *, ttl: float = 10) -> S:
     """Run the jobs of a scheduler in one process at a time: ``lead(scheduler, "jobs").start()``.
 
-    Call it in each process before the scheduler starts; until then, a running scheduler runs jobs on its own. A paused
-    scheduler leaves the election until it is resumed. It uses the default client; see `coord.configure`.
+    Call it in each process before starting the scheduler; otherwise the scheduler runs jobs without coordination until
+    then. A paused scheduler leaves the election until it is resumed. The default client is used; see `coord.configure`.
 
     Args:
         scheduler: Any scheduler of APScheduler 3.
@@ -152,7 +152,7 @@ class _Gate:
             leader.ended.wait(POLL_SECONDS)
 
     def _memory_stores(self) -> dict[str, MemoryJobStore]:
-        """The job stores that do not know which runs other processes have started."""
+        """The job stores that are not shared with other processes."""
         stores = self._scheduler._jobstores.copy()  # APScheduler has no public list of them
         return {alias: store for alias, store in stores.items() if isinstance(store, MemoryJobStore)}
 

@@ -1,8 +1,8 @@
-"""Celery: periodic tasks that are sent once, although several beats run.
+"""Celery: run several beat processes, and send each periodic task once.
 
-All beats compete in an election, and only the leader sends. It first records when each task was sent last, in a
-transaction that coord's server refuses if another beat leads by now. So a beat that was suspended between its check and
-its sending cannot send what its successor has sent.
+All beat processes compete in an election, and only the leader sends tasks. It first records each task's last run in a
+transaction that fails if leadership has changed. A beat that was suspended between checking and sending therefore
+cannot duplicate a task that its successor has sent.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ signals.beat_embedded_init.connect(_exit_on_sigterm)
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
-    """A scheduler for ``celery -A shop beat -S coord``. Start it on as many machines as you like: one sends the tasks.
+    """A scheduler for ``celery -A shop beat -S coord``. Run any number of them; only the leader sends tasks.
 
-    It uses the default client; see `coord.configure`. The setting ``coord_beat_ttl`` says after how many seconds a beat
-    that died is replaced, 10 by default.
+    It uses the default client; see `coord.configure`. The setting ``coord_beat_ttl`` is the number of seconds after
+    which a dead leader is replaced, 10 by default.
     """
 
     def __init__(self, app: Celery, **options: Any) -> None:
@@ -50,7 +50,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self.install_default_entries(self.schedule)  # afterwards, because merging removes what is not in the settings
 
     def tick(self, *arguments: Any, **options: Any) -> float:
-        """Send a task that is due, if this beat leads. Returns the seconds until the next call."""
+        """Send a due task if this beat is the leader. Returns the seconds until the next call."""
         if self._leader is None or self._leader.ended:
             self._roles = self._roles or self._election.transitions(interval=self.max_interval)
             self._leader = next(self._roles).leader
@@ -60,7 +60,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         return seconds
 
     def apply_entry(self, entry: beat.ScheduleEntry, producer: Any = None) -> None:
-        """Send a task, unless another beat leads by now."""
+        """Send a task, unless another beat has become the leader."""
         if self._leader is not None and self._record(self._leader):
             super().apply_entry(entry, producer)
 
@@ -69,7 +69,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         stored = retry_while_leading(leader, lambda: leader.txn().get(self._sent).commit().range(0))
         if stored is None:
             return False
-        self.logger.info("beat: this process leads, and sends the periodic tasks")
+        self.logger.info("beat: this process leads and sends the periodic tasks")
         times = json.loads(stored.first.value) if stored.first else {}
         for name, entry in self.get_schedule().items():
             if name in times:
@@ -79,6 +79,6 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         return self._record(leader)
 
     def _record(self, leader: coord.Leadership) -> bool:
-        """Record when each task was sent last. Returns False if leadership was lost."""
+        """Record when each task was last sent. Returns False if leadership was lost."""
         times = json.dumps({name: entry.last_run_at.isoformat() for name, entry in self.get_schedule().items()})
         return retry_while_leading(leader, lambda: leader.put(self._sent, times)) is not None

@@ -1,7 +1,7 @@
 """FastAPI and Starlette: registration, jobs that run once for all workers, and dependencies.
 
-A server calls the application's lifespan before it listens, and leaves it after it has closed its port. That is too
-early and too late for the registration, which is why `coord.serving` follows the server's socket and SIGTERM instead.
+A web server enters the application's lifespan before it listens and exits it after closing its port. That is too early
+to register and too late to deregister, so `coord.serving` follows the server's socket and SIGTERM instead.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ F = TypeVar("F", bound=Callable[..., object])
 T = TypeVar("T")
 
 RESTART_SECONDS: Final = 5.0
-"""Pause before a `leader_only` function that failed is called again."""
+"""Delay before a failed `leader_only` function is called again."""
 
 
 class Coord:
@@ -41,8 +41,8 @@ class Coord:
 
     Args:
         service: Name of the service that the application is an instance of. None registers nothing.
-        address: Where others reach it. By default ``COORD_ADVERTISE``, ``POD_IP``, or the address that the server
-            listens on. If it has no port, that of the server is added.
+        address: The address to advertise. Defaults to ``COORD_ADVERTISE``, ``POD_IP``, or the address that the server
+            listens on. If it has no port, the server's port is added.
         metadata: Further information about the instance.
         drain: Seconds for which the server still accepts connections after the instance was deregistered.
         url: Where to connect. By default the server of `coord.configure` or of the environment.
@@ -69,7 +69,7 @@ class Coord:
 
     @asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncIterator[None]:
-        """Connect, start the jobs and register. In a lifespan of your own: ``async with coord.lifespan(app): yield``.
+        """Connect, start the jobs and register. In a custom lifespan: ``async with coord.lifespan(app): yield``.
 
         The application has its own client, which the functions of `coord.aio` use until the lifespan ends. Blocking
         code and worker processes use the same server and namespace.
@@ -99,7 +99,7 @@ class Coord:
         """The client of the application, as a dependency: ``client: Client = Depends(coord.client)``.
 
         Raises:
-            UsageError: If the lifespan does not run.
+            UsageError: If the lifespan is not running.
         """
         if self._client is None:
             raise UsageError("no lifespan: use FastAPI(lifespan=coord.lifespan), and in tests `with TestClient(app):`")
@@ -110,11 +110,11 @@ class Coord:
     ) -> Callable[[HTTPConnection], Awaitable[aio.Guard]]:
         """A dependency that holds a lock during the request: ``held: Guard = Depends(coord.lock("report/{id}"))``.
 
-        The name may refer to parameters of the path. If the lock is not free within `timeout` seconds, the response has
-        the status 409, and 503 if coord's server does not answer.
+        The name may refer to path parameters. The response has status 409 if the lock is not acquired within `timeout`
+        seconds, and 503 if coord's server is unreachable.
 
         The lock covers the endpoint and its streamed body, but not background tasks. It is released before the last
-        byte of the response is sent. If the request is cancelled, it is held until the request's threads have ended.
+        byte of the response is sent. If the request is cancelled, it is held until the request's threads have finished.
         """
         self._has_locks = True
 
@@ -142,8 +142,8 @@ class Coord:
     def config(self, prefix: str, model: type[T], **options: Any) -> Callable[[], Coroutine[Any, Any, T]]:
         """A dependency with the current values of a configuration: ``Depends(coord.config("/orders/", Settings))``.
 
-        The configuration is read when the application starts, and followed from then on, so requests do not wait for
-        it. If it cannot be read, the application does not start.
+        The configuration is loaded at startup and then kept up to date in the background, so requests do not wait for
+        it. If it cannot be loaded, the application does not start.
 
         Args:
             prefix: Prefix of the keys.
@@ -157,7 +157,7 @@ class Coord:
             config = await aio.config(prefix, model, **options).__aenter__()  # closed with the client
 
         async def current() -> T:
-            await self.client()  # raises if the lifespan does not run
+            await self.client()  # raises if the lifespan is not running
             return cast(T, config.current)
 
         self._configs.append(follow)
@@ -170,7 +170,7 @@ class Coord:
 
         Args:
             every: The period, like ``"5m"``, or a cron expression.
-            name: Name of the job. By default that of the service and the function: "orders.clean_up".
+            name: Name of the job. Defaults to the service and function names, such as "orders.clean_up".
             options: Further arguments of `coord.every`: timezone, offset, grace, keep, ttl and guard.
 
         Raises:
@@ -191,7 +191,7 @@ class Coord:
         It is cancelled if leadership is lost, and called again after an error.
 
         Raises:
-            UsageError: If it is no coroutine function, or its name is missing or was used before.
+            UsageError: If it is not a coroutine function, or its name is missing or already in use.
         """
         name, call = self._name(function, None), cast(Any, function)
         if not is_async(call):
@@ -209,7 +209,7 @@ class Coord:
         return function
 
     async def ready(self, request: Request) -> JSONResponse:
-        """Endpoint for readiness probes that never waits: status 200, or 503 while coord's server is unreachable."""
+        """A non-blocking readiness endpoint: status 200, or 503 while coord's server is unreachable."""
         health = (await self.client()).health
         ready = health.ok and not (self._serving and self._serving.leaving)
         return JSONResponse({"ready": ready, "coord": health.state.value}, 200 if ready else 503)
@@ -226,7 +226,7 @@ class Coord:
 
 
 def _in_thread(function: Callable[..., object]) -> Callable[..., Awaitable[object]]:
-    @functools.wraps(function)  # `coord.every` looks for the parameter of the guard
+    @functools.wraps(function)  # `coord.every` inspects the signature for the guard parameter
     async def call(**guard: object) -> object:
         return await async_in_thread(function, **guard)  # outlasts cancellation, so that runs never overlap
 

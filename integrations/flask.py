@@ -1,4 +1,4 @@
-"""Flask: an extension that configures coord, answers locked requests, and reports whether coord's server answers."""
+"""Flask: an extension that configures coord, handles lock conflicts and provides a readiness probe."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ class Coord:
     def init_app(self, app: Flask) -> None:
         """Configure the default client, which `coord.lock` and all other functions use.
 
-        From then on a request is answered with status 409 if its view does not get a lock in time, and with 503 if
-        coord's server does not answer::
+        Afterwards, a view that times out waiting for a lock returns status 409, or 503 if coord's server is
+        unreachable::
 
             @app.post("/reports/<day>")
             @coord.synchronized("reports/{day}", timeout=0)

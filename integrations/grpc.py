@@ -17,15 +17,15 @@ FENCE: Final = "coord-fence"
 
 
 def channel(service: str, *, idempotent: Iterable[str] = (), credentials: Any = None, options: Options = ()) -> Channel:
-    """A channel whose calls go to each instance of the service in turn: ``OrdersStub(channel("orders"))``.
+    """Return a channel that balances calls round-robin across a service: ``OrdersStub(channel("orders"))``.
 
     Args:
         service: Name of the service in coord.
-        idempotent: Methods that may be processed twice, like "shop.Orders/Find", or "shop.Orders" for all its methods.
-            If an instance fails, their calls are sent to another one. Other calls are sent again only if no instance
-            has processed them.
-        credentials: Those of `grpc.ssl_channel_credentials`, for connections with TLS. The instances need a certificate
-            for "orders.coord.internal".
+        idempotent: Methods that are safe to repeat, such as "shop.Orders/Find", or "shop.Orders" for all its methods.
+            They are retried on another instance after a failure. Other calls are retried only if no instance has
+            processed them.
+        credentials: The result of `grpc.ssl_channel_credentials`, for TLS. The instances need a certificate for
+            "orders.coord.internal".
         options: gRPC's channel arguments, such as ``[("grpc.max_receive_message_length", -1)]``.
 
     Raises:
@@ -55,11 +55,11 @@ async def async_channel(
 
 
 def add_health(server: Any, ready: Callable[[], bool] = lambda: True) -> None:
-    """Let the server answer health checks, as those of Kubernetes: ``grpc.health.v1.Health/Check``.
+    """Add the standard health service, ``grpc.health.v1.Health/Check``, which Kubernetes probes use.
 
     Args:
-        server: A server of `grpc` or `grpc.aio` that was not started yet.
-        ready: Returns False while the server should get no calls.
+        server: A `grpc` or `grpc.aio` server that has not been started yet.
+        ready: Returns False while the server should not receive calls.
     """
     # The messages {status: SERVING} and {status: NOT_SERVING}.
     check = grpc.unary_unary_rpc_method_handler(lambda *_: b"\x08\x01" if ready() else b"\x08\x02")
@@ -90,6 +90,6 @@ class FenceInterceptor(
 
 
 def fence_of(context: Any) -> int | None:
-    """In a method of a server: the fencing token that the caller has sent; None if there is none."""
+    """Return the fencing token that the caller sent to a server method, or None if there is none."""
     found = dict(context.invocation_metadata()).get(FENCE)
     return None if found is None else int(found)

@@ -25,7 +25,7 @@ def async_transport(**options: Any) -> Any:
 
 
 class _InnerTransports(dict[Any, Any]):
-    """For each library its own transport, created on first use."""
+    """One transport per library, created on first use."""
 
     def __init__(self, class_name: str, options: dict[str, Any]) -> None:
         self._class_name, self._options = class_name, options

@@ -1,1 +1,1 @@
-"""Servers and pytest fixtures for tests of programs that use coord."""
+"""Servers and pytest fixtures for testing applications that use coord."""

@@ -1,6 +1,6 @@
 """A real etcd in a container, for tests against the version that runs in production.
 
-It needs the package ``testcontainers`` and a container engine.
+Requires the package ``testcontainers`` and a container engine.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ CLIENT_PORT = 2379
 
 
 class EtcdContainer:
-    """A single etcd member in a container. A context manager.
+    """A single etcd member in a container, used as a context manager.
 
     Args:
         image: An image that runs etcd and accepts its environment variables.
-        ready_seconds: How long `start` waits until etcd responds, without the time to pull the image.
+        ready_seconds: How long `start` waits for etcd to respond, excluding the time to pull the image.
 
     Example::
 
@@ -58,7 +58,7 @@ class EtcdContainer:
         try:
             with coord.connect(self.url) as client:
                 client.get("ready?", timeout=self._ready_seconds)
-        except Exception as error:  # also those of testcontainers, if the container has ended
+        except Exception as error:  # including those of testcontainers, if the container has exited
             out, err = self._container.get_logs()
             self.stop()
             log = (out + err)[-2000:].decode("utf-8", "replace")

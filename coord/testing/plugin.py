@@ -1,4 +1,4 @@
-"""pytest fixtures for tests of programs that use coord. pytest loads them automatically if coord is installed.
+"""pytest fixtures for applications that use coord. pytest loads them automatically if coord is installed.
 
 ::
 
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:  # imported late, since every run of pytest loads this file
+if TYPE_CHECKING:  # imported lazily, because every pytest run loads this file
     from coord import Client
     from coord.server.run.local_cluster import LocalCluster
     from coord.testing.server import FaultyServer

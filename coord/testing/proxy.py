@@ -1,7 +1,7 @@
 """A proxy between clients and a server, which can simulate a broken or slow network.
 
-It forwards bytes between sockets without knowing the protocol. So clients see what they see of a real network problem:
-no response, or a closed connection.
+It forwards bytes between sockets without parsing them, so clients see the symptoms of a real network failure: no
+response, or a closed connection.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from coord.server.transport import listeners
 _CHUNK: Final = 1 << 16
 _START_SECONDS: Final = 10.0
 _SLICES: Final = 50
-"""A limited rate is applied to pieces of 1/50 second."""
+"""Rate limits are applied in intervals of 1/50 second."""
 
 
 class Link(enum.Enum):
@@ -36,17 +36,16 @@ class Link(enum.Enum):
 
 
 class Proxy:
-    """Listens on a socket and forwards all connections to another one. Runs an event loop in a thread of its own.
+    """Listens on a socket and forwards all connections to another one. Runs an event loop in a dedicated thread.
 
-    Clients that are child processes of this process can be treated differently. They are identified by their process
-    id.
+    Faults can be limited to a single client in a child process, which is identified by its process ID.
 
     Args:
-        path: Where to listen: the path of a Unix socket, which is created, or host and port.
+        path: Where to listen: the path of a Unix socket to create, or a host and port.
         target: Path of the Unix socket of the server.
 
     Attributes:
-        reply_bytes: Number of forwarded bytes of replies, by the process ID of the client.
+        reply_bytes: Number of response bytes forwarded, by the client's process ID.
     """
 
     def __init__(self, path: str, target: str) -> None:
@@ -65,7 +64,7 @@ class Proxy:
         self._thread = threading.Thread(target=self._main, name="coord-test-proxy", daemon=True)
 
     def start(self) -> None:
-        """Start to listen.
+        """Start listening.
 
         Raises:
             OSError: If the socket cannot be created.
@@ -74,13 +73,13 @@ class Proxy:
         self._ready.result(_START_SECONDS)
 
     def stop(self) -> None:
-        """Close all connections and end the thread."""
+        """Close all connections and stop the thread."""
         if self._loop is not None and self._stop is not None and self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._stop.set)
             self._thread.join(_START_SECONDS)
 
     def set_link(self, link: Link, pid: int | None = None) -> None:
-        """Set which bytes are forwarded, for one client or for all. Data that is held back while DOWN follows later."""
+        """Set which bytes are forwarded, for one client or all. Data buffered while DOWN is delivered later."""
         self._call(self._set_link, link, pid)
 
     def limit_rate(self, bytes_per_second: int) -> None:
@@ -92,7 +91,7 @@ class Proxy:
         self._call(self._break_connections, pid)
 
     def _call(self, function: Any, *arguments: Any) -> None:
-        """Call a function on the event loop and wait for its end."""
+        """Call a function on the event loop and wait for it to return."""
         done: Future[None] = Future()
 
         def run() -> None:
@@ -138,14 +137,14 @@ class Proxy:
             self._loop.remove_reader(listening)
         listeners.close(url, sockets)
         self._rate = 0
-        self._set_link(Link.UP, None)  # wakes the tasks that hold data back
+        self._set_link(Link.UP, None)  # wakes the tasks that are holding buffered data
         self._break_connections()
         if self._connections:
             await asyncio.wait(self._connections)
             await asyncio.sleep(0)  # lets the transports close
 
     def _accept(self, listening: socket.socket) -> None:
-        with suppress(BlockingIOError, ConnectionError):  # the client has given up
+        with suppress(BlockingIOError, ConnectionError):  # the client has disconnected
             task = asyncio.create_task(self._connect(listening, listening.accept()[0]))
             self._connections.add(task)
             task.add_done_callback(self._connections.discard)

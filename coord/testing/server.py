@@ -24,10 +24,9 @@ from coord.testing.proxy import Link, Proxy
 
 
 class FaultyServer:
-    """A bundled server in this process, behind a proxy that can simulate network failures. A context manager.
+    """An in-process server behind a proxy that can simulate network failures, used as a context manager.
 
-    Its data is in a temporary directory, which is deleted by `close`. So the data and the URL stay the same when the
-    server is restarted.
+    Its data lives in a temporary directory that `close` deletes. The data and the URL survive a restart.
 
     Args:
         user: Name of the user that clients must log in with, None for a server without authentication.
@@ -82,7 +81,7 @@ class FaultyServer:
         """Stop the server and delete its data. May be called more than once."""
         if self._direct is not None:
             self._direct.close()
-        if self._proxy is not None:  # first, because the server would wait for clients that are still connected
+        if self._proxy is not None:  # first, because the server would otherwise wait for connected clients
             self._proxy.stop()
         self._server.stop()
         shutil.rmtree(self._directory, ignore_errors=True)
@@ -104,9 +103,9 @@ class FaultyServer:
         return self._direct
 
     def expire(self, lease: int) -> None:
-        """End a lease as if it had not been renewed. Its keys are deleted.
+        """Expire a lease as if it had not been renewed. Its keys are deleted.
 
-        Its holder notices that when it renews the lease, after half the TTL.
+        Its holder notices at the next renewal, within half the TTL.
 
         Raises:
             RequestRefused: If the lease does not exist.
@@ -117,7 +116,7 @@ class FaultyServer:
         """Compact the history up to `revision`, by default the current one, and return the revision.
 
         Raises:
-            RequestRefused: If it was compacted before, or does not exist yet.
+            RequestRefused: If the revision has already been compacted or does not exist yet.
         """
         if revision is None:
             revision = self.direct.range("\0").header.revision
@@ -147,12 +146,12 @@ class FaultyServer:
 
     @contextlib.contextmanager
     def partition(self) -> Iterator[None]:
-        """Forward nothing between clients and server during the ``with`` block. Afterwards the data is delivered."""
+        """Block all traffic during the ``with`` block. Buffered data is delivered afterwards."""
         with self._with_link(Link.DOWN):
             yield
 
     def lose_reply(self) -> None:
-        """Execute the next write, of any client, but drop its response.
+        """Apply the next write from any client, but drop its response.
 
         The client gets a connection error immediately and cannot know whether the write took effect.
         """
@@ -160,7 +159,7 @@ class FaultyServer:
 
     @contextlib.contextmanager
     def lose_replies(self) -> Iterator[None]:
-        """Execute requests during the ``with`` block, but drop all responses. At its end all connections are closed."""
+        """Apply requests during the ``with`` block, but drop all responses. Then close all connections."""
         with self._with_link(Link.NO_REPLIES):
             yield
         self._started_proxy().break_connections()
@@ -204,7 +203,7 @@ class FaultyServer:
 class _Authentication:
     """Authentication of a single user, whose tokens can be invalidated.
 
-    There are no permissions. It is for tests of clients that must log in, and log in again during their work.
+    Permissions are not checked. It is for testing clients that must authenticate, and reauthenticate while running.
     """
 
     def __init__(self, user: str, password: str) -> None:
@@ -224,7 +223,7 @@ class _Authentication:
         """Check the token of a call, see `coord.server.transport.handler_table.Authorizer`.
 
         Raises:
-            Refused: If there is not a valid token.
+            Refused: If the token is missing or invalid.
         """
         if row.method.path.startswith("/etcdserverpb.") and row.method is not methods.AUTHENTICATE:
             token = ctx.metadata.get("token")

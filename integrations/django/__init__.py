@@ -1,4 +1,4 @@
-"""Django: a setting for the server, commands that run in one process of the cluster, and answers to locked requests.
+"""Django: a setting for the server, leader-only management commands, and responses to lock conflicts.
 
 ``INSTALLED_APPS = ["coord.integrations.django"]`` applies the setting ``COORD``; see `coord.integrations.django.apps`.
 """
@@ -19,9 +19,9 @@ except ImportError as error:
 
 
 class LockMiddleware(MiddlewareMixin):
-    """Answers a request with status 409 if its view does not get a lock in time.
+    """Responds with status 409 if a view times out waiting for a lock.
 
-    The status is 503 if coord's server does not answer::
+    The status is 503 if coord's server is unreachable::
 
         @coord.synchronized("reports/{pk}", timeout=0)
         def report(request, pk): ...
@@ -37,7 +37,7 @@ class LockMiddleware(MiddlewareMixin):
 
 
 class LeaderCommand(BaseCommand, ABC):
-    """A management command that runs in one process of the cluster at a time. The other processes wait to replace it.
+    """A management command that runs in one process of the cluster at a time. The other processes are on standby.
 
     ::
 
@@ -46,18 +46,18 @@ class LeaderCommand(BaseCommand, ABC):
                 while not leader.ended.wait(60):
                     send_reminders()
 
-    SIGTERM ends the command in order, so that the next process leads at once.
+    SIGTERM shuts the command down cleanly, so that the next process takes over immediately.
 
     Attributes:
-        election: Name of the election. By default that of the application and the command: "shop.remind".
-        ttl: Seconds after which another process leads if this one was killed.
+        election: Name of the election. Defaults to the application and command names, such as "shop.remind".
+        ttl: Seconds after which another process takes over if this one is killed.
     """
 
     election: str = ""
     ttl: float = 10
 
     def handle(self, *args: Any, **options: Any) -> str | None:
-        """Wait to lead, then call `handle_leader`. If leadership is lost, do both again."""
+        """Wait for leadership, then call `handle_leader`. Repeat if leadership is lost."""
         name = self.election or type(self).__module__.replace(".management.commands", "")
         output: str | None = coord.election(name, ttl=self.ttl).leader_only(self.handle_leader).run(*args, **options)
         return output

@@ -22,25 +22,25 @@ class CoordConfig(AppConfig):
     label = "coord"
 
     def ready(self) -> None:
-        """Apply the setting. Without it, the environment says where the server is."""
+        """Apply the setting. Without it, the server is taken from the environment."""
         if options := getattr(settings, "COORD", None):
             coord.configure(**options)
         checks.register(check_server, deploy=True)
 
 
 def check_server(app_configs: object, **_: Any) -> list[checks.CheckMessage]:
-    """What ``manage.py check --deploy`` says about coord's server."""
+    """Deployment checks of coord's server, for ``manage.py check --deploy``."""
     options = getattr(settings, "COORD", None) or {}
     url = options.get("url") or os.environ.get("COORD_ENDPOINTS") or os.environ.get("ETCDCTL_ENDPOINTS")
     if not url:
         text = "No endpoint is configured. Locks on coord's local server do not exclude other hosts or containers."
         return [checks.Warning(text, hint="Set COORD['url'] or COORD_ENDPOINTS.", id="coord.W003")]
     if str(url).startswith(("memory:", "embedded:")):
-        text = f"{url} is a server of its own in each process, so locks do not exclude other workers."
+        text = f"{url} starts a separate server in each process, so locks do not exclude other workers."
         return [checks.Warning(text, hint="Set COORD['url'] to a server that all processes reach.", id="coord.W001")]
     try:
         coord.default_client().get("coord")
     except coord.CoordError as error:
         text = f"coord's server does not answer: {error}"
-        return [checks.Warning(text, hint="Is COORD['url'] right, and the server running?", id="coord.W002")]
+        return [checks.Warning(text, hint="Check COORD['url'] and that the server is running.", id="coord.W002")]
     return []

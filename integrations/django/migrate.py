@@ -1,4 +1,4 @@
-"""Django's migrations: many replicas start at the same time, and one of them migrates the database.
+"""Django migrations: migrate the database once when many replicas start at the same time.
 
 ``python manage.py migrate_once && exec gunicorn shop.wsgi``
 """
@@ -24,7 +24,7 @@ def migrate_once(
 ) -> None:
     """Migrate the database like ``manage.py migrate``, in one process at a time. Returns when it is up to date.
 
-    If no migration is missing, no lock is taken, and coord's server need not be reachable.
+    If there are no unapplied migrations, no lock is taken and coord's server does not have to be reachable.
 
     Args:
         database: Its alias in ``settings.DATABASES``.
@@ -35,7 +35,7 @@ def migrate_once(
     Raises:
         LockTimeout: If another process migrated for longer than the timeout.
         LockLost: If the lock was lost. Ownership is checked before and after each migration.
-        Exception: Whatever a migration raises. The next process tries again.
+        Exception: Any exception that a migration raises. The next process retries the migration.
     """
     connection = connections[database]
     executor = MigrationExecutor(connection)
