@@ -98,7 +98,7 @@ def _library_of(request: Any) -> Any:
 
 
 def _redirected(request: Any, attempts: Attempts) -> Any:
-    """The same request to the address of an instance. Its Host header and certificate still name the service."""
+    """Copy the request for an instance's address. Its Host header and certificate still name the service."""
     url = request.url.copy_with(netloc=attempts.address.encode())
     extensions = {**request.extensions, "sni_hostname": request.url.host}
     httpx = _library_of(request)

@@ -1,4 +1,4 @@
-"""Kubernetes: a label on the pod whose process leads an election, so that a Service can select it."""
+"""Kubernetes: label the leader's pod, so that a Service can select it."""
 
 from __future__ import annotations
 
@@ -18,22 +18,22 @@ import coord
 logger = logging.getLogger("coord.kubernetes")
 
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-"""Where Kubernetes puts the credentials of a pod."""
+"""Where Kubernetes mounts a pod's credentials."""
 
 CHECK_SECONDS: Final = 10.0
-"""How often a leader checks the labels, and repeats what failed."""
+"""How often the leader checks the labels and retries failed updates."""
 
 
 def leader_label(label: str) -> Callable[[coord.Leadership], None]:
-    """Make a function that keeps a label on this pod while this process leads.
+    """Return a function that keeps a label on this pod while this process is the leader.
 
     ::
 
         coord.election("orders").leader_only(leader_label("coord.example/leader")).start()
 
     Args:
-        label: Name of the label. Its value is "true". Each election needs a label of its own, because a leader removes
-            the label from all other pods of the namespace.
+        label: Name of the label, whose value is "true". Each election needs its own label, because the leader removes
+            it from all other pods in the namespace.
 
     Raises:
         UsageError: If this process does not run in a pod, or its pod has no service account.
@@ -46,7 +46,7 @@ def leader_label(label: str) -> Callable[[coord.Leadership], None]:
         while not leader.ended:
             try:
                 labelled = _pods_with(label)
-                for other in labelled - {own}:  # its process was killed, or does not know yet that it lost
+                for other in labelled - {own}:  # its process was killed or has not noticed the loss yet
                     _set_label(other, label, None)
                 if own not in labelled:
                     _set_label(own, label, "true")
@@ -80,7 +80,7 @@ def _request(method: str, path: str, patch: object = None) -> Any:
     trusted = ssl.create_default_context(cafile=SERVICE_ACCOUNT / "ca.crt")
     trusted.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the CA of a cluster may be an intermediate one
     namespace = (SERVICE_ACCOUNT / "namespace").read_text()
-    token = (SERVICE_ACCOUNT / "token").read_text()  # each time, because Kubernetes replaces it every hour
+    token = (SERVICE_ACCOUNT / "token").read_text()  # read every time, because Kubernetes rotates it hourly
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/merge-patch+json"}
     body = None if patch is None else json.dumps(patch)
     with closing(HTTPSConnection(host, port, context=trusted, timeout=CHECK_SECONDS)) as connection:

@@ -1,7 +1,7 @@
 """Logging: each message names the locks that its thread or task holds, with their fencing tokens.
 
-`HeldFilter` is for the standard library's logging, `add_held` for structlog. Both work from the import of this module
-on, for locks that are acquired later.
+`HeldFilter` is for the standard library's logging, and `add_held` for structlog. Both only know about locks acquired
+after this module was imported.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from coord.events import Acquired, AnyEvent, Lost, Released
 _Ownership = tuple[int, str, str, int]  # pid (a forked child holds nothing), kind, name and fencing token
 
 _held: Final[list[_Ownership]] = []
-"""What this process holds. A re-entrant lock is there several times."""
+"""The guards that this process holds. A reentrant lock appears once per acquisition."""
 
 _acquired: Final[ContextVar[tuple[_Ownership, ...]]] = ContextVar("coord_acquired", default=())
-"""What the present thread or task acquired, or its parent task before it started. It may have ended meanwhile."""
+"""The guards acquired by the current thread or task, or inherited from its parent task. Some may have ended."""
 
 
 def held() -> dict[str, int]:
-    """What the calling thread or task holds: fencing tokens by name."""
+    """Return the fencing tokens of the locks that the calling thread or task holds, by name."""
     return {name: fence for _, kind, name, fence in _acquired.get() if (os.getpid(), kind, name, fence) in _held}
 
 
@@ -34,13 +34,13 @@ class HeldFilter(logging.Filter):
     """Adds `held` to each record: ``handler.addFilter(HeldFilter())``, with ``%(held)s`` in the format."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Add the attribute, and let the record pass."""
+        """Add the attribute and accept the record."""
         record.held = held()
         return True
 
 
 def add_held(logger: object, method_name: str, event_dict: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """Processor for structlog: adds `held` if the caller holds something."""
+    """A structlog processor that adds `held` if the caller holds any locks."""
     if found := held():
         event_dict["held"] = found
     return event_dict

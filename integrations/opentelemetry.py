@@ -1,7 +1,7 @@
 """OpenTelemetry: a span and a duration for each call to coord's server, and for each wait for a lock.
 
-Only names of methods, addresses and types of errors are recorded. Keys, values and names of locks are not, because they
-may be secret or numerous.
+Only method names, addresses and error types are recorded. Keys, values and lock names are not, because they may be
+sensitive or have high cardinality.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ _remove: Callable[[], None] | None = None
 def instrument(
     *, tracer_provider: trace.TracerProvider | None = None, meter_provider: metrics.MeterProvider | None = None
 ) -> None:
-    """Record spans and metrics from now on. Has no effect if it was called before.
+    """Start recording spans and metrics. Repeated calls have no effect.
 
     Args:
-        tracer_provider: Where the spans go; None for the global provider.
-        meter_provider: Where the metrics go; None for the global provider.
+        tracer_provider: The provider for spans; None for the global one.
+        meter_provider: The provider for metrics; None for the global one.
     """
     # Exit handlers run in reverse order: revoke the leases before the provider shuts down, so that this is traced.
     atexit.register(coord.shutdown)
@@ -45,7 +45,7 @@ def instrument(
 
 
 def uninstrument() -> None:
-    """Record nothing any more. Has no effect without `instrument`."""
+    """Stop recording. Has no effect unless `instrument` was called."""
     global _remove
     if _remove is not None:
         _remove()
@@ -58,7 +58,7 @@ class _Recorder:
         self.calls = meter.create_histogram(
             "db.client.operation.duration",
             "s",
-            "Duration of calls to coord's server, with all attempts.",
+            "Duration of calls to coord's server, including retries.",
             explicit_bucket_boundaries_advisory=_BUCKETS,
         )
         self.waits = meter.create_histogram(
@@ -74,7 +74,7 @@ class _Recorder:
             case CallEnded():
                 attributes = _describe(event)
                 self.calls.record(event.seconds, attributes)
-                if event.method != "LeaseKeepAlive":  # made in the background: each would be a trace of its own
+                if event.method != "LeaseKeepAlive":  # a background call: each would start a separate trace
                     self._span(event.method, event.seconds, attributes, SpanKind.CLIENT)
             case CallRetried():
                 trace.get_current_span().add_event("coord.retry", {"server.address": event.endpoint})
@@ -86,7 +86,7 @@ class _Recorder:
                 self.lost.add(1, {"coord.kind": event.kind, "coord.cause": event.cause})
 
     def _span(self, name: str, seconds: float, attributes: Mapping[str, str | int], kind: SpanKind) -> None:
-        """Record what has just ended, as a child of the caller's span."""
+        """Record a completed operation as a child of the caller's span."""
         end = time.time_ns()
         span = self.tracer.start_span(name, kind=kind, attributes=attributes, start_time=end - int(seconds * 1e9))
         if "error.type" in attributes:

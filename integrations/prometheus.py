@@ -1,7 +1,7 @@
 """Prometheus: metrics of this process's clients and recipes, and the registered instances as targets.
 
-`install` creates the metrics. `http_sd` and `write_targets` are for a Prometheus server that finds its targets in
-coord's registry. While coord's server is away, Prometheus keeps the targets that it knows.
+`install` creates the metrics. `http_sd` and `write_targets` let a Prometheus server discover its targets in coord's
+registry. While coord's server is unreachable, Prometheus keeps its current targets.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ except ImportError as error:
 
 
 def install(registry: CollectorRegistry = REGISTRY) -> Callable[[], None]:
-    """Create the metrics in `registry`, and count from now on. Call it once, when the program starts.
+    """Create the metrics in `registry` and start collecting. Call it once at startup.
 
     Returns:
-        A function that stops counting. The metrics stay in the registry.
+        A function that stops collecting. The metrics remain in the registry.
 
     Raises:
         ValueError: If the registry has these metrics already.
@@ -42,22 +42,22 @@ def install(registry: CollectorRegistry = REGISTRY) -> Callable[[], None]:
 
 
 class _Metrics:
-    """The metrics. Names of locks are no labels: programs make them from ids, and Prometheus keeps each for ever."""
+    """The metrics. Lock names are not used as labels, because they often contain IDs and have high cardinality."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         counter = partial(Counter, registry=registry)
         gauge = partial(Gauge, registry=registry)
         histogram = partial(Histogram, registry=registry)
         self.requests = counter("coord_client_requests_total", "Calls to the server", ["method", "error"])
-        self.seconds = histogram("coord_client_request_duration_seconds", "Duration with all retries", ["method"])
-        self.retries = counter("coord_client_retries_total", "Failed attempts that were repeated", ["method"])
-        self.held = gauge("coord_locks_held", "What this process holds: locks, leadership, jobs, ...", ["kind"])
+        self.seconds = histogram("coord_client_request_duration_seconds", "Duration including retries", ["method"])
+        self.retries = counter("coord_client_retries_total", "Failed attempts that were retried", ["method"])
+        self.held = gauge("coord_locks_held", "Locks, leaderships and jobs held by this process", ["kind"])
         self.waited = histogram("coord_lock_wait_seconds", "Time until a lock was acquired", ["kind"])
         self.lost = counter("coord_locks_lost_total", "What was lost before it was released", ["kind", "cause"])
         self.leads = gauge("coord_is_leader", "1 if this process leads the election", ["election"])
-        self.term = gauge("coord_election_term", "Term of the observed leader, 0 if nobody leads", ["election"])
+        self.term = gauge("coord_election_term", "Term of the observed leader, 0 if there is none", ["election"])
         self.jobs = histogram(
-            "coord_job_duration_seconds", "Time for which this process had a job", ["queue", "outcome"]
+            "coord_job_duration_seconds", "Time for which this process held a job", ["queue", "outcome"]
         )
 
     def __call__(self, event: AnyEvent) -> None:
@@ -98,7 +98,7 @@ def targets(instances: Iterable[coord.Instance]) -> list[dict[str, Any]]:
                 "service": each.service,
                 "__meta_coord_id": each.id,
                 "__meta_coord_zone": each.zone,
-                # Prometheus refuses the whole list if the name of one label is invalid.
+                # Prometheus rejects the whole list if any label name is invalid.
                 **{
                     f"__meta_coord_metadata_{re.sub(r'[^A-Za-z0-9]', '_', name)}": value
                     for name, value in each.metadata.items()
@@ -113,7 +113,7 @@ def targets(instances: Iterable[coord.Instance]) -> list[dict[str, Any]]:
 def http_sd(environ: dict[str, Any], start_response: Callable[..., object]) -> list[bytes]:
     """WSGI application for `http_sd_configs`: all instances, or those of one service with ``?service=orders``.
 
-    If coord's server does not answer, the status is 503. An empty list would remove all targets.
+    Responds with status 503 if coord's server is unreachable, because an empty list would remove all targets.
     """
     service = parse_qs(environ.get("QUERY_STRING", "")).get("service", [""])[0]
     try:
@@ -129,17 +129,17 @@ def write_targets(path: str | os.PathLike[str], service: str = "") -> None:
     """Write the instances to a file for `file_sd_configs`, now and after each change, until the client is closed.
 
     Args:
-        path: The file, which is replaced as a whole. Its name must end in ``.json``.
+        path: The file, which is replaced atomically. Its name must end in ``.json``.
         service: Name of the service; all services by default.
 
     Raises:
-        CallTimeout: If coord's server does not answer at the beginning. Later the file stays as it is.
-        RequestRefused: If the registry may not be read.
+        CallTimeout: If coord's server is unreachable at startup. Later outages leave the file unchanged.
+        RequestRefused: If reading the registry is not permitted.
         OSError: If the file cannot be written.
     """
     new, written = f"{os.fspath(path)}.new", None
     with suppress(ClosedError), coord.discover(service) as view:
-        for _ in itertools.chain([None], view.changes()):  # also if there is no instance yet
+        for _ in itertools.chain([None], view.changes()):  # even if there are no instances yet
             instances = view.instances
             if instances != written:
                 with open(new, "w", encoding="utf-8") as file:

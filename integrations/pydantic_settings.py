@@ -20,7 +20,7 @@ S = TypeVar("S", bound=BaseSettings)
 def live(
     settings: type[S], prefix: str, *, arguments: Mapping[str, Any] | None = None, **options: Any
 ) -> coord.Config[S]:
-    """Read settings, and follow their changes: ``settings.current`` is always the newest object of the class.
+    """Load settings and keep them up to date: ``settings.current`` is always the latest instance of the class.
 
     All other sources of the class take precedence over the values in coord: arguments, environment variables, ``.env``
     files and so on.
@@ -32,11 +32,11 @@ def live(
         options: Further arguments of `coord.config`, such as cache, on_change and timeout.
 
     Returns:
-        The configuration. It is open and is followed until the process ends, or until its `close` is called.
+        The open configuration. It is kept up to date until it is closed or the process exits.
 
     Raises:
-        ConfigInvalid: If the values do not fit the class.
-        CallTimeout: If coord's server does not answer and there is no `cache` file.
+        ConfigInvalid: If the values fail validation.
+        CallTimeout: If coord's server is unreachable and there is no `cache` file.
         UsageError: If an argument is invalid.
     """
     model: Any = _with_stored_values(settings, arguments, first=False)
@@ -46,7 +46,7 @@ def live(
 
 
 def _with_stored_values(settings: Any, arguments: Mapping[str, Any] | None, *, first: bool) -> type[BaseSettings]:
-    """A subclass whose init arguments, in which coord passes the stored values, are its first or its last source."""
+    """A subclass that has its init arguments, which carry the stored values, as its first or last source."""
 
     class Live(settings):  # type: ignore[misc]  # checkers refuse a variable as a base class
         model_config = SettingsConfigDict(extra="ignore")

@@ -19,7 +19,7 @@ except ImportError as error:
 
 
 class Adapter(HTTPAdapter):
-    """Sends requests for ``*.coord.internal`` to instances of services, and all others where their URL says.
+    """Routes requests for ``*.coord.internal`` to service instances and leaves all others unchanged.
 
     It takes the arguments of `requests.adapters.HTTPAdapter`.
     """
@@ -38,7 +38,7 @@ class Adapter(HTTPAdapter):
         Raises:
             NoInstances: If no instance of the service is available.
             CallTimeout, Unavailable, RequestRefused: If the instances cannot be read.
-            requests.RequestException: As without coord.
+            requests.RequestException: The usual errors of requests.
         """
         url = urlsplit(str(request.url))
         if not (service := service_of(url.hostname)):
@@ -64,7 +64,7 @@ class Adapter(HTTPAdapter):
     def build_connection_pool_key_attributes(
         self, request: requests.PreparedRequest, verify: Any, cert: Any = None
     ) -> tuple[Any, Any]:
-        """Expect the certificate of the service, not one of the address; called by `send`."""
+        """Verify the certificate against the service name rather than the address; called by `send`."""
         where, options = super().build_connection_pool_key_attributes(request, verify, cert)
         name = urlsplit("//" + str(request.headers.get("Host", ""))).hostname
         return where, {**options, "server_hostname": name} if service_of(name) else options
@@ -76,6 +76,6 @@ class Adapter(HTTPAdapter):
 
 
 def _sent(error: requests.ConnectionError) -> bool:
-    """False if no connection could be made."""
+    """False if the connection could not be established."""
     reason = getattr(error.args[0], "reason", None) if error.args else None
     return not isinstance(error, requests.ConnectTimeout) and not isinstance(reason, NewConnectionError)

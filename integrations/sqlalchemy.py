@@ -1,4 +1,4 @@
-"""SQLAlchemy: PostgreSQL or SQLite refuses late writes of a process that has lost its lock.
+"""SQLAlchemy: make PostgreSQL or SQLite reject writes from a process that has lost its lock.
 
 ::
 
@@ -35,13 +35,13 @@ _RAISE_TOKEN = text(
 
 
 def fence(session: Session | scoped_session[Session] | Connection, held: coord.Guard | coord.aio.Guard) -> None:
-    """Let the database refuse this transaction if a later owner of the lock has written. Call it first in each one.
+    """Abort this transaction if a later owner of the lock has written. Call it at the start of each transaction.
 
-    Until the transaction ends, those of other owners wait. With an `AsyncSession` or `AsyncConnection`:
-    ``await session.run_sync(fence, held)``.
+    Transactions of other owners wait until this one ends. With an `AsyncSession` or `AsyncConnection`, use ``await
+    session.run_sync(fence, held)``.
 
     Raises:
-        LockLost: If a later owner has called `fence`; `LeadershipLost` if `held` is that of a leader.
+        LockLost: If a later owner has called `fence`. For a leader's guard, `LeadershipLost` is raised instead.
     """
     if session.execute(_RAISE_TOKEN, {"name": held.name, "token": held.fence}).first() is None:
         message = f"the database refused a write under {held.name!r}: a later owner has written already"

@@ -29,7 +29,7 @@ NO_LEADER: Final = (
 )
 _RETRY_SECONDS = 1.0
 
-MemberId = Annotated[str, typer.Argument(help="Id of the member in hexadecimal.")]
+MemberId = Annotated[str, typer.Argument(help="ID of the member in hexadecimal.")]
 
 app = typer.Typer(help="Run a test cluster on this machine.", no_args_is_help=True)
 members = typer.Typer(help="List, add and remove members of the cluster.", no_args_is_help=True)
@@ -43,7 +43,7 @@ def start(
         typer.Option(
             min=1,
             max=65000,
-            help="Client port of the first member; each further one adds 10.",
+            help="Client port of the first member; each additional member adds 10.",
         ),
     ] = 2379,
     data_dir: Annotated[Path | None, typer.Option(help="Data directory; temporary by default.")] = None,
@@ -79,16 +79,16 @@ def list_members(context: typer.Context) -> None:
 def add(
     context: typer.Context,
     peer_url: Annotated[list[str], typer.Argument(help="URL at which the other members will reach it.")],
-    learner: Annotated[bool, typer.Option("--learner", help="Add it as a learner and return at once.")] = False,
+    learner: Annotated[bool, typer.Option("--learner", help="Add it as a learner and return immediately.")] = False,
     voter: Annotated[
         bool,
-        typer.Option("--voter", help="Add it as a voter at once. A wrong URL can cost the cluster its majority."),
+        typer.Option("--voter", help="Add it as a voter immediately. A wrong URL can make the cluster lose quorum."),
     ] = False,
 ) -> None:
     """Add a member, and wait until it is a voting member.
 
-    It is added as a learner and promoted when it has been started and has caught up. A learner does not count for the
-    majority, so a wrong URL does no harm.
+    It is added as a learner and promoted once it has started and caught up. A learner does not count toward the quorum,
+    so a wrong URL is harmless.
     """
     if learner and voter:
         raise typer.BadParameter("--learner and --voter cannot be used together")

@@ -1,6 +1,6 @@
 """coord config: read and change a configuration, show its history, and manage rollouts.
 
-The command does not know the models of the programs, so it cannot check values. Programs log values that do not match.
+The command does not know the applications' models, so it cannot validate values. Applications log invalid ones.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ app = typer.Typer(help="Read and change a configuration, and show its history.",
 
 Prefix = Annotated[str, typer.Argument(help="Prefix of the keys of the configuration.", show_default=False)]
 Revision = Annotated[int, typer.Argument(help="A revision in the history.", show_default=False)]
-Keep = Annotated[int, typer.Option(min=1, help="Size of the history; use the same as your programs.")]
+Keep = Annotated[int, typer.Option(min=1, help="Size of the history; use the same value as your applications.")]
 Author = Annotated[str | None, typer.Option(help="Author of the change; by default the user and the host.")]
 
 
@@ -64,7 +64,7 @@ def change(
     keep: Keep = DEFAULT_KEEP,
     author: Author = None,
 ) -> None:
-    """Change one or more fields in a single step."""
+    """Change one or more fields atomically."""
     texts = dict(_pair(word) for word in fields or []) | dict.fromkeys(unset or [])
     if not texts:
         raise typer.BadParameter("nothing to change: give FIELD=VALUE or --unset FIELD")
@@ -151,7 +151,7 @@ def diff(
     context: typer.Context,
     prefix: Prefix,
     before: Revision,
-    after: Annotated[int | None, typer.Argument(help="Another revision; the present state by default.")] = None,
+    after: Annotated[int | None, typer.Argument(help="Another revision; the current state by default.")] = None,
 ) -> None:
     """Show the fields that differ between two revisions."""
     options = options_of(context)
@@ -174,7 +174,7 @@ def rollout(
     prefix: Prefix,
     fields: Annotated[
         list[str] | None,
-        typer.Argument(help="FIELD=VALUE; without, change the target of the present rollout."),
+        typer.Argument(help="FIELD=VALUE; if omitted, change the target of the current rollout."),
     ] = None,
     percent: Annotated[float | None, typer.Option(min=0, max=100, help="Percentage of the processes.")] = None,
     label: Annotated[
@@ -183,7 +183,7 @@ def rollout(
     keep: Keep = DEFAULT_KEEP,
     author: Author = None,
 ) -> None:
-    """Change fields for some of the processes only. Use promote to change them for all."""
+    """Change fields for a subset of the processes. Use promote to apply the change to all."""
     if percent is None and not label:
         raise typer.BadParameter("select the processes with --percent, --label, or both")
     texts = dict(_pair(word) for word in fields or []) or None
@@ -197,14 +197,14 @@ def rollout(
 
 @app.command()
 def promote(context: typer.Context, prefix: Prefix, keep: Keep = DEFAULT_KEEP, author: Author = None) -> None:
-    """Apply the present rollout to all processes."""
+    """Apply the current rollout to all processes."""
     with _config(context, prefix, keep, author) as config:
         _report(context, config.promote(timeout=options_of(context).timeout))
 
 
 @app.command()
 def abort(context: typer.Context, prefix: Prefix, keep: Keep = DEFAULT_KEEP, author: Author = None) -> None:
-    """Cancel the present rollout."""
+    """Cancel the current rollout."""
     with _config(context, prefix, keep, author) as config:
         _report(context, config.abort(timeout=options_of(context).timeout))
 

@@ -27,7 +27,8 @@ def new(
 ) -> None:
     """Create a token, and print its URL for --discovery.
 
-    The server at --endpoints stores the token; by default it is http://localhost:2379. The new members must reach it.
+    The token is stored on the server at --endpoints, by default http://localhost:2379. The new members must be able to
+    reach it.
     """
     from coord.server.peers.discovery import REGISTRY, SIZE, request_v2
 

@@ -30,7 +30,7 @@ def elect(
         str | None, typer.Argument(help="Value of the candidate; describes the process by default.")
     ] = None,
     listen: Annotated[bool, typer.Option("-l", "--listen", help="Only print each new leader.")] = False,
-    ttl: Annotated[float, typer.Option(help="Seconds until a leader that has died is replaced.")] = 10.0,
+    ttl: Annotated[float, typer.Option(help="Seconds until a dead leader is replaced.")] = 10.0,
     timeout: Annotated[float | None, typer.Option(help="Seconds to wait for leadership; no limit by default.")] = None,
 ) -> None:
     """Campaign in an election, and lead until interrupted.
@@ -42,7 +42,7 @@ def elect(
         raise typer.BadParameter("--listen takes no value")
     options = options_of(context)
     with exit_on_signals(), options.connect() as client:
-        client.get(name)  # fails if there is no server, instead of waiting for leadership without a limit
+        client.get(name)  # fails if there is no server, instead of waiting for leadership forever
         election = client.election(name, ttl=ttl)
         if listen:
             _follow(options, election)

@@ -37,9 +37,9 @@ def env(
     With the prefix /app/, the key /app/db/url becomes the variable DB_URL. It replaces an inherited variable of the
     same name.
 
-    The command takes the place of coord: it gets all signals, and its exit code is returned. With --restart, coord
-    keeps running and forwards signals like coord lock. When a key changes, it ends the command with SIGTERM and starts
-    it again.
+    The command replaces the coord process: it receives all signals, and its exit code is returned. With --restart,
+    coord keeps running and forwards signals like coord lock. When a key changes, it stops the command with SIGTERM and
+    restarts it.
     """
     keys = key_ranges_of(prefix)
     with options_of(context).connect() as client, client.cache(keys.prefix) as cache:
@@ -50,14 +50,14 @@ def env(
 
 
 def fields(prefix: str, cache: KeyCache) -> dict[str, str]:
-    """The texts of a configuration by path, as a process on this host sees them.
+    """Return the raw values of a configuration by path, as a process on this host sees them.
 
     Args:
         prefix: Prefix of the configuration.
         cache: A cache of its keys.
 
     Raises:
-        CoordError: If the cache cannot be followed any more.
+        CoordError: If the cache has stopped updating.
     """
     return visible_texts(this_process(None, None), key_ranges_of(prefix).field_texts(cache.snapshot.values()))
 
@@ -66,12 +66,12 @@ def _variables(prefix: str, cache: KeyCache) -> dict[str, str]:
     return {
         re.sub("[^A-Za-z0-9]", "_", path).upper(): text
         for path, text in fields(prefix, cache).items()
-        if "\0" not in text  # the kernel does not accept it
+        if "\0" not in text  # the kernel rejects it
     }
 
 
 def _run(command: Sequence[str], prefix: str, cache: KeyCache) -> int:
-    """Run the command until it ends for another reason than a change of the variables; returns its exit code."""
+    """Run the command, restarting it when the variables change, and return its exit code."""
     variables, changed, stopped = _variables(prefix, cache), False, False
 
     def signal_to_send() -> signal.Signals | None:
@@ -79,7 +79,7 @@ def _run(command: Sequence[str], prefix: str, cache: KeyCache) -> int:
         try:
             if changed or _variables(prefix, cache) == variables:
                 return None
-        except CoordError:  # the keys may not be read any more, which is no reason to end the command
+        except CoordError:  # read permission may have been revoked, which is no reason to stop the command
             return None
         changed = True
         return signal.SIGTERM

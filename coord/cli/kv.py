@@ -31,7 +31,7 @@ _TARGETS = {
 }
 
 MAX_INT64 = (1 << 63) - 1
-"""Upper limit of revisions, numbers of keys and lease ids."""
+"""Upper limit for revisions, key counts and lease IDs."""
 
 
 def add(app: typer.Typer) -> None:
@@ -87,10 +87,10 @@ def put(
     context: typer.Context,
     key: Key,
     value: Annotated[str | None, typer.Argument(help="The value; read from standard input by default.")] = None,
-    lease: Annotated[str, typer.Option(help="Id of a lease to attach the key to, in hexadecimal.")] = "0",
+    lease: Annotated[str, typer.Option(help="ID of a lease to attach the key to, in hexadecimal.")] = "0",
     prev_kv: Annotated[bool, typer.Option("--prev-kv", help="Print the previous key and value.")] = False,
-    ignore_value: Annotated[bool, typer.Option("--ignore-value", help="Keep the present value.")] = False,
-    ignore_lease: Annotated[bool, typer.Option("--ignore-lease", help="Keep the present lease.")] = False,
+    ignore_value: Annotated[bool, typer.Option("--ignore-value", help="Keep the current value.")] = False,
+    ignore_lease: Annotated[bool, typer.Option("--ignore-lease", help="Keep the current lease.")] = False,
 ) -> None:
     """Write a key."""
     options = options_of(context)
@@ -138,7 +138,7 @@ def delete(
 class _Watch(TyperCommand):
     """Rejects ``coord watch KEY -- COMMAND``, which etcdctl accepts.
 
-    Otherwise the command would silently be taken for the end of a range.
+    Otherwise the command would silently be interpreted as the end of a range.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -161,7 +161,7 @@ def watch(
 ) -> None:
     """Print the changes of a key or a range until interrupted.
 
-    Continues after restarts of the server.
+    Resumes after server restarts.
     """
     options = options_of(context)
     with (
@@ -173,7 +173,7 @@ def watch(
                 output.as_json(output.watch_batch(batch))
                 continue
             if batch.resync:
-                output.problem("coord: some events were compacted; this is the present state")
+                output.problem("coord: some events were compacted; this is the current state")
                 for item in batch.items:
                     _show_event(WatchEvent(EventKind.PUT, item))
             for event in batch.events:

@@ -39,5 +39,5 @@ def status(context: typer.Context) -> None:
 
 @app.command()
 def stop(timeout: float = typer.Option(10.0, help="Seconds to wait until it has stopped.")) -> None:
-    """Stop the local server. Its data is kept, and the next use starts it again."""
+    """Stop the local server. Its data is kept, and it restarts on the next use."""
     output.line("stopped" if LocalServer().stop(timeout) else "not running")

@@ -25,10 +25,10 @@ NOT_ACQUIRED = 75  # EX_TEMPFAIL: try again later
 LOST = 76
 
 _TERMINATE_SHARE = 0.3
-"""If the lease cannot be renewed, the command gets SIGTERM when this share of the TTL is left."""
+"""If the lease cannot be renewed, the command receives SIGTERM when this fraction of the TTL remains."""
 
 _KILL_SHARE = 0.1
-"""It gets SIGKILL when this share is left."""
+"""It receives SIGKILL when this fraction remains."""
 
 
 def add(app: typer.Typer) -> None:
@@ -40,17 +40,17 @@ def lock(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="Name of the lock.", show_default=False)],
     command: Annotated[list[str] | None, typer.Argument(help="Command to run while the lock is held.")] = None,
-    ttl: Annotated[float, typer.Option(help="Seconds until the lock of a holder that has died is released.")] = 10.0,
+    ttl: Annotated[float, typer.Option(help="Seconds until a dead holder's lock is released.")] = 10.0,
     timeout: Annotated[float | None, typer.Option(help="Seconds to wait for the lock; no limit by default.")] = None,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="Same as --timeout 0.")] = False,
 ) -> None:
     """Hold a lock while a command runs.
 
-    Without a command the lock is held until coord is interrupted. The command finds the key in ETCD_LOCK_KEY and the
-    fencing token in ETCD_LOCK_REV. Its exit code is returned.
+    Without a command, the lock is held until coord is interrupted. The command receives the key in ETCD_LOCK_KEY and
+    the fencing token in ETCD_LOCK_REV. Its exit code is returned.
 
-    Signals are forwarded to the command and to all processes that it has started. If the lock cannot be renewed, they
-    get SIGTERM, and SIGKILL before anybody else can acquire the lock. They are also killed if coord dies.
+    Signals are forwarded to the command and all its child processes. If the lock cannot be renewed, they receive
+    SIGTERM, and then SIGKILL before another client can acquire the lock. They are also killed if coord dies.
 
     Exit code 75: the lock was not acquired in time. Exit code 76: it was lost.
     """
@@ -66,7 +66,7 @@ def lock(
 def _locked(options: Options, name: str, command: Sequence[str], ttl: float, timeout: float | None) -> int:
     with options.connect() as client:
         wanted = client.lock(name, ttl=ttl, timeout=timeout)
-        client.get(name)  # fails if there is no server, instead of waiting for the lock without a limit
+        client.get(name)  # fails if there is no server, instead of waiting for the lock forever
         try:
             guard = wanted.acquire()
         except LockTimeout as late:
@@ -96,7 +96,7 @@ def _run(guard: Guard, command: Sequence[str], ttl: float) -> int:
     """Run a command while the lock is held, and return its exit code.
 
     Raises:
-        LockLost: If the lock could not be renewed, and the command was ended for this reason.
+        LockLost: If the command was stopped because the lock could not be renewed.
     """
     ending = False
 

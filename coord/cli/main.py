@@ -118,7 +118,7 @@ def options(
 
 
 def _seconds(text: str) -> float:
-    """Parse a number of seconds, or a duration as etcdctl takes it."""
+    """Parse a number of seconds, or a duration in etcdctl's format."""
     try:
         return parse_duration(text) if text[-1:].isalpha() else float(text)
     except ValueError:
@@ -129,7 +129,7 @@ def _seconds(text: str) -> float:
 def server(context: typer.Context) -> None:
     """Run the bundled server.
 
-    It has the flags, environment variables and configuration file of etcd. `coord server --help` lists the flags.
+    It accepts etcd's flags, environment variables and configuration file. `coord server --help` lists the flags.
     """
     raise typer.Exit(_serve(context.args))
 
@@ -137,9 +137,9 @@ def server(context: typer.Context) -> None:
 @app.command("gateway", context_settings=_OWN_FLAGS, help="Forward TCP connections to healthy members.")
 @app.command("grpc-proxy", context_settings=_OWN_FLAGS, help="Run a proxy that merges watches and caches reads.")
 def proxy(context: typer.Context) -> None:
-    """Run a proxy with its flags, including those that `reorder` took for global options.
+    """Run a proxy with its flags, including those that `reorder` treated as global options.
 
-    Variables do not count: COORD_ENDPOINTS often names the proxy itself.
+    Environment variables are ignored, because COORD_ENDPOINTS often names the proxy itself.
     """
     root = context.find_root()
     moved = [
@@ -175,7 +175,7 @@ def _run(words: list[str]) -> int:
         problem(f"Error: {error_message(error)}")
         return 2 if isinstance(error, UsageError) else 1
     except BrokenPipeError:
-        # The reader of the output, such as `head`, has ended. This is no error.
+        # The reader of the output, such as `head`, has exited. This is not an error.
         sys.stderr.close()
     except OSError as error:  # from a file given on the command line, or from the output
         problem(f"Error: {error}")
@@ -195,15 +195,15 @@ def _show_warning(
     if not issubclass(category, LocalServerNotice):
         problem(f"coord: {message}")
     elif sys.stderr.isatty():
-        # Shorter than the warning for programs, since it appears with every command.
+        # Shorter than the library's warning, because it appears with every command.
         problem(f"coord: using the local server in {default_directory()}; use --endpoints for another one")
 
 
 def reorder(words: Sequence[str]) -> list[str]:
     """Move options to the place where typer expects them, so that they can be anywhere, as in etcdctl.
 
-    Global options are moved to the front, and the options of ``coord lock`` before the name of the lock. The command
-    that ``coord lock`` runs stays as it is, because its options are its own. It begins after ``--``, or with the first
+    Global options are moved to the front, and the options of ``coord lock`` before the lock name. The command that
+    ``coord lock`` runs is left unchanged, because it has its own options. It begins after ``--``, or with the first
     word after the name.
     """
     global_options: list[str] = []

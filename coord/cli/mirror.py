@@ -1,4 +1,4 @@
-"""coord mirror: copy the keys of one cluster to another one, and follow the changes, like `etcdctl make-mirror`."""
+"""coord mirror: replicate keys from one cluster to another, like `etcdctl make-mirror`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 REPORT_SECONDS, RETRY_SECONDS = 30.0, 1.0
 
 MOST_BYTES = 1_500_000
-"""In a transaction. By default etcd accepts 1.5 MiB."""
+"""Per transaction. etcd's default limit is 1.5 MiB."""
 
 
 def add(app: typer.Typer) -> None:
@@ -50,9 +50,10 @@ def mirror(
     dest_cert: Annotated[str | None, typer.Option(help="Client certificate for the destination (PEM file).")] = None,
     dest_key: Annotated[str | None, typer.Option(help="Key of that certificate (PEM file).")] = None,
 ) -> None:
-    """Copy keys to another cluster, and follow the changes.
+    """Copy keys to another cluster and keep them in sync.
 
-    Started again, it continues where it was. Leases are not copied: a key is deleted when its lease expires here.
+    After a restart, it resumes where it stopped. Leases are not copied: a key is deleted when its lease expires at the
+    source.
     """
     if dest_prefix and no_dest_prefix:
         raise typer.BadParameter("--dest-prefix and --no-dest-prefix exclude each other")
@@ -75,7 +76,7 @@ def mirror(
 
 
 class Mirror:
-    """Copies keys. Each transaction stores the revision that is complete with it, or 0 while all keys are copied."""
+    """Copies keys. Each transaction records the revision that it completes, or 0 during the initial copy."""
 
     def __init__(
         self, source: Client, copy: Client, prefix: bytes, target: bytes, first: int, max_txn_ops: int
@@ -86,12 +87,12 @@ class Mirror:
         self._state_key = b""
 
     def report(self) -> None:
-        """Print the progress from time to time."""
+        """Print the progress periodically."""
         while not Mailbox().wait(REPORT_SECONDS):
             output.problem(f"coord mirror: {self._changes} changes copied, up to revision {self._revision}")
 
     def run(self) -> None:
-        """Continue after the stored revision. Returns if it was compacted; then the next call compares all keys.
+        """Resume after the stored revision. Returns if that was compacted; the next call then compares all keys.
 
         Raises:
             CoordError: If a request fails, the source has lost data, or the destination has other keys.
@@ -121,14 +122,14 @@ class Mirror:
         state = self._copy.get(self._state_key)
         self._revision = int(state.value) if state else max(0, self._first - 1)
         self._state_revision = state.mod_revision if state else 0
-        if newest < self._revision:  # to copy an empty cluster would delete what may be the last copy
+        if newest < self._revision:  # mirroring an empty cluster would delete what may be the last copy
             raise HistoryLost(f"the source has lost data: it is at revision {newest}, and {self._revision} was copied")
         if not (state or self._revision) and self._copy.range(self._target, prefix=True, count_only=True).count:
             where = f"keys below {as_text(self._target)!r}" if self._target else "keys"
             raise UsageError(f"the destination has {where} already; delete them, or use another --dest-prefix")
 
     def _differences(self, revision: int) -> Iterator[tuple[bytes, bytes | None]]:
-        """What must change at the destination, so that it has the keys of this revision and no others."""
+        """Compute the changes that make the destination match this revision exactly."""
         wanted = ((item.key, 0, item.value) for item in self._source.scan(self._prefix, revision=revision))
         present = (
             (self._prefix + item.key[len(self._target) :], 1, item.value)
@@ -141,7 +142,7 @@ class Mirror:
                 yield key, values.get(0)
 
     def _write(self, changes: Iterable[tuple[bytes, bytes | None]], revision: int) -> None:
-        """Write keys with their new values, None for deleted ones, and the revision: in one transaction if they fit."""
+        """Write the new values (None deletes a key) and the revision, in one transaction if they fit."""
         part: list[ops.Op] = []
         size = 0
         for key, value in changes:
@@ -157,7 +158,7 @@ class Mirror:
         self._commit(part, revision)
 
     def _commit(self, part: list[ops.Op], revision: int) -> None:
-        # A transaction whose answer was lost may be executed late. Then the condition does not hold.
+        # A transaction whose response was lost may be applied late. Its condition then fails.
         unchanged = ops.mod_revision(self._state_key) == self._state_revision
         done = self._copy.txn().when(unchanged).then(*part).put(self._state_key, str(revision)).commit()
         if not done:

@@ -49,7 +49,7 @@ def raw(data: bytes) -> None:
 
 
 def table(columns: Iterable[str], rows: Iterable[Iterable[str]]) -> None:
-    """Print a table. Its lines are never wrapped or cut, so that tools like grep can be used on them."""
+    """Print a table. Lines are never wrapped or truncated, so that tools like grep work on them."""
     grid = Table(box=None, pad_edge=False, header_style="bold", show_edge=False)
     for column in columns:
         grid.add_column(column, no_wrap=True)

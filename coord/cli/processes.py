@@ -20,15 +20,15 @@ def run(
     signal_to_send: Callable[[], signal.Signals | None] = lambda: None,
     before_sigterm: Callable[[], object] = lambda: None,
 ) -> int:
-    """Run a command and return its exit code, or 128 plus the signal that ended it.
+    """Run a command and return its exit code, or 128 plus the signal that killed it.
 
-    SIGTERM, SIGINT, SIGHUP and SIGQUIT are forwarded to the command and to all processes that it has started. After
-    such a signal this function returns only when all of them have ended. They are killed if this process dies.
+    SIGTERM, SIGINT, SIGHUP and SIGQUIT are forwarded to the command and all its child processes. After such a signal,
+    this function returns only when all of them have exited. They are killed if this process dies.
 
     Args:
         command: The program and its arguments.
         environment: Additional environment variables.
-        signal_to_send: Called ten times a second. Returns SIGTERM or SIGKILL to end the command, otherwise None.
+        signal_to_send: Called ten times a second. Returns SIGTERM or SIGKILL to stop the command, otherwise None.
         before_sigterm: Called before a received SIGTERM is forwarded.
     """
     received: list[int] = []

@@ -1,4 +1,4 @@
-"""coord render: write configuration files of other programs from templates, and follow the changes."""
+"""coord render: generate configuration files from templates and keep them up to date."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from coord.recipes.registry.instance import Instance
 
 RETRY_SECONDS = 10.0
-"""After a failure, the files are updated again at the next change, or after this time."""
+"""After a failure, the update is retried at the next change or after this delay."""
 
 
 def add(app: typer.Typer) -> None:
@@ -49,16 +49,16 @@ def render(
     ],
     check: Annotated[str | None, typer.Option(help="Command that checks a new file, whose path is {}.")] = None,
     reload: Annotated[str | None, typer.Option(help="Command to run after files were replaced.")] = None,
-    pause: Annotated[float, typer.Option(min=0, help="Seconds after an update in which changes are collected.")] = 1.0,
+    pause: Annotated[float, typer.Option(min=0, help="Seconds to batch changes after an update.")] = 1.0,
     once: Annotated[bool, typer.Option("--once", help="Write the files once, and exit.")] = False,
 ) -> None:
-    """Write files from templates, and follow the changes.
+    """Generate files from templates and keep them up to date.
 
-    The templates of Jinja have these functions: instances("orders") returns the instances of a service that take
-    requests, services() the names of all services, and config("/app/") the keys below a prefix.
+    The Jinja templates can use these functions: instances("orders") returns the available instances of a service,
+    services() the names of all services, and config("/app/") the keys under a prefix.
 
-    A file is replaced only if its text has changed and the check has passed. After a failure all files stay as they
-    are, and coord tries again. A service without instances keeps its last ones in the files.
+    A file is replaced only if its content has changed and the check has passed. After a failure, all files are left
+    unchanged and coord retries. If a service has no instances, the files keep its last known ones.
     """
     if check is not None and "{}" not in check:
         raise typer.BadParameter("it needs {}, which stands for the path of the new file", param_hint="--check")
@@ -67,7 +67,7 @@ def render(
     changed, ended = Mailbox(), Mailbox()
 
     def end(*_: object) -> None:
-        # Raises nothing, so that a file that was replaced is also reloaded.
+        # Never raises, so that a replaced file is always reloaded.
         ended.post()
         changed.post()
 
@@ -90,7 +90,7 @@ def render(
 
 
 def _update(store: Store, targets: Files) -> bool:
-    """Update the files. Prints why if that failed, and returns False."""
+    """Update the files. On failure, print the reason and return False."""
     try:
         store.refresh()
         targets.update()
@@ -101,11 +101,11 @@ def _update(store: Store, targets: Files) -> bool:
 
 
 class Store:
-    """What templates read: the same state of services for all templates, until `refresh`.
+    """The data that templates read. All templates see the same state until `refresh` is called.
 
     Args:
         client: The client.
-        on_change: Called in a thread after each change of anything that was read.
+        on_change: Called in a thread whenever data that was read has changed.
     """
 
     def __init__(self, client: Client, on_change: Callable[[], None]) -> None:
@@ -116,17 +116,17 @@ class Store:
         self._missing: set[str] = set()
 
     def refresh(self) -> None:
-        """Take over the present instances. A service that has none keeps its last ones.
+        """Load the current instances. A service that has none keeps its last known ones.
 
-        If all leases of a service have expired or all its checks fail, the instances may still answer. If they are
-        really gone, requests fail whether the files list them or not.
+        Even if all leases of a service have expired or all its checks fail, the instances may still respond. If they
+        are really gone, requests fail whether or not the files list them.
 
         Raises:
             CoordError: If the services cannot be read.
         """
         view = self._follow("", lambda: self._client.discover(""))
         found = defaultdict(list)
-        for instance in sorted(view.instances, key=lambda each: each.key):  # by age they would change places
+        for instance in sorted(view.instances, key=lambda each: each.key):  # sorting by age would reorder them
             if instance.available:
                 found[instance.service].append(instance)
         drained = {(each.service, each.address) for each in view.instances if each.drained}
@@ -138,7 +138,7 @@ class Store:
         self._instances, self._missing = {**self._instances, **found}, missing
 
     def instances(self, service: str) -> list[Instance]:
-        """The instances of a service that take calls, in a stable order."""
+        """Return the available instances of a service, in a stable order."""
         return self._instances.get(service, [])
 
     def services(self) -> list[str]:
@@ -146,7 +146,7 @@ class Store:
         return sorted(self._instances)
 
     def config(self, prefix: str) -> Mapping[str, str]:
-        """The texts of a configuration by path.
+        """Return the raw values of a configuration by path.
 
         Raises:
             CoordError: If they cannot be read.
@@ -155,7 +155,7 @@ class Store:
         return fields(prefix, cache)
 
     def _follow(self, name: str, make: Callable[[], Any]) -> Any:
-        """The view of this name. It is opened when it is first used, and closed with the client."""
+        """Return the view with this name. It is opened on first use and closed with the client."""
         view = self._views.get(name)
         if view is None:
             view = self._views[name] = make().__enter__()
@@ -163,7 +163,7 @@ class Store:
         return view
 
     def _report_changes(self, name: str, view: Any) -> None:
-        with suppress(CoordError):  # the view has ended, for example because its keys may not be read any more
+        with suppress(CoordError):  # the view has stopped, for example because read permission was revoked
             for _ in view.changes():
                 self._on_change()
         del self._views[name]  # so that the next update opens it again
@@ -210,7 +210,7 @@ class Files:
         self._reload_due = False
 
     def update(self) -> None:
-        """Replace the files whose text has changed, and run the reload command.
+        """Replace the files whose content has changed, and run the reload command.
 
         Raises:
             RuntimeError: If a template cannot be rendered, or the check or the reload command failed.
@@ -252,15 +252,15 @@ class Files:
 def _render(path: Path, template: Template) -> bytes:
     try:
         return template.render().encode("utf-8", "surrogateescape")
-    except Exception as error:  # its expressions can raise anything
+    except Exception as error:  # template expressions can raise any exception
         raise RuntimeError(f"{path} stays as it is: its template failed: {output.error_message(error)}") from error
 
 
 def _write(fresh: Path, text: bytes, target: Path) -> None:
-    """Write a new file with the owner and the permissions of the one that it will replace."""
+    """Write a new file with the owner and permissions of the file that it will replace."""
     fresh.unlink(missing_ok=True)  # left by a process that was killed
     replaces = target.exists()
-    fresh.touch(0o600 if replaces else 0o666)  # the text may have passwords that only some may read
+    fresh.touch(0o600 if replaces else 0o666)  # the content may include passwords
     fresh.write_bytes(text)
     if replaces:
         files.copy_permissions(target, fresh)

@@ -48,8 +48,8 @@ def register(
 ) -> None:
     """Register an instance of a service.
 
-    It stays registered until coord is interrupted or, if a command is given, until that has ended. The exit code of the
-    command is returned. On SIGTERM the instance is deregistered before the command gets the signal.
+    It stays registered until coord is interrupted or the given command exits, whose exit code is then returned. On
+    SIGTERM, the instance is deregistered before the command receives the signal.
     """
     metadata = dict(_pair(word) for word in meta or [])
     options = options_of(context)
@@ -80,7 +80,7 @@ def register(
 
             def leave() -> None:
                 registration.close()
-                Mailbox().wait(drain)  # meanwhile clients and proxies notice
+                Mailbox().wait(drain)  # gives clients and proxies time to notice
 
             raise typer.Exit(processes.run(command, before_sigterm=leave))
 
@@ -88,7 +88,7 @@ def register(
 def services(
     context: typer.Context,
     service: Annotated[str, typer.Argument(help="Name of the service; all services by default.")] = "",
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Continue and print every change.")] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep running and print every change.")] = False,
 ) -> None:
     """List the registered instances."""
     options = options_of(context)

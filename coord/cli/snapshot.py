@@ -1,4 +1,4 @@
-"""coord snapshot: save the data of a member, and start a new cluster with it. Arguments and output are etcdutl's."""
+"""coord snapshot: back up a member and restore a cluster from the backup. Arguments and output match etcdutl."""
 
 from __future__ import annotations
 
@@ -59,10 +59,10 @@ def restore(
     skip_hash_check: SkipHashCheck = False,
     bump_revision: Annotated[int, typer.Option(min=0, max=_BUMP_MAX, help="Number to add to the revision.")] = 0,
     mark_compacted: Annotated[
-        bool, typer.Option("--mark-compacted", help="Compact all revisions; goes with --bump-revision.")
+        bool, typer.Option("--mark-compacted", help="Compact all revisions; use with --bump-revision.")
     ] = False,
 ) -> None:
-    """Create the data directory of a member of a new cluster that begins with a snapshot.
+    """Create the data directory for a member of a new cluster from a snapshot.
 
     For a cluster of several members, run it once for each of them with the same file.
     """

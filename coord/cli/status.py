@@ -25,7 +25,7 @@ def status(
     context: typer.Context,
     cluster: Annotated[bool, typer.Option("--cluster", help="Show all members of the cluster.")] = False,
 ) -> None:
-    """Show the status of each endpoint. Exit code 1 if one does not answer or has an alarm."""
+    """Show the status of each endpoint. Exit code 1 if one is unreachable or has an alarm."""
     options = options_of(context)
     answers: list[tuple[str, ServerStatus | CoordError]] = []
     with options.connect() as client:

@@ -28,12 +28,12 @@ app = typer.Typer(help="Work with the keys of etcd's v2 API.", no_args_is_help=T
 @app.command()
 def migrate(
     context: typer.Context,
-    prefix: Annotated[str, typer.Option(help="Put this before each key: /a becomes PREFIX/a.")] = "",
+    prefix: Annotated[str, typer.Option(help="Prefix to add to each key: /a becomes PREFIX/a.")] = "",
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace v3 keys that exist.")] = False,
 ) -> None:
     """Copy all v2 keys into v3. TTLs become leases.
 
-    The v2 keys stay as they are. Stop the programs that write them first, because later changes are not copied.
+    The v2 keys are left unchanged. Stop all writers first, because later changes are not copied.
     """
     options = options_of(context)
     results = Counter(copied=0, existed=0, expired=0)
@@ -71,7 +71,7 @@ def _read_nodes(client: Client) -> dict[str, V2Node]:
 
 
 def _expiration(key: str, nodes: dict[str, V2Node]) -> int:
-    """Return when a key or a directory above it expires; 0 for never."""
+    """Return when a key or one of its parent directories expires; 0 for never."""
     from coord.server.state.v2.nodes import parents_of
 
     return min(filter(None, (nodes[each].expiration for each in (key, *parents_of(key)) if each)), default=0)

@@ -64,4 +64,4 @@ class LeaderCommand(BaseCommand, ABC):
 
     @abstractmethod
     def handle_leader(self, leader: coord.Leadership, *args: Any, **options: Any) -> str | None:
-        """The work of the command. It must return when ``leader.ended`` is set: another process may lead then."""
+        """Do the command's work. Return when ``leader.ended`` is set, because another process may then lead."""

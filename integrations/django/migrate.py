@@ -60,7 +60,7 @@ class _Migrate(migrate.Command):
 class Command(BaseCommand):
     """``manage.py migrate_once``."""
 
-    help = "Like migrate, for many processes that start at the same time: one migrates, the others wait for it."
+    help = "Like migrate, but safe to run concurrently: one process migrates, and the others wait for it."
 
     def add_arguments(self, parser: CommandParser) -> None:
         """Add ``--database``."""

@@ -125,7 +125,7 @@ def test_a_new_file_has_the_permissions_of_the_old_one(
         modes.append(new.stat().st_mode & 0o777)
         new.chmod(old.stat().st_mode)
 
-    monkeypatch.setattr("shutil.copymode", copymode)
+    monkeypatch.setattr("coord._system.files.copy_permissions", copymode)
     (tmp_path / "file").touch(mode=0o640)
     file = Rendered(client, tmp_path, "text")
     assert file.update() == "text"
