@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from typing import Any, Literal, Unpack
 
     from coord._core.durations import Duration, Timeout
-    from coord.recipes._base.client import HasBackend, RecipeClient
+    from coord.recipes._base.client import RecipeClient
     from coord.recipes._base.guard import AsyncGuard
     from coord.recipes.barriers.barrier import AsyncBarrier
     from coord.recipes.barriers.double_barrier import AsyncDoubleBarrier
@@ -63,7 +63,7 @@ class AsyncRecipes:
     """The recipes of a client."""
 
     def lock(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,
@@ -79,7 +79,7 @@ class AsyncRecipes:
         return AsyncLock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def rlock(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         owner: str | None = None,
@@ -96,7 +96,7 @@ class AsyncRecipes:
         return AsyncRLock(self, name, owner=owner, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def rwlock(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,
@@ -112,7 +112,7 @@ class AsyncRecipes:
         return AsyncRWLock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def semaphore(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         value: int = 1,
         *,
@@ -129,7 +129,7 @@ class AsyncRecipes:
         return AsyncSemaphore(self, name, value, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def locks(
-        self: HasBackend,
+        self: RecipeClient,
         *names: str | bytes,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
@@ -144,7 +144,7 @@ class AsyncRecipes:
         return AsyncLocks(self, *names, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def synchronized(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,
@@ -160,7 +160,7 @@ class AsyncRecipes:
 
         return async_synchronized(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, guard=guard)
 
-    async def lock_graph(self: HasBackend, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
+    async def lock_graph(self: RecipeClient, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
         """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
         See `coord.aio.lock_graph`.
@@ -170,7 +170,7 @@ class AsyncRecipes:
         return await async_lock_graph(self, prefix, timeout=timeout)
 
     def election(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,
@@ -204,7 +204,7 @@ class AsyncRecipes:
         return AsyncOnce(self, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, wait=wait, on_lost=on_lost)
 
     def unique(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         expiry: Duration | None = None,

@@ -40,7 +40,7 @@ from coord.errors import (
     WaitTimeout,
 )
 from coord.ops import Delete, Get, Order, Target, Txn
-from coord.recipes._base.client import Background, RecipeClient, call_deadline, client_deadline
+from coord.recipes._base.client import Background, call_deadline, client_deadline
 from coord.recipes._base.contended import AsyncContended
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
@@ -628,7 +628,6 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     """
 
     _what: ClassVar[str] = "an election"
-    _client: RecipeClient
 
     _won_last: AsyncLeadership | None = None
 

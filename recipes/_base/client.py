@@ -16,15 +16,6 @@ from coord.recipes._base.retry import Retrier
 T = TypeVar("T")
 
 
-class HasBackend(Protocol):
-    """A client, as recipes use it."""
-
-    @property
-    def _backend(self) -> Backend:
-        """The backend for all requests."""
-        ...
-
-
 class Background(Protocol):
     """A handle to a background task."""
 
@@ -58,8 +49,13 @@ class Background(Protocol):
         ...
 
 
-class RecipeClient(HasBackend, Protocol):
-    """A client that can run background tasks."""
+class RecipeClient(Protocol):
+    """A client, as recipes use it."""
+
+    @property
+    def _backend(self) -> Backend:
+        """The backend for all requests."""
+        ...
 
     @property
     def timeout(self) -> float | None:
@@ -125,7 +121,7 @@ class PerBackend(Generic[T]):
             until the next garbage collection.
     """
 
-    def __init__(self, client: HasBackend, make: Callable[[Backend], T]) -> None:
+    def __init__(self, client: RecipeClient, make: Callable[[Backend], T]) -> None:
         self._client = client
         self._make = make
         self._made: tuple[Backend, int, T] | None = None

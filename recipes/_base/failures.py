@@ -34,11 +34,11 @@ def ended_itself(error: BaseException) -> bool:
     return isinstance(error, Exception)
 
 
-async def async_try_call(callback: Callable[..., Any] | None, *args: object) -> BaseException | None:
+async def async_try_call(callback: Callable[..., Any] | None, /, *args: Any, **kwargs: Any) -> BaseException | None:
     """Call a user's callback, if there is one, and return the exception that it raised. Shutdowns propagate."""
     try:
         if callback is not None:
-            await async_call(callback, *args)
+            await async_call(callback, *args, **kwargs)
     except BaseException as error:
         if not ended_itself(error):
             raise

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from typing import Any, Literal, Unpack
 
     from coord._core.durations import Duration, Timeout
-    from coord.recipes._base.client import HasBackend, RecipeClient
+    from coord.recipes._base.client import RecipeClient
     from coord.recipes._blocking._base.guard import Guard
     from coord.recipes._blocking.barriers.barrier import Barrier
     from coord.recipes._blocking.barriers.double_barrier import DoubleBarrier
@@ -67,7 +67,7 @@ class Recipes:
     """The recipes of a client."""
 
     def lock(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,
@@ -83,7 +83,7 @@ class Recipes:
         return Lock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def rlock(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         owner: str | None = None,
@@ -100,7 +100,7 @@ class Recipes:
         return RLock(self, name, owner=owner, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def rwlock(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,
@@ -116,7 +116,7 @@ class Recipes:
         return RWLock(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def semaphore(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         value: int = 1,
         *,
@@ -133,7 +133,7 @@ class Recipes:
         return Semaphore(self, name, value, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def locks(
-        self: HasBackend,
+        self: RecipeClient,
         *names: str | bytes,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
@@ -148,7 +148,7 @@ class Recipes:
         return Locks(self, *names, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def synchronized(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,
@@ -164,7 +164,7 @@ class Recipes:
 
         return synchronized(self, name, ttl=ttl, timeout=timeout, on_lost=on_lost, guard=guard)
 
-    def lock_graph(self: HasBackend, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
+    def lock_graph(self: RecipeClient, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
         """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
         See `coord.lock_graph`.
@@ -174,7 +174,7 @@ class Recipes:
         return lock_graph(self, prefix, timeout=timeout)
 
     def election(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,
@@ -208,7 +208,7 @@ class Recipes:
         return Once(self, name, ttl=ttl, timeout=timeout, max_attempts=max_attempts, wait=wait, on_lost=on_lost)
 
     def unique(
-        self: HasBackend,
+        self: RecipeClient,
         name: str | bytes,
         *,
         expiry: Duration | None = None,

@@ -18,7 +18,7 @@ from coord._core.keys import to_bytes
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord.errors import HistoryLost, LeadershipLost, NotOwner, UsageError
-from coord.recipes._base.client import Background, RecipeClient, client_deadline
+from coord.recipes._base.client import Background, client_deadline
 from coord.recipes._base.guard import lost_on_close
 from coord.recipes._base.owner import describe_candidate
 from coord.recipes._base.retry import grace_period_end, logger, retry_forever
@@ -100,7 +100,6 @@ class Election(Contended[Leadership]):
     """
 
     _what: ClassVar[str] = "an election"
-    _client: RecipeClient
 
     _won_last: Leadership | None = None
 

@@ -24,7 +24,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from coord._core.backend import Backend, WatchTarget
-from coord._core.callables import async_call, async_check_function, parameters
+from coord._core.callables import async_check_function, parameters
 from coord._core.coroutines import async_as_coroutine, run_async
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.keys import prefix_end
@@ -33,11 +33,11 @@ from coord._core.signals import exit_on_sigterm
 from coord._core.validation import check_int
 from coord.errors import CallTimeout, LeaseLost, OutcomeUnknown, UsageError
 from coord.ops import Attribute, Compare, Delete, Get, Op, Order, Put, Relation, Txn, missing, unchanged
-from coord.recipes._base.client import Background, RecipeClient, client_deadline
-from coord.recipes._base.failures import ended_itself
+from coord.recipes._base.client import Background, Named, RecipeClient
+from coord.recipes._base.failures import async_try_call
 from coord.recipes._base.guard import AsyncGuard, GuardBase, async_lost_on_close
 from coord.recipes._base.keys import own_range
-from coord.recipes._base.names import encode_name, name_fields
+from coord.recipes._base.names import name_fields
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import Retrier, retry_forever
 from coord.recipes._base.wait_queue import AcquireOptions, Ownership, PlaceLost, WaitQueue, check_place, election_rules
@@ -414,7 +414,7 @@ class JobRunner(Generic[G]):
 # --- The job
 
 
-class AsyncEvery:
+class AsyncEvery(Named):
     """A periodic job that runs in one process: ``client.every("5m", name="cleanup").start(function)``.
 
     Every process starts the job. One of them leads and runs it, and another takes over if the leader exits or dies.
@@ -445,6 +445,8 @@ class AsyncEvery:
         True
     """
 
+    _what = "periodic job"
+
     def __init__(
         self,
         client: RecipeClient,
@@ -458,8 +460,7 @@ class AsyncEvery:
         keep: int = 100,
         guard: str | None = None,
     ) -> None:
-        self._client = client
-        self._key = encode_name(name, "a periodic job")
+        super().__init__(client, name)
         if name_fields(name):
             text = f"the name {name!r} refers to arguments, but a periodic job is called without arguments"
             raise UsageError(text)
@@ -471,11 +472,6 @@ class AsyncEvery:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} every {self._options.schedule}>"
-
-    @property
-    def name(self) -> str:
-        """The name as text."""
-        return self._key.decode("utf-8", "backslashreplace")
 
     def start(self, function: Callable[..., Awaitable[object]]) -> Background:
         """Run the job in the background and return a handle that can stop it.
@@ -521,7 +517,7 @@ class AsyncEvery:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
         check_int(limit, "limit", minimum=1, maximum=MAX_KEPT_RUNS)
-        return await run_async(self._job(self._client._backend).latest(limit, client_deadline(self._client, timeout)))
+        return await run_async(self._job(self._client._backend).latest(limit, self._deadline(timeout)))
 
     async def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Delete all stored runs. Use this if a wrong clock has recorded a run far in the future.
@@ -529,7 +525,7 @@ class AsyncEvery:
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        await run_async(self._job(self._client._backend).reset(client_deadline(self._client, timeout)))
+        await run_async(self._job(self._client._backend).reset(self._deadline(timeout)))
 
     def _check(self, function: Callable[..., Any]) -> None:
         async_check_function(function)
@@ -542,14 +538,11 @@ class AsyncEvery:
 
         @async_as_coroutine
         async def body(held: AsyncGuard, run: JobRun) -> JobRun:
-            try:
-                await async_call(function, **({} if self._guard is None else {self._guard: held}))
-            except BaseException as error:
-                if not ended_itself(error):
-                    raise
-                logger.exception("a run of %r failed", self.name)
-                return run._failed(time.time(), error)
-            return run._done(time.time(), None)
+            error = await async_try_call(function, **({} if self._guard is None else {self._guard: held}))
+            if error is None:
+                return run._done(time.time(), None)
+            logger.error("a run of %r failed", self.name, exc_info=error)
+            return run._failed(time.time(), error)
 
         @async_as_coroutine
         async def lead() -> None:

@@ -224,7 +224,6 @@ class AsyncOnce(AsyncGuarded[AsyncOnceGuard]):
     """
 
     _what: ClassVar[str] = "a job"
-    _client: RecipeClient
 
     def __init__(
         self,

@@ -21,7 +21,7 @@ from coord._core.keys import as_text
 from coord._core.model import DEFAULT, LONGEST_TTL
 from coord.errors import AlreadyDone, AlreadyRunning, LeaseLost, LeaseNotFound, LockTimeout, SpaceExceeded, UsageError
 from coord.ops import Get, Put, Txn
-from coord.recipes._base.client import HasBackend
+from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.contended import AsyncGuarded
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import own_range
@@ -156,7 +156,7 @@ class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
 
     def __init__(
         self,
-        client: HasBackend,
+        client: RecipeClient,
         name: str | bytes,
         *,
         expiry: Duration | None = None,

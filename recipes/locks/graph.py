@@ -20,7 +20,7 @@ from coord._core.model import DEFAULT, KeyValue
 from coord._core.ops import span
 from coord.errors import Compacted
 from coord.ops import Get, Txn
-from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.keys import (
     RWLOCKS,
     SEMAPHORES,
@@ -292,7 +292,7 @@ def _lock(name: bytes, kind: str, items: Sequence[KeyValue], counts: Mapping[byt
     return LockState(text, kind, tuple(lock_contenders(items)))
 
 
-async def async_lock_graph(client: HasBackend, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
+async def async_lock_graph(client: RecipeClient, prefix: str | bytes = "", *, timeout: Timeout = DEFAULT) -> LockGraph:
     """Return the holders, waiters and deadlocks of all locks whose names start with `prefix`.
 
     This lists every key with that prefix, so pass one if the store contains a lot of other data.

@@ -18,7 +18,7 @@ from coord._core.keys import as_text
 from coord._core.model import DEFAULT
 from coord.errors import UsageError
 from coord.ops import Compare, Txn
-from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.keys import check_unreserved
@@ -139,7 +139,7 @@ class AsyncLocks(AsyncAcquirable[AsyncMultiGuard]):
 
     def __init__(
         self,
-        client: HasBackend,
+        client: RecipeClient,
         *names: str | bytes,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,

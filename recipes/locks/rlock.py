@@ -20,7 +20,7 @@ from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT, LeaseState
 from coord._core.waiting import async_acquire_lock, async_caller, async_mutex
 from coord.errors import LockLost, LockTimeout
-from coord.recipes._base.client import HasBackend
+from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.guard import AsyncGuard, GuardBase
 from coord.recipes._base.names import check_text
 from coord.recipes._base.owner import describe_caller
@@ -175,7 +175,7 @@ class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):
 
     def __init__(
         self,
-        client: HasBackend,
+        client: RecipeClient,
         name: str | bytes,
         *,
         owner: str | None = None,

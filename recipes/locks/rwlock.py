@@ -13,7 +13,7 @@ from coord._core.backend import Backend
 from coord._core.coroutines import run_async
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
-from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.wait_queue import WaitQueue, reader_rules, writer_rules
 from coord.recipes.locks.contenders import Contender, rwlock_contenders
@@ -71,7 +71,7 @@ class AsyncRWLock:
 
     def __init__(
         self,
-        client: HasBackend,
+        client: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,

@@ -22,7 +22,7 @@ from coord._core.model import DEFAULT, KeyValue, TxnResult
 from coord._core.validation import check_int
 from coord.errors import UsageError
 from coord.ops import Attribute, Compare, Get, Order, Put, Relation, Target, Txn, missing, unchanged
-from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.fencing import owns
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes._base.keys import permit_count_of
@@ -203,7 +203,7 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
 
     def __init__(
         self,
-        client: HasBackend,
+        client: RecipeClient,
         name: str | bytes,
         value: int = 1,
         *,

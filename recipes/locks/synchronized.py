@@ -7,7 +7,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
-from coord.recipes._base.client import HasBackend
+from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.guard import AsyncGuard
 from coord.recipes.locks.lock import AsyncLock
 
@@ -16,7 +16,7 @@ R = TypeVar("R")
 
 
 def async_synchronized(
-    client: HasBackend,
+    client: RecipeClient,
     name: str | bytes,
     *,
     ttl: Duration = 10,

@@ -19,9 +19,10 @@ from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT, KeyValue
 from coord.errors import UsageError
 from coord.ops import Delete, Get, Put, Txn
-from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.failures import PARSE_ERRORS
 from coord.recipes._base.keys import quoted
+from coord.recipes._base.names import check_text
 from coord.recipes._base.owner import describe_caller, parse_owner
 from coord.recipes.registry.instance import SERVICES_PREFIX, Instance, parse_instance, service_prefix
 
@@ -71,7 +72,7 @@ def parse_drain(item: KeyValue) -> Drain | None:
     return Drain(service, instance, address or None, reason, by, since, until or None)
 
 
-class AsyncDrains:
+class AsyncDrains(Named):
     """The drains of a service: ``await client.drains("orders").add("10.0.0.7:8080", reason="kernel update")``.
 
     A drained instance stays registered, but it is not `available`, so balancers send it no new requests. The drain
@@ -91,14 +92,11 @@ class AsyncDrains:
         [False]
     """
 
-    def __init__(self, client: RecipeClient, service: str) -> None:
-        quoted("service", service)
-        self._client = client
-        self._service = service
-        self._prefix = service_prefix(service) + DRAINS
+    _what = "service"
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._service!r}>"
+    def __init__(self, client: RecipeClient, service: str) -> None:
+        super().__init__(client, check_text(service, "service"))
+        self._prefix = service_prefix(service) + DRAINS
 
     async def add(
         self,
@@ -120,18 +118,16 @@ class AsyncDrains:
             UsageError: If an argument is invalid.
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        if not isinstance(reason, str) or not reason:
-            raise UsageError(f"reason must be a non-empty str, got {reason!r}")
+        check_text(reason, "reason")
         ttl = None if duration is None else ttl_seconds(duration)
-        backend, deadline = self._client._backend, client_deadline(self._client, timeout)
+        backend, deadline = self._client._backend, self._deadline(timeout)
         name, address = await self._resolve(instance, deadline)
         now, by = time.time(), str(parse_owner(describe_caller(self._client)))
-        drain = Drain(self._service, name, address, reason, by, now, None if ttl is None else now + ttl)
+        drain = Drain(self.name, name, address, reason, by, now, None if ttl is None else now + ttl)
         lease = 0 if ttl is None else await run_async(backend.grant(ttl, deadline=deadline))
         key = self._prefix + (b"" if name is None else quoted("instance", name))
-        await run_async(
-            backend.txn(Txn(then=(Put(key, json.dumps(asdict(drain)).encode(), lease),)), deadline=deadline)
-        )
+        put = Put(key, json.dumps(asdict(drain)).encode(), lease)
+        await run_async(backend.txn(Txn(then=(put,)), deadline=deadline))
         return drain
 
     async def remove(self, instance: Instance | str | None = None, *, timeout: Timeout = DEFAULT) -> bool:
@@ -142,7 +138,7 @@ class AsyncDrains:
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        deadline = client_deadline(self._client, timeout)
+        deadline = self._deadline(timeout)
         name, address = await self._resolve(instance, deadline)
         names = {name, address or name}
         deletes = tuple(
@@ -160,7 +156,7 @@ class AsyncDrains:
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        return [*(await self._read(client_deadline(self._client, timeout))).values()]
+        return [*(await self._read(self._deadline(timeout))).values()]
 
     async def _read(self, deadline: float | None) -> dict[bytes, Drain]:
         found = await run_async(
@@ -173,10 +169,10 @@ class AsyncDrains:
         if instance is None:
             return None, None
         if isinstance(instance, Instance):
-            if (instance.service, instance.layout) != (self._service, "coord"):
-                raise UsageError(f'instance must belong to {self._service!r} and use layout="coord", got {instance!r}')
+            if (instance.service, instance.layout) != (self.name, "coord"):
+                raise UsageError(f'instance must belong to {self.name!r} and use layout="coord", got {instance!r}')
             return instance.id, instance.address
-        key = service_prefix(self._service) + quoted("instance", instance)
+        key = service_prefix(self.name) + quoted("instance", instance)
         item = (await run_async(self._client._backend.range(Get(key), deadline=deadline))).first
         registered = None if item is None else parse_instance(item)
         return instance, None if registered is None else registered.address

@@ -14,7 +14,7 @@ from coord._core.durations import Duration, Timeout, timeout_seconds, ttl_second
 from coord._core.model import DEFAULT
 from coord._core.waiting import caller
 from coord.errors import NotOwner
-from coord.recipes._base.client import HasBackend
+from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.contended import Guards
 from coord.recipes._base.keys import check_unreserved
 from coord.recipes._base.names import CallName, encode_name
@@ -30,7 +30,7 @@ class Contended(Generic[A]):
 
     def __init__(
         self,
-        client: HasBackend,
+        client: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,

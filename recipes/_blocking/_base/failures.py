@@ -10,11 +10,11 @@ from coord._core.callables import call
 from coord.recipes._base.failures import ended_itself
 
 
-def try_call(callback: Callable[..., Any] | None, *args: object) -> BaseException | None:
+def try_call(callback: Callable[..., Any] | None, /, *args: Any, **kwargs: Any) -> BaseException | None:
     """Call a user's callback, if there is one, and return the exception that it raised. Shutdowns propagate."""
     try:
         if callback is not None:
-            call(callback, *args)
+            call(callback, *args, **kwargs)
     except BaseException as error:
         if not ended_itself(error):
             raise

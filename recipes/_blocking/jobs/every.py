@@ -10,19 +10,19 @@ from datetime import tzinfo
 from typing import Any, Generic
 
 from coord._core.backend import Backend
-from coord._core.callables import call, check_function, parameters
+from coord._core.callables import check_function, parameters
 from coord._core.coroutines import as_coroutine, run_blocking
 from coord._core.durations import Duration, Timeout, seconds, ttl_seconds
 from coord._core.model import DEFAULT
 from coord._core.signals import exit_on_sigterm
 from coord._core.validation import check_int
 from coord.errors import UsageError
-from coord.recipes._base.client import Background, RecipeClient, client_deadline
-from coord.recipes._base.failures import ended_itself
+from coord.recipes._base.client import Background, Named, RecipeClient
 from coord.recipes._base.guard import lost_on_close
-from coord.recipes._base.names import encode_name, name_fields
+from coord.recipes._base.names import name_fields
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.retry import retry_forever
+from coord.recipes._blocking._base.failures import try_call
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes.jobs.every import (
     LEADERSHIP_ENDED,
@@ -39,7 +39,7 @@ from coord.recipes.jobs.every import (
 from coord.recipes.jobs.runs import JobRun
 
 
-class Every:
+class Every(Named):
     """A periodic job that runs in one process: ``client.every("5m", name="cleanup").start(function)``.
 
     Every process starts the job. One of them leads and runs it, and another takes over if the leader exits or dies.
@@ -70,6 +70,8 @@ class Every:
         True
     """
 
+    _what = "periodic job"
+
     def __init__(
         self,
         client: RecipeClient,
@@ -83,8 +85,7 @@ class Every:
         keep: int = 100,
         guard: str | None = None,
     ) -> None:
-        self._client = client
-        self._key = encode_name(name, "a periodic job")
+        super().__init__(client, name)
         if name_fields(name):
             text = f"the name {name!r} refers to arguments, but a periodic job is called without arguments"
             raise UsageError(text)
@@ -96,11 +97,6 @@ class Every:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r} every {self._options.schedule}>"
-
-    @property
-    def name(self) -> str:
-        """The name as text."""
-        return self._key.decode("utf-8", "backslashreplace")
 
     def start(self, function: Callable[..., object]) -> Background:
         """Run the job in the background and return a handle that can stop it.
@@ -146,7 +142,7 @@ class Every:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
         check_int(limit, "limit", minimum=1, maximum=MAX_KEPT_RUNS)
-        return run_blocking(self._job(self._client._backend).latest(limit, client_deadline(self._client, timeout)))
+        return run_blocking(self._job(self._client._backend).latest(limit, self._deadline(timeout)))
 
     def reset(self, *, timeout: Timeout = DEFAULT) -> None:
         """Delete all stored runs. Use this if a wrong clock has recorded a run far in the future.
@@ -154,7 +150,7 @@ class Every:
         Raises:
             CallTimeout, OutcomeUnknown, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
-        run_blocking(self._job(self._client._backend).reset(client_deadline(self._client, timeout)))
+        run_blocking(self._job(self._client._backend).reset(self._deadline(timeout)))
 
     def _check(self, function: Callable[..., Any]) -> None:
         check_function(function)
@@ -167,14 +163,11 @@ class Every:
 
         @as_coroutine
         def body(held: Guard, run: JobRun) -> JobRun:
-            try:
-                call(function, **({} if self._guard is None else {self._guard: held}))
-            except BaseException as error:
-                if not ended_itself(error):
-                    raise
-                logger.exception("a run of %r failed", self.name)
-                return run._failed(time.time(), error)
-            return run._done(time.time(), None)
+            error = try_call(function, **({} if self._guard is None else {self._guard: held}))
+            if error is None:
+                return run._done(time.time(), None)
+            logger.error("a run of %r failed", self.name, exc_info=error)
+            return run._failed(time.time(), error)
 
         @as_coroutine
         def lead() -> None:

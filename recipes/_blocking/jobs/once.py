@@ -62,7 +62,6 @@ class Once(Guarded[OnceGuard]):
     """
 
     _what: ClassVar[str] = "a job"
-    _client: RecipeClient
 
     def __init__(
         self,

@@ -12,7 +12,7 @@ from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout, seconds
 from coord._core.model import DEFAULT, LONGEST_TTL
 from coord.errors import AlreadyDone, AlreadyRunning, LockTimeout, UsageError
-from coord.recipes._base.client import HasBackend
+from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.wait_queue import acquire_options
 from coord.recipes._blocking._base.contended import Guarded
@@ -57,7 +57,7 @@ class Unique(Guarded[UniqueGuard]):
 
     def __init__(
         self,
-        client: HasBackend,
+        client: RecipeClient,
         name: str | bytes,
         *,
         expiry: Duration | None = None,

@@ -12,7 +12,7 @@ from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
-from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.names import CallName
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.wait_queue import AcquireOptions, WaitQueue, lock_rules
@@ -50,7 +50,7 @@ class Locks(Acquirable[MultiGuard]):
 
     def __init__(
         self,
-        client: HasBackend,
+        client: RecipeClient,
         *names: str | bytes,
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,

@@ -13,7 +13,7 @@ from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
 from coord._core.waiting import acquire_lock, caller, mutex
 from coord.errors import LockTimeout
-from coord.recipes._base.client import HasBackend
+from coord.recipes._base.client import RecipeClient
 from coord.recipes._base.names import check_text
 from coord.recipes._base.owner import describe_caller
 from coord.recipes._base.wait_queue import AcquireOptions
@@ -54,7 +54,7 @@ class RLock(Acquirable[ReentrantGuard]):
 
     def __init__(
         self,
-        client: HasBackend,
+        client: RecipeClient,
         name: str | bytes,
         *,
         owner: str | None = None,

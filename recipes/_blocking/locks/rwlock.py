@@ -10,7 +10,7 @@ from coord._core.backend import Backend
 from coord._core.coroutines import run_blocking
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
-from coord.recipes._base.client import HasBackend, call_deadline
+from coord.recipes._base.client import RecipeClient, call_deadline
 from coord.recipes._base.wait_queue import WaitQueue, reader_rules, writer_rules
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.lock import Lock
@@ -68,7 +68,7 @@ class RWLock:
 
     def __init__(
         self,
-        client: HasBackend,
+        client: RecipeClient,
         name: str | bytes,
         *,
         ttl: Duration = 10,

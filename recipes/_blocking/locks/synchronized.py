@@ -7,14 +7,14 @@ from collections.abc import Callable
 
 from coord._core.durations import Duration, Timeout
 from coord._core.model import DEFAULT
-from coord.recipes._base.client import HasBackend
+from coord.recipes._base.client import RecipeClient
 from coord.recipes._blocking._base.guard import Guard
 from coord.recipes._blocking.locks.lock import Lock
 from coord.recipes.locks.synchronized import P, R
 
 
 def synchronized(
-    client: HasBackend,
+    client: RecipeClient,
     name: str | bytes,
     *,
     ttl: Duration = 10,

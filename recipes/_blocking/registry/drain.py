@@ -14,14 +14,15 @@ from coord._core.keys import prefix_end
 from coord._core.model import DEFAULT
 from coord.errors import UsageError
 from coord.ops import Delete, Get, Put, Txn
-from coord.recipes._base.client import RecipeClient, client_deadline
+from coord.recipes._base.client import Named, RecipeClient
 from coord.recipes._base.keys import quoted
+from coord.recipes._base.names import check_text
 from coord.recipes._base.owner import describe_caller, parse_owner
 from coord.recipes.registry.drain import DRAINS, Drain, parse_drain
 from coord.recipes.registry.instance import Instance, parse_instance, service_prefix
 
 
-class Drains:
+class Drains(Named):
     """The drains of a service: ``client.drains("orders").add("10.0.0.7:8080", reason="kernel update")``.
 
     A drained instance stays registered, but it is not `available`, so balancers send it no new requests. The drain
@@ -41,14 +42,11 @@ class Drains:
         [False]
     """
 
-    def __init__(self, client: RecipeClient, service: str) -> None:
-        quoted("service", service)
-        self._client = client
-        self._service = service
-        self._prefix = service_prefix(service) + DRAINS
+    _what = "service"
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._service!r}>"
+    def __init__(self, client: RecipeClient, service: str) -> None:
+        super().__init__(client, check_text(service, "service"))
+        self._prefix = service_prefix(service) + DRAINS
 
     def add(
         self,
@@ -70,16 +68,16 @@ class Drains:
             UsageError: If an argument is invalid.
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        if not isinstance(reason, str) or not reason:
-            raise UsageError(f"reason must be a non-empty str, got {reason!r}")
+        check_text(reason, "reason")
         ttl = None if duration is None else ttl_seconds(duration)
-        backend, deadline = self._client._backend, client_deadline(self._client, timeout)
+        backend, deadline = self._client._backend, self._deadline(timeout)
         name, address = self._resolve(instance, deadline)
         now, by = time.time(), str(parse_owner(describe_caller(self._client)))
-        drain = Drain(self._service, name, address, reason, by, now, None if ttl is None else now + ttl)
+        drain = Drain(self.name, name, address, reason, by, now, None if ttl is None else now + ttl)
         lease = 0 if ttl is None else run_blocking(backend.grant(ttl, deadline=deadline))
         key = self._prefix + (b"" if name is None else quoted("instance", name))
-        run_blocking(backend.txn(Txn(then=(Put(key, json.dumps(asdict(drain)).encode(), lease),)), deadline=deadline))
+        put = Put(key, json.dumps(asdict(drain)).encode(), lease)
+        run_blocking(backend.txn(Txn(then=(put,)), deadline=deadline))
         return drain
 
     def remove(self, instance: Instance | str | None = None, *, timeout: Timeout = DEFAULT) -> bool:
@@ -90,7 +88,7 @@ class Drains:
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
         """
-        deadline = client_deadline(self._client, timeout)
+        deadline = self._deadline(timeout)
         name, address = self._resolve(instance, deadline)
         names = {name, address or name}
         deletes = tuple(
@@ -108,7 +106,7 @@ class Drains:
         Raises:
             CallTimeout: If the server is unreachable.
         """
-        return [*(self._read(client_deadline(self._client, timeout))).values()]
+        return [*(self._read(self._deadline(timeout))).values()]
 
     def _read(self, deadline: float | None) -> dict[bytes, Drain]:
         found = run_blocking(
@@ -121,10 +119,10 @@ class Drains:
         if instance is None:
             return None, None
         if isinstance(instance, Instance):
-            if (instance.service, instance.layout) != (self._service, "coord"):
-                raise UsageError(f'instance must belong to {self._service!r} and use layout="coord", got {instance!r}')
+            if (instance.service, instance.layout) != (self.name, "coord"):
+                raise UsageError(f'instance must belong to {self.name!r} and use layout="coord", got {instance!r}')
             return instance.id, instance.address
-        key = service_prefix(self._service) + quoted("instance", instance)
+        key = service_prefix(self.name) + quoted("instance", instance)
         item = (run_blocking(self._client._backend.range(Get(key), deadline=deadline))).first
         registered = None if item is None else parse_instance(item)
         return instance, None if registered is None else registered.address

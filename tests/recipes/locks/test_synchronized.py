@@ -22,12 +22,18 @@ from tests.support.direct_backend import Place
 class Client(Recipes):
     """A blocking client on a backend without network."""
 
+    timeout = None
+    _background: Any = None
+
     def __init__(self) -> None:
         self._backend = Place().client()
 
 
 class AsyncClient(AsyncRecipes):
     """An asyncio client on a backend without network."""
+
+    timeout = None
+    _background: Any = None
 
     def __init__(self) -> None:
         self._backend = Place().client()

@@ -27,7 +27,7 @@ from coord.errors import CheckFailed
 from coord.recipes._base.members import ChangeKind
 from coord.recipes.registry.discover import InstanceChange, InstanceMirror
 from coord.recipes.registry.health import Check, CheckRun, HealthChecker
-from coord.recipes.registry.instance import LEAVING, UP, Instance, new_instance, service_prefix
+from coord.recipes.registry.instance import LEAVING, UP, Instance, new_instance, service_prefix, to_json
 from coord.recipes.registry.layouts import Layout
 from coord.recipes.registry.panic_mode import PanicMode
 from coord.recipes.registry.register import AsyncRegistration
@@ -206,7 +206,7 @@ class RegistryScenario(KeptScenario):
         follower = self._make_follower(client.backend, SERVICE, self.shape.layout)
         self._followers.append((client, follower))
         if self.shape.stale:
-            follower.restore([self._gone], 1)
+            follower.restore([to_json(self._gone)], 1)
         reported = dict(follower.snapshot)
         revision = 0
         try:
