@@ -11,6 +11,7 @@ import platform
 import sys
 from collections.abc import Mapping, Sequence
 
+from coord._core.version import __version__
 from coord.server import proxy
 from coord.server.config import flags
 from coord.server.config.environment import from_environment, variable
@@ -18,7 +19,7 @@ from coord.server.config.errors import ConfigError
 from coord.server.config.file import from_file
 from coord.server.config.server_config import ServerConfig
 from coord.server.runtime import logs
-from coord.server.version import ETCD_VERSION, coord_version
+from coord.server.version import ETCD_VERSION
 
 _CONFIG_FILE = "config-file"
 
@@ -50,7 +51,7 @@ def run(argv: Sequence[str] | None = None) -> int:
         logs.logger(logs.ROOT).error("failed to verify flags", error=str(error))
         logs.release(handlers)
         return 1
-    # Imported here, because --version and invalid flags do not need gRPC.
+    # Imported here, because --version and invalid flags do not need the server.
     from coord.server.run.process import serve
 
     return serve(config)
@@ -76,7 +77,7 @@ def configure(words: Sequence[str], environ: Mapping[str, str]) -> ServerConfig:
 def _versions() -> str:
     return (
         f"etcd Version: {ETCD_VERSION}\n"
-        f"coord Version: {coord_version()}\n"
+        f"coord Version: {__version__}\n"
         f"Python Version: {platform.python_version()}\n"
         f"OS/Arch: {platform.system().lower()}/{platform.machine()}\n"
     )

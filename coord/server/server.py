@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from coord._core.version import __version__
 from coord._wire import statuses
 from coord.errors import CoordError
 from coord.server.api.auth import AuthApi, Authenticator
@@ -45,7 +46,7 @@ from coord.server.transport.health import Health
 from coord.server.transport.http2.keepalive import KeepalivePolicy
 from coord.server.transport.self_signed import add_certificates
 from coord.server.transport.web import Access, web_handler
-from coord.server.version import ETCD_VERSION, coord_version
+from coord.server.version import ETCD_VERSION
 
 _log = logger(__name__)
 
@@ -174,7 +175,7 @@ class Server:
         config = self.config
         _log.info(
             "starting an etcd server",
-            **{"etcd-version": ETCD_VERSION, "coord-version": coord_version(), "name": config.name},
+            **{"etcd-version": ETCD_VERSION, "coord-version": __version__, "name": config.name},
             **{"data-dir": "" if self._memory else config.directory, "listen-client-urls": config.listen_client_urls},
             **{"snapshot-count": config.snapshot_count, "snapshot-catchup-entries": config.snapshot_catchup_entries},
         )

@@ -1,8 +1,4 @@
-"""The etcd version that the server reports to clients, the version of coord, and that of its data."""
-
-from __future__ import annotations
-
-from importlib import metadata
+"""The etcd version that the server reports to clients, and the version of its data."""
 
 ETCD_VERSION = "3.7.4"
 """Reported wherever etcd reports its own version. etcd's clients use it to decide which features are available."""
@@ -15,11 +11,3 @@ DATA_VERSION = 2
 Raise it for anything that an older server would misread, and list that in `commands.KIND_VERSIONS` and
 `backend.BUCKET_FORMATS`.
 """
-
-
-def coord_version() -> str:
-    """Return the version of the installed distribution, or a placeholder for a checkout that is not installed."""
-    try:
-        return metadata.version("coord")
-    except metadata.PackageNotFoundError:
-        return "0+checkout"

@@ -13,13 +13,7 @@ from typing import Any
 import pytest
 
 from coord._wire import rpc_pb2
-from coord._wire.rpc_pb2 import (
-    CompactionRequest,
-    PutRequest,
-    PutResponse,
-    RangeRequest,
-    RangeResponse,
-)
+from coord._wire.rpc_pb2 import CompactionRequest, PutRequest, PutResponse, RangeRequest, RangeResponse
 from coord._wire.statuses import Refused
 from coord.server.boot import open_member
 from coord.server.config.server_config import ServerConfig

@@ -108,3 +108,14 @@ def test_no_dead_test_helper():
 
 def runs_alone(tree: ast.Module) -> bool:
     return any(isinstance(node, ast.If) and "__main__" in ast.unparse(node.test) for node in tree.body)
+
+
+@pytest.mark.parametrize("url", ["'memory://'", "f'embedded://{sys.argv[1]}'"])
+def test_a_single_server_loads_no_grpc(url, tmp_path):
+    program = f"""
+import coord, coord.cli.main, coord.server.__main__, coord.server.run.process
+sys.argv.append({str(tmp_path)!r})
+with coord.connect({url}) as client, client.lock("x"):
+    client.put("key", "value")
+"""
+    assert not loaded_by(program) & {"grpc", "httpx2", "dns"}

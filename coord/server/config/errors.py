@@ -1,7 +1,21 @@
-"""The error for invalid settings."""
+"""Errors for invalid settings, and for settings that need a missing package."""
+
+from importlib import import_module
 
 from coord.errors import UsageError
 
 
 class ConfigError(UsageError):
     """A setting is invalid. The message names it and the reason."""
+
+
+def require_package(package: str, needed_by: str, module: str = "") -> None:
+    """Check that an optional package is installed. `module` is its import name, if that differs.
+
+    Raises:
+        ConfigError: It is not.
+    """
+    try:
+        import_module(module or package)
+    except ImportError as error:
+        raise ConfigError(f"{needed_by} requires the package {package}, which is not installed") from error

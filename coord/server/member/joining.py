@@ -10,13 +10,11 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-import grpc
-
 from coord._wire.rpc_pb2 import Member
+from coord._wire.statuses import CANCELLED, DEADLINE_EXCEEDED, UNAVAILABLE, Refused
 from coord.server.config.server_config import ServerConfig
 from coord.server.member.bootstrap import BootRefused, RunningCluster, initial_identity
 from coord.server.member.environment import Environment
-from coord.server.peers.dialer import Dialer
 from coord.server.peers.identity import MemberIdentity
 from coord.server.peers.peer_pb2 import MembersRequest, MembersResponse
 from coord.server.peers.protocol import MEMBERS
@@ -37,7 +35,7 @@ SETTLE_SECONDS: Final = 10.0
 """How long it retries after the first answer: a member that has just started may not know the latest members yet."""
 
 _RETRY_SECONDS: Final = 0.5
-_NO_ANSWER: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED)
+_NO_ANSWER: Final = (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED)
 
 
 async def contact_cluster(config: ServerConfig, environment: Environment) -> RunningCluster | None:
@@ -73,9 +71,9 @@ async def _join(config: ServerConfig, environment: Environment) -> RunningCluste
             if left <= 0:
                 raise failure
             try:
-                return _joining(config, await request_members(dialer, url, min(left, REQUEST_SECONDS)))
-            except grpc.aio.AioRpcError as error:
-                reason, answered = str(error.details()), error.code() not in _NO_ANSWER
+                return _joining(config, await dialer.call(url, MEMBERS, MembersRequest(), min(left, REQUEST_SECONDS)))
+            except Refused as error:
+                reason, answered = error.status.text, error.status.code not in _NO_ANSWER
             except BootRefused as refused:
                 reason, answered, failure = str(refused), True, refused
             if answered:
@@ -135,8 +133,8 @@ async def _check_not_started_before(config: ServerConfig, environment: Environme
 
     async def check(url: str) -> None:
         try:
-            found = await request_members(dialer, url, FOUNDING_SECONDS)
-        except grpc.aio.AioRpcError:
+            found = await dialer.call(url, MEMBERS, MembersRequest(), FOUNDING_SECONDS)
+        except Refused:
             return  # not running yet, or another program
         if found.cluster_id == own.cluster_id:
             for member in found.members:
@@ -158,15 +156,3 @@ def _check_new(member: Member) -> None:
 
 def _other_urls(config: ServerConfig) -> list[str]:
     return [url for name, urls in config.members().items() if name != config.name for url in urls]
-
-
-async def request_members(dialer: Dialer, url: str, timeout: float) -> MembersResponse:
-    """Ask the member at a peer URL for all members.
-
-    Raises:
-        grpc.aio.AioRpcError: It does not answer.
-    """
-    async with dialer.open(url) as channel:
-        call = channel.unary_unary(MEMBERS.path, MEMBERS.request.SerializeToString, MEMBERS.response.FromString)
-        response: MembersResponse = await call(MembersRequest(), timeout=timeout)
-        return response

@@ -1,17 +1,21 @@
-"""Opens gRPC channels to other members."""
+"""gRPC channels and calls to other members. grpcio is imported on first use: a single server never needs it."""
 
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
-import grpc
-
+from coord._wire.methods import Method
+from coord._wire.statuses import NO_LEADER, Refused, Status
 from coord.server.config.urls import parse_url
 from coord.server.runtime.logs import logger
 from coord.server.transport.certificates import Certificates
-from coord.server.transport.tunnel import TlsChannel
 
 _log = logger(__name__)
 
+
+Metadata = Sequence[tuple[str, str | bytes]]
 
 _OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
     ("grpc.use_local_subchannel_pool", 1),
@@ -53,12 +57,54 @@ class Dialer:
 
     def open(self, url: str) -> Any:
         """Open a channel to a member, with TLS and the current certificates if the URL is https."""
+        import grpc
+
+        from coord.server.transport.tunnel import TlsChannel
+
         parsed = parse_url(url)
         if not parsed.secure:
             return grpc.aio.insecure_channel(parsed.grpc_address, options=self._options)
         return TlsChannel(parsed, self.certificates, self._options, partial(self._report, url))
 
+    async def call(self, url: str, method: Method, request: Any, timeout: float, metadata: Metadata = ()) -> Any:
+        """Make one unary call on a channel of its own.
+
+        Raises:
+            Refused: The call failed.
+        """
+        async with self.open(url) as channel:
+            with as_refusal():
+                return await call_unary(channel, method, request, timeout, metadata)
+
     def _report(self, url: str, problem: str) -> None:
         if problem and problem != self._problems.get(url):
             _log.warning("cannot connect", url=url, error=problem)
         self._problems[url] = problem
+
+
+def call_unary(channel: Any, method: Method, request: Any, timeout: float | None, metadata: Metadata) -> Any:
+    """Start a unary call. Await the result inside `as_refusal`."""
+    call = channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
+    return call(request, timeout=timeout, metadata=metadata)
+
+
+def is_failing(channel: Any) -> bool:
+    """Return whether the channel rejects calls until its next attempt to connect."""
+    return bool(channel.get_state().name == "TRANSIENT_FAILURE")
+
+
+@contextmanager
+def as_refusal(closed: Status = NO_LEADER) -> Iterator[None]:
+    """Convert the errors of grpcio to `Refused`. `closed` is the status of a call whose channel was closed."""
+    import grpc
+
+    try:
+        yield
+    except grpc.aio.AioRpcError as error:
+        raise Refused(Status(int(error.code().value[0]), error.details() or "")) from error
+    except asyncio.CancelledError:
+        # grpcio also cancels calls when their channel is closed. The caller was not cancelled then and needs an error.
+        task = asyncio.current_task()
+        if task is not None and task.cancelling():
+            raise
+        raise Refused(closed) from None

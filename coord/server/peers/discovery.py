@@ -17,12 +17,11 @@ from itertools import cycle
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
-import grpc
-
 from coord._wire import methods, rpc_pb2
-from coord._wire.statuses import AUTH_NOT_ENABLED
+from coord._wire.statuses import AUTH_NOT_ENABLED, INVALID_ARGUMENT, PERMISSION_DENIED, Refused
 from coord.errors import CoordError
 from coord.server.config.discovery import Discovery
+from coord.server.config.errors import require_package
 from coord.server.config.server_config import ServerConfig
 from coord.server.config.urls import parse_members, parse_url
 from coord.server.peers.dialer import Dialer
@@ -170,6 +169,7 @@ async def request_v2(discovery: Discovery, method: str, path: str, **fields: str
         NotYet: The service cannot be reached or has no leader.
         DiscoveryError: It refuses the request, or does not speak the v2 API.
     """
+    require_package("httpx2", "--discovery")
     import httpx2
 
     verify = Certificates(discovery.security).client_context()
@@ -196,7 +196,7 @@ async def request_v2(discovery: Discovery, method: str, path: str, **fields: str
 class _V3Service:
     """A token that is a prefix of v3 keys. The methods are those of `_V2Service`."""
 
-    _REFUSALS: Final = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.PERMISSION_DENIED)
+    _REFUSALS: Final = (INVALID_ARGUMENT, PERMISSION_DENIED)
 
     def __init__(self, discovery: Discovery) -> None:
         self._discovery = discovery
@@ -226,24 +226,23 @@ class _V3Service:
             if (login := self._discovery.login) and not self._metadata:
                 await self._log_in(*login)
             return await self._send(method, **fields)
-        except grpc.aio.AioRpcError as error:
-            problem = f"the discovery service at {self._url}: {error.details()}"
+        except Refused as error:
+            problem = f"the discovery service at {self._url}: {error.status.text}"
             self._url, self._metadata = next(self._urls), []
-            raise (DiscoveryError if error.code() in self._REFUSALS else NotYet)(problem) from error
+            raise (DiscoveryError if error.status.code in self._REFUSALS else NotYet)(problem) from error
 
     async def _log_in(self, user: str, password: str) -> None:
         try:
             answer = await self._send(methods.AUTHENTICATE, name=user, password=password)
-        except grpc.aio.AioRpcError as error:
-            if error.details() != AUTH_NOT_ENABLED.text:
+        except Refused as error:
+            if error.status.text != AUTH_NOT_ENABLED.text:
                 raise
         else:
             self._metadata = [("token", answer.token)]
 
     async def _send(self, method: methods.Method, **fields: Any) -> Any:
-        async with self._dialer.open(self._url) as channel:
-            call = channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
-            return await call(method.request(**fields), timeout=self._discovery.timeout_s, metadata=self._metadata)
+        request = method.request(**fields)
+        return await self._dialer.call(self._url, method, request, self._discovery.timeout_s, self._metadata)
 
 
 # --- DNS
@@ -262,6 +261,7 @@ async def _founders_in_dns(discovery: Discovery) -> list[PeerUrls]:
 
 async def _srv_targets(discovery: Discovery, name: str) -> list[str]:
     """Return host:port of the SRV records with this name."""
+    require_package("dnspython", "--discovery-srv", module="dns")
     from dns.asyncresolver import Resolver
     from dns.exception import DNSException
     from dns.resolver import NXDOMAIN, NoAnswer

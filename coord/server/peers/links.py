@@ -22,14 +22,12 @@ from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import quote
 
-import grpc
-
 from coord._wire import statuses
 from coord._wire.methods import Method
-from coord._wire.statuses import Refused, Status
+from coord._wire.statuses import Refused
 from coord.server.peers.codec import encode_message
 from coord.server.peers.connections import OutgoingConnection, Rejected
-from coord.server.peers.dialer import Dialer
+from coord.server.peers.dialer import Dialer, as_refusal, call_unary, is_failing
 from coord.server.peers.identity import MemberIdentity
 from coord.server.peers.peer_pb2 import StateRequest, StateResponse
 from coord.server.peers.protocol import BULK_PATH, DATA_VERSION_KEY, REMOVED, STATE, URGENT_PATH, URLS_KEY, handshake
@@ -113,20 +111,9 @@ class Peers:
         Raises:
             Refused: The member refused the call, or did not answer in time.
         """
-        peer = self._peers.get(member)
-        if peer is None:
-            raise Refused(statuses.NO_LEADER)
-        try:
-            return await peer.call(method, request, timeout)
-        except grpc.aio.AioRpcError as error:
-            raise _refused(error) from error
-        except asyncio.CancelledError:
-            # gRPC also cancels calls when their channel is closed because the member was removed or moved. The caller
-            # was not cancelled then and needs an error.
-            task = asyncio.current_task()
-            if task is not None and task.cancelling():
-                raise
-            raise Refused(statuses.NO_LEADER) from None
+        peer = self._peer(member)
+        with as_refusal():
+            return await call_unary(peer.channel(peer.urgent), method, request, timeout, peer.metadata)
 
     async def fetch_state(self, member: int, request: StateRequest) -> AsyncIterator[StateResponse]:
         """Fetch the state of another member in parts.
@@ -134,26 +121,27 @@ class Peers:
         Raises:
             Refused: The member refused the call, or the connection broke.
         """
-        peer = self._peers.get(member)
-        if peer is None:
-            raise Refused(statuses.NO_LEADER)
-        call = peer.call_stream(STATE, request)
+        peer = self._peer(member)
+        start = peer.channel(peer.bulk).unary_stream(
+            STATE.path, StateRequest.SerializeToString, StateResponse.FromString
+        )
+        call = start(request, metadata=peer.metadata)
         try:
-            async for part in call:
-                yield part
-        except grpc.aio.AioRpcError as error:
-            raise _refused(error) from error
+            with as_refusal():
+                async for part in call:
+                    yield part
         finally:
             call.cancel()
+
+    def _peer(self, member: int) -> Peer:
+        if member not in self._peers:
+            raise Refused(statuses.NO_LEADER)
+        return self._peers[member]
 
     async def stop(self) -> None:
         """Close all connections."""
         peers, self._peers = list(self._peers.values()), {}
         await asyncio.gather(*(peer.stop() for peer in peers), *self._stopping)
-
-
-def _refused(error: grpc.aio.AioRpcError) -> Refused:
-    return Refused(Status(int(error.code().value[0]), error.details() or ""))
 
 
 REACHABLE_SECONDS: Final = 1.0
@@ -203,33 +191,17 @@ class Peer:
         since = self.urgent.connected_at
         return since is not None and asyncio.get_running_loop().time() - since >= seconds
 
-    async def call(self, method: Method, request: Any, timeout: float) -> Any:
-        """Call a unary method.
-
-        Raises:
-            grpc.aio.AioRpcError: The member refused the call, or did not answer in time.
-        """
-        channel = self._channel(self.urgent)
-        call = channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
-        return await call(request, timeout=timeout, metadata=self.metadata)
-
-    def call_stream(self, method: Method, request: Any) -> Any:
-        """Call a method with many responses. Iterating over the result may raise grpc.aio.AioRpcError."""
-        call = self._channel(self.bulk).unary_stream(
-            method.path, method.request.SerializeToString, method.response.FromString
-        )
-        return call(request, metadata=self.metadata)
-
     async def stop(self) -> None:
         """Close the connections."""
         self._cancel_reachable_timer()
         await asyncio.gather(self.urgent.stop(), self.bulk.stop())
         await asyncio.gather(*(each.close() for each in self._channels.values()), *self._closing)
 
-    def _channel(self, connection: OutgoingConnection) -> Any:
+    def channel(self, connection: OutgoingConnection) -> Any:
+        """Return the gRPC channel to the URL that `connection` uses."""
         old = self._channels.get(connection)
         if old is not None:
-            if connection.connected_at is None or old.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            if connection.connected_at is None or not is_failing(old):
                 return old
             # The member is back, maybe at another of its URLs. The old channel would fail calls until its next attempt.
             task = asyncio.ensure_future(old.close())

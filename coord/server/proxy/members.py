@@ -19,7 +19,7 @@ from coord._wire import methods, rpc_pb2, statuses
 from coord._wire.methods import Method
 from coord._wire.statuses import Refused, Status
 from coord.server.config.urls import Url, parse_url
-from coord.server.peers.dialer import Dialer
+from coord.server.peers.dialer import Dialer, as_refusal, call_unary, is_failing
 from coord.server.runtime.logs import logger
 from coord.server.transport import addresses
 from coord.server.transport.certificates import Certificates
@@ -105,9 +105,8 @@ class Member:
         Raises:
             Refused: The call failed.
         """
-        call = self.channel.unary_unary(method.path, method.request.SerializeToString, method.response.FromString)
         with _as_refusal():
-            return await call(request, metadata=_with_via(metadata), timeout=timeout)
+            return await call_unary(self.channel, method, request, timeout, _with_via(metadata))
 
     def start_stream(self, method: Method, metadata: Metadata) -> Any:
         """Start a stream, on an additional channel if the others are full."""
@@ -121,7 +120,7 @@ class Member:
 
     async def check(self) -> None:
         """Update `healthy`."""
-        if self.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+        if is_failing(self.channel):
             await self._reopen()  # with the present address of its name
         problem = ""
         try:
@@ -261,14 +260,11 @@ async def _send_requests(call: Any, receive: Callable[[], Awaitable[Any]]) -> No
 def _as_refusal() -> Iterator[None]:
     """Turn the errors of grpcio into the status for the client."""
     try:
-        yield
-    except grpc.aio.AioRpcError as error:
-        status = Status(error.code().value[0], error.details() or "")
+        with as_refusal(MEMBER_LOST):
+            yield
+    except Refused as refused:
+        status = refused.status
         # Clients only reconnect after UNAVAILABLE, but grpcio also has these names for a broken connection.
-        lost = status.code == statuses.CANCELLED or status.text.startswith(("Stream removed", "Internal error from"))
-        raise Refused(MEMBER_LOST if lost else status) from error
-    except asyncio.CancelledError:
-        task = asyncio.current_task()
-        if task is None or task.cancelling():
-            raise
-        raise Refused(MEMBER_LOST) from None  # the channel was closed
+        if status.code == statuses.CANCELLED or status.text.startswith(("Stream removed", "Internal error from")):
+            raise Refused(MEMBER_LOST) from refused
+        raise

@@ -18,17 +18,17 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-import grpc
 import httpx2
 
+from coord._wire.statuses import Refused
 from coord.server.api.v2.cluster import HttpError
 from coord.server.api.v2.keys import FORM_GROWTH, JSON, to_json
 from coord.server.config.server_config import ServerConfig
 from coord.server.config.urls import parse_members, parse_url
-from coord.server.member.joining import request_members
 from coord.server.peers.dialer import Dialer
 from coord.server.peers.discovery import DiscoveryError, NotYet, find_founders, keep_trying
-from coord.server.peers.peer_pb2 import MembersResponse
+from coord.server.peers.peer_pb2 import MembersRequest, MembersResponse
+from coord.server.peers.protocol import MEMBERS
 from coord.server.runtime.logs import logger
 from coord.server.storage.data_dir import make_directories
 from coord.server.storage.files import RealFiles
@@ -145,9 +145,9 @@ class Cluster:
         # In random order, because a member that is cut off from the others keeps answering with an old list.
         for url in random.sample(self._peer_urls, len(self._peer_urls)):
             try:
-                found = await request_members(self._dialer, url, _CHECK_SECONDS)
-            except grpc.aio.AioRpcError as error:
-                problems.append(f"{url}: {error.details()}")
+                found: MembersResponse = await self._dialer.call(url, MEMBERS, MembersRequest(), _CHECK_SECONDS)
+            except Refused as error:
+                problems.append(f"{url}: {error.status.text}")
                 continue
             if self._id in (0, found.cluster_id):
                 return found

@@ -16,11 +16,11 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from coord._core.version import __version__
 from coord._system.files import try_lock, unlock
 from coord.server.config.server_config import ServerConfig
 from coord.server.run.process import serve
 from coord.server.server import Server
-from coord.server.version import coord_version
 
 IDLE_SECONDS = 300.0
 SOCKET = "server.sock"
@@ -46,7 +46,7 @@ class LocalServerFiles:
         facts = {
             "pid": os.getpid(),
             "host": socket.gethostname(),
-            "version": coord_version(),
+            "version": __version__,
             "started": round(time.time(), 3),
         }
         unfinished = self._directory / "server.json.new"

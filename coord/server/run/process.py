@@ -15,6 +15,7 @@ from typing import Any
 
 from coord._system import event_loops, local_sockets, processes
 from coord.errors import CoordError
+from coord.server.config.errors import require_package
 from coord.server.config.server_config import ServerConfig
 from coord.server.peers.discovery import ClusterFull
 from coord.server.run.garbage_collection import GC_CHECK_SECONDS, IdleGarbageCollector, freeze_startup_objects
@@ -129,9 +130,10 @@ async def _run_server(server: Server, stopping: asyncio.Event) -> int:
 
 async def _run_proxy(config: ServerConfig, stopping: asyncio.Event) -> int:
     """Forward requests of the v2 API until the process should stop; returns the exit code."""
-    from coord.server.proxy.v2 import run_proxy  # members do not need its HTTP client
-
     try:
+        require_package("httpx2", "the v2 proxy")
+        from coord.server.proxy.v2 import run_proxy
+
         await _first(run_proxy(config, lambda: _notify_ready(config)), stopping.wait())
     except (CoordError, OSError) as error:
         _log.fatal("the proxy failed", error=str(error))

@@ -185,7 +185,7 @@ def _refuse_common_name(path: str) -> None:
     try:
         from cryptography import x509
     except ImportError as error:
-        raise CertificateError("--cert needs the package cryptography: coord[tls]") from error
+        raise CertificateError("--cert needs the package cryptography, which is not installed") from error
     subject = x509.load_pem_x509_certificate(Path(path).read_bytes()).subject
     if any(name.value for name in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)):
         raise CertificateError(f"{path}: cert has non empty Common Name; every client could act as that user")

@@ -16,14 +16,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import Message
 
 from coord._wire import rpc_pb2 as pb
-from coord._wire.statuses import (
-    COMPACTED,
-    FUTURE_REVISION,
-    KEY_NOT_FOUND,
-    UNKNOWN,
-    Refused,
-    Status,
-)
+from coord._wire.statuses import COMPACTED, FUTURE_REVISION, KEY_NOT_FOUND, UNKNOWN, Refused, Status
 from coord.server.mvcc.records import REVISION_KEY_LEN, record_lease, record_value, varint
 from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import UNIT_BYTES, Steps, sorted_steps

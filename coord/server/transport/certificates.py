@@ -185,7 +185,7 @@ def _revocation(path: str, tls: Any) -> str:
 
         revoked = x509.load_der_x509_crl(_read(path))
     except ImportError as error:
-        raise CertificateError("revocation lists need the package cryptography: coord[tls]") from error
+        raise CertificateError("revocation lists need the package cryptography, which is not installed") from error
     except ValueError as error:
         raise CertificateError(f"{path}: no revocation list in DER format") from error
     connection = tls._sslobj  # the chains are public only from Python 3.13

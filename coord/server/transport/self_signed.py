@@ -62,7 +62,9 @@ def _files(directory: Path, hosts: Sequence[str], years: int, issuer_seed: int =
                     file.write(content)
             _log.warning("made a certificate; it encrypts but does not authenticate", path=str(paths[0]))
     except ImportError as error:
-        raise CertificateError("--auto-tls and --peer-auto-tls need the package cryptography: coord[tls]") from error
+        raise CertificateError(
+            "--auto-tls and --peer-auto-tls need the package cryptography, which is not installed"
+        ) from error
     except OSError as error:
         raise CertificateError(f"cannot write certificates to {directory}: {error.strerror}") from error
     return [str(path) for path in paths]

@@ -9,14 +9,7 @@ from typing import Any, cast
 import pytest
 
 from coord._wire.rpc_pb2 import LeaseRevokeRequest, PutRequest
-from coord._wire.statuses import (
-    KEY_NOT_FOUND,
-    STOPPED,
-    TIMED_OUT,
-    TOO_MANY_REQUESTS,
-    Refused,
-    Status,
-)
+from coord._wire.statuses import KEY_NOT_FOUND, STOPPED, TIMED_OUT, TOO_MANY_REQUESTS, Refused, Status
 from coord.server.member import commands
 from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import make_raft_driver

@@ -7,9 +7,7 @@ import random
 import pytest
 
 from coord._wire import rpc_pb2 as pb
-from coord._wire.statuses import (
-    TOO_MANY_OPS,
-)
+from coord._wire.statuses import TOO_MANY_OPS
 from coord.server.member import commands
 from coord.server.state.validation import MAX_TXN_DEPTH, _Intervals, check_txn, is_readonly, is_serializable
 from tests.server.state.machine import op_delete, op_put, op_range, op_txn, refusal

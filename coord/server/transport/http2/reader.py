@@ -8,14 +8,7 @@ from time import perf_counter
 from typing import Any
 
 from coord._wire import frames
-from coord._wire.frames import (
-    ACK,
-    END_HEADERS,
-    END_STREAM,
-    FRAME_BYTES,
-    ID_MASK,
-    PADDED,
-)
+from coord._wire.frames import ACK, END_HEADERS, END_STREAM, FRAME_BYTES, ID_MASK, PADDED
 from coord._wire.hpack import LIST_BYTES, Decoder, Header
 from coord.server.transport.http2.keepalive import KeepaliveMonitor, KeepalivePolicy
 from coord.server.transport.http2.stream import CONNECTION_WINDOW, DRAIN_PING, ProtocolError, Stream, ignore

@@ -4,13 +4,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 
 from coord._wire import frames
-from coord._wire.frames import (
-    DATA,
-    DEFAULT_WINDOW,
-    PREFIX,
-    PREFIX_BYTES,
-    WINDOW_MAX,
-)
+from coord._wire.frames import DATA, DEFAULT_WINDOW, PREFIX, PREFIX_BYTES, WINDOW_MAX
 from coord.server.transport.http2.stream import Stream, ignore
 
 _BACKLOG_BYTES = 16 << 20
