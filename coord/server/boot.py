@@ -8,10 +8,13 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
+from coord._wire.rpc_pb2 import NOSPACE
 from coord._wire.rpc_pb2 import Member as MemberMessage
 from coord.server.config.server_config import ServerConfig
 from coord.server.local_member import Disk, Member
+from coord.server.member.admission import Admission, Quota, max_cost
 from coord.server.member.bootstrap import (
     FIRST_TERM,
     BootRefused,
@@ -34,7 +37,6 @@ from coord.server.member.raft_driver import RaftDriver, make_raft_driver
 from coord.server.member.replica import Replica
 from coord.server.member.version_guard import VersionGuard
 from coord.server.peers.identity import MemberIdentity, encode_identity
-from coord.server.raft.messages import Message
 from coord.server.runtime.metrics import Metrics
 from coord.server.snapshot.receive import IncomingSnapshot
 from coord.server.state.machine import StateMachine
@@ -49,6 +51,16 @@ from coord.server.storage.wal.format import Metadata
 from coord.server.storage.wal.log import Wal
 from coord.server.storage.wal.recovery import Recovered
 from coord.server.transport.certificates import Certificates
+from coord.server.version import DATA_VERSION
+
+
+class _Storage(NamedTuple):
+    """The opened parts of a data directory."""
+
+    directory: DataDir
+    backend: LmdbBackend
+    wal: Wal
+    sizes: LogSizes
 
 
 def open_member(
@@ -80,7 +92,12 @@ def open_member(
     end = end_process if on_fatal is None else on_fatal
     environment = environment or Environment()
     if memory:
-        return _open_in_memory(config, loop, environment, end)
+        if config.listen_peer_urls or len(config.members()) > 1:
+            raise BootRefused("a member of a cluster needs a data directory: it must not forget its votes and entries")
+        identity = initial_identity(config)
+        return _assemble(
+            config, loop, environment, Recovered(Metadata(identity.cluster_id, identity.member_id)), None, end
+        )
     if config.unsafe_no_fsync:
         environment = replace(environment, files=UnsyncedFiles())
     try:
@@ -94,27 +111,6 @@ def end_process(error: BaseException) -> None:
     sys.stderr.write(f"coord: the server cannot continue: {error}\n")
     sys.stderr.flush()
     os._exit(1)
-
-
-def _open_in_memory(
-    config: ServerConfig,
-    loop: asyncio.AbstractEventLoop,
-    environment: Environment,
-    end: Callable[[BaseException], None],
-) -> Member:
-    identity, metrics, backend = initial_identity(config), Metrics(), MemoryBackend()
-    if config.listen_peer_urls or len(config.members()) > 1:
-        raise BootRefused("a member of a cluster needs a data directory: it must not forget its votes and entries")
-    clock = PauseDetector(environment.monotonic, metrics)
-    state = _make_state(config, identity, backend, lambda: raft.term, clock)
-    raft = _make_raft(
-        config, identity, Recovered(Metadata(identity.cluster_id, identity.member_id)), 0, state, environment
-    )
-    log_writer = MemoryLogWriter(metrics)
-    replica = _make_replica(config, identity, raft, state, backend, log_writer, loop, environment, metrics, end)
-    dialer = environment.dialer(Certificates(config.peer_security))
-    network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, dialer, lambda offer: None)
-    return Member(config, loop, replica, state, backend, log_writer, clock, None, network)
 
 
 def _open_on_disk(
@@ -143,7 +139,7 @@ def _open_on_disk(
             wal, recovered = recover_log(files, directory, wal_path, backend, log.segment)
         else:
             wal, recovered = create_log(files, wal_path, backend, config, joining, log.segment)
-        return _assemble(config, loop, environment, directory, backend, wal, recovered, log, end)
+        return _assemble(config, loop, environment, recovered, _Storage(directory, backend, wal, log), end)
     except BaseException:
         if wal is not None:
             wal.close()
@@ -157,57 +153,94 @@ def _assemble(
     config: ServerConfig,
     loop: asyncio.AbstractEventLoop,
     environment: Environment,
-    directory: DataDir,
-    backend: LmdbBackend,
-    wal: Wal,
     recovered: Recovered,
-    log: LogSizes,
+    storage: _Storage | None,
     end: Callable[[BaseException], None],
 ) -> Member:
-    identity = MemberIdentity(recovered.metadata.cluster_id, recovered.metadata.member_id)
-    metrics = Metrics()
-    clock = PauseDetector(environment.monotonic, metrics)
-    if config.force_new_cluster:
-        discard_membership_changes(recovered, backend.applied[0])
-    state = _make_state(config, identity, backend, lambda: raft.term, clock)
-    if config.force_new_cluster:
-        remove_other_members(state, identity.member_id)
-        backend.seal(*backend.applied)
-    raft = _make_raft(config, identity, recovered, backend.applied[0], state, environment)
+    """Create the parts of a member. They call each other, so the closures refer to parts that are created later."""
 
     def fatal(error: BaseException) -> None:
         replica.fatal(error)
 
-    def fetch_snapshot(offer: Message) -> None:
-        member.fetch_snapshot(offer)
+    def raise_alarm() -> None:
+        member.raise_no_space_alarm()
 
-    recovered_bytes = sum(len(entry.data) for entry in recovered.entries)
-    log_writer = WalWriter(wal, environment.worker(loop, "coord-wal"), metrics, fatal, recovered_bytes)
-    replica = _make_replica(config, identity, raft, state, backend, log_writer, loop, environment, metrics, end)
-    flusher = Flusher(
-        loop,
-        backend,
-        environment.worker(loop, "coord-flush"),
-        log_writer,
-        metrics,
-        snapshot_count=config.snapshot_count,
-        snapshot_bytes=log.snapshot,
-        last_snapshot=recovered.mark.index,
-        membership=lambda: conf_state_of(state.members.list()),
-        on_snapshot=raft.snapshot_taken,
-        on_disk_full=lambda: member.raise_no_space_alarm(),  # noqa: PLW0108 - the member is created below
-        fatal=fatal,
+    identity, metrics = MemberIdentity(recovered.metadata.cluster_id, recovered.metadata.member_id), Metrics()
+    backend = MemoryBackend() if storage is None else storage.backend
+    clock = PauseDetector(environment.monotonic, metrics, lambda pause: state.lessor.lengthen_all(pause))
+    state: StateMachine = _make_state(config, identity, backend, lambda: raft.term, clock)
+    if config.force_new_cluster and storage is not None:
+        discard_membership_changes(recovered, backend.applied[0])
+        remove_other_members(state, identity.member_id)
+        backend.seal(*backend.applied)
+    raft: RaftDriver = make_raft_driver(
+        identity.member_id,
+        recovered,
+        backend.applied[0],
+        conf_state_of(state.members.list()),
+        first_term=FIRST_TERM,
+        election_ticks=config.election_timeout_ms // config.heartbeat_interval_ms,
+        catch_up=config.snapshot_catchup_entries,
+        randrange=environment.random.randrange,
     )
-    replica.admission.lagging = lambda: backend.lagging or flusher.lagging
-    replica.after_apply.append(flusher.flush_if_large)
-    map_size = default_map_size(config.quota_bytes)
-    incoming = IncomingSnapshot(environment.files, directory.incoming, encode_identity(identity), map_size)
-    dialer = environment.dialer(Certificates(config.peer_security))
-    network = Network(loop, replica, raft, config.heartbeat_interval_ms / 1000, dialer, fetch_snapshot)
-    guard = VersionGuard(identity.member_id, state.members, network.senders.version, lambda: backend.format)
-    replica.check_versions = guard.check
-    disk = Disk(directory, backend, flusher, incoming)
-    member = Member(config, loop, replica, state, backend, log_writer, clock, disk, network)
+    log_writer: LogWriter = MemoryLogWriter(metrics)
+    disk = None
+    if storage is not None:
+        recovered_bytes = sum(len(entry.data) for entry in recovered.entries)
+        log_writer = WalWriter(storage.wal, environment.worker(loop, "coord-wal"), metrics, fatal, recovered_bytes)
+        flusher = Flusher(
+            loop,
+            storage.backend,
+            environment.worker(loop, "coord-flush"),
+            log_writer,
+            metrics,
+            snapshot_count=config.snapshot_count,
+            snapshot_bytes=storage.sizes.snapshot,
+            last_snapshot=recovered.mark.index,
+            membership=lambda: conf_state_of(state.members.list()),
+            on_snapshot=raft.snapshot_taken,
+            on_disk_full=raise_alarm,
+            fatal=fatal,
+        )
+        directory, map_size = storage.directory, default_map_size(config.quota_bytes)
+        incoming = IncomingSnapshot(environment.files, directory.incoming, encode_identity(identity), map_size)
+        disk = Disk(directory, storage.backend, flusher, incoming)
+    limits = Limits(config.request_timeout_s, config.max_request_bytes, slow_apply=config.warning_apply_ms / 1000)
+    # Free pages do not count: the database reuses them before it grows. Its file never shrinks, so otherwise a server
+    # that was full once would stay full, whatever is deleted and compacted.
+    quota = Quota(config.quota_bytes, max_cost(config.max_request_bytes), lambda: backend.size_in_use, raise_alarm)
+    admission = Admission(
+        log_writer,
+        limits,
+        lagging=lambda: disk is not None and (disk.backend.lagging or disk.flusher.lagging),
+        alarmed=lambda: bool(state.alarms) and state.alarms.is_set(NOSPACE),
+        over_quota=quota.exceeded_by if config.quota_bytes else lambda body: False,
+        on_no_space=raise_alarm,
+    )
+    guard = VersionGuard(
+        identity.member_id,
+        state.members,
+        lambda peer: network.senders.version(peer),
+        lambda: DATA_VERSION if disk is None else disk.backend.format,
+    )
+    replica: Replica = Replica(
+        identity,
+        raft,
+        state,
+        log_writer,
+        admission,
+        loop=loop,
+        environment=environment,
+        applied=backend.applied,
+        seal=backend.seal,
+        send=lambda messages: network.outbox.send(messages),
+        check_versions=guard.check,
+        metrics=metrics,
+        on_fatal=end,
+    )
+    dialer, heartbeat = environment.dialer(Certificates(config.peer_security)), config.heartbeat_interval_ms / 1000
+    network: Network = Network(loop, replica, raft, heartbeat, dialer, lambda offer: member.fetch_snapshot(offer))
+    member: Member = Member(config, loop, replica, backend, log_writer, clock, disk, network)
     return member
 
 
@@ -232,54 +265,3 @@ def _make_state(
         state.members.put(MemberMessage(ID=identity.member_id, peerURLs=peers))
         backend.seal(*backend.applied)
     return state
-
-
-def _make_raft(
-    config: ServerConfig,
-    identity: MemberIdentity,
-    recovered: Recovered,
-    applied: int,
-    state: StateMachine,
-    environment: Environment,
-) -> RaftDriver:
-    return make_raft_driver(
-        identity.member_id,
-        recovered,
-        applied,
-        conf_state_of(state.members.list()),
-        first_term=FIRST_TERM,
-        election_ticks=config.election_timeout_ms // config.heartbeat_interval_ms,
-        catch_up=config.snapshot_catchup_entries,
-        randrange=environment.random.randrange,
-    )
-
-
-def _make_replica(
-    config: ServerConfig,
-    identity: MemberIdentity,
-    raft: RaftDriver,
-    state: StateMachine,
-    backend: Backend,
-    log_writer: LogWriter,
-    loop: asyncio.AbstractEventLoop,
-    environment: Environment,
-    metrics: Metrics,
-    end: Callable[[BaseException], None],
-) -> Replica:
-    return Replica(
-        identity,
-        raft,
-        state,
-        log_writer,
-        loop=loop,
-        environment=environment,
-        applied=backend.applied,
-        seal=backend.seal,
-        limits=Limits(
-            request_timeout=config.request_timeout_s,
-            request_bytes=config.max_request_bytes,
-            slow_apply=config.warning_apply_ms / 1000,
-        ),
-        metrics=metrics,
-        on_fatal=end,
-    )

@@ -11,7 +11,7 @@ from functools import partial
 from coord._wire.rpc_pb2 import NOSPACE
 from coord._wire.statuses import FAILED_PRECONDITION, RESOURCE_EXHAUSTED, STOPPED, UNAVAILABLE, Refused, Status
 from coord.server.config.server_config import ServerConfig
-from coord.server.member.admission import NoSpaceAlarm, Quota, max_cost
+from coord.server.member.admission import NoSpaceAlarm
 from coord.server.member.compaction import CompactionRunner
 from coord.server.member.corruption import CorruptionCheck
 from coord.server.member.expiry import LEASE_SCAN_SECONDS, LeaseCheckpointer, LeaseExpiry, V2Expiry
@@ -32,7 +32,6 @@ from coord.server.snapshot.install import install
 from coord.server.snapshot.receive import IncomingSnapshot, SnapshotReceiver
 from coord.server.snapshot.send import SnapshotSender
 from coord.server.state.entry_pb2 import MemberAttributes
-from coord.server.state.machine import StateMachine
 from coord.server.state.members import decode_members
 from coord.server.storage.backend import Bucket
 from coord.server.storage.data_dir import DataDir
@@ -83,7 +82,6 @@ class Member:
         config: ServerConfig,
         loop: asyncio.AbstractEventLoop,
         replica: Replica,
-        state: StateMachine,
         backend: LmdbBackend | MemoryBackend,
         log_writer: LogWriter,
         clock: PauseDetector,
@@ -92,7 +90,7 @@ class Member:
     ) -> None:
         self.config = config
         self.replica = replica
-        self.state = state
+        self.state = state = replica.state
         self.backend = backend
         self.identity: MemberIdentity = replica.identity
         self.metrics: Metrics = replica.metrics
@@ -112,7 +110,6 @@ class Member:
                 partial(install, replica, disk.directory, disk.backend, disk.flusher, self._end_readers),
             )
         self.clock = clock
-        clock.extend_leases = state.lessor.lengthen_all
         # The last term in which this member led. `replica.term` may already be the next leader's while a slow disk
         # delays the change of role here. Proposals about leases must not be valid in that term.
         self._leader_term = 0
@@ -121,15 +118,13 @@ class Member:
         v2_expiry = V2Expiry(state.v2, replica.propose, lambda: replica.is_leader)
         self._corruption = CorruptionCheck(replica, network)
         self._compaction = CompactionRunner(replica.scheduler, state, replica.seal, replica.fatal)
-        replica.compaction_finished = self._compaction_finished
+        if disk is not None:
+            replica.after_apply.append(disk.flusher.flush_if_large)
+            replica.on_failure.append(disk.flusher.halt)
         replica.after_apply.append(self._compaction.check)
         WatcherCatchUp(replica.scheduler, state.watch_hub, replica.fatal)
         replica.on_failure.append(self._stop_timers)
-        if disk is not None:
-            replica.on_failure.append(disk.flusher.halt)
-        replica.admission.on_no_space = self.raise_no_space_alarm
-        replica.admission.alarmed = lambda: bool(state.alarms and state.alarms.get(NOSPACE))
-        replica.on_leader_ready = self._on_leader_ready
+        replica.on_leader_ready.append(self._on_leader_ready)
         replica.on_role_change.append(self._on_role_change)
         self._timers = [
             Periodic(loop, TICK_SECONDS, clock.tick, replica.fatal),
@@ -143,12 +138,6 @@ class Member:
         if config.compact_hash_check and config.compact_hash_check_s > 0:
             check = self._corruption.check_if_compacted
             self._timers.append(Periodic(loop, config.compact_hash_check_s, check, replica.fatal))
-        if config.quota_bytes:
-            largest = max_cost(config.max_request_bytes)
-            # Free pages do not count: the database reuses them before it grows. Its file never shrinks, so otherwise a
-            # server that was full once would stay full, whatever is deleted and compacted.
-            quota = Quota(config.quota_bytes, largest, lambda: backend.size_in_use, self.raise_no_space_alarm)
-            replica.admission.over_quota = quota.exceeded_by
 
     async def start(self) -> None:
         """Recover the state, publish this member's name and addresses, and start the background work.
@@ -172,7 +161,8 @@ class Member:
             await self._corruption.check_at_start()
         await self.publish()
 
-    def _compaction_finished(self, revision: int) -> Pending[None]:
+    def compaction_finished(self, revision: int) -> Pending[None]:
+        """Return a pending that is done when all data dropped by a compaction has been deleted."""
         # Deleted data counts towards the quota until it is flushed. Without this flush, a script that compacts a full
         # database, clears the alarm and writes would set the alarm again.
         finished = self._compaction.finished(revision)

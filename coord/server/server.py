@@ -40,9 +40,10 @@ from coord.server.snapshot.backup import Backups
 from coord.server.transport import listeners
 from coord.server.transport.certificates import Certificates
 from coord.server.transport.gateway import Gateway
-from coord.server.transport.grpc_server import GrpcServer
+from coord.server.transport.grpc_server import GrpcServer, report_failure
 from coord.server.transport.handler_table import Row, Table
 from coord.server.transport.health import Health
+from coord.server.transport.http1 import Handler
 from coord.server.transport.http2.keepalive import KeepalivePolicy
 from coord.server.transport.self_signed import add_certificates
 from coord.server.transport.web import Access, web_handler
@@ -198,9 +199,12 @@ class Server:
             )
             self._backups = Backups(config, self._member.identity.member_id, self._member.open_state)
             self._table = self._make_table(self._member)
-            self._grpc = self._make_grpc(self._table)
+            http, metrics = self._http_handlers(self._member, self._table, self._backups)
+            self._grpc = self._make_grpc(self._table, None if config.listen_client_http_urls else http)
             self._urls = [self._grpc.listen(url, certificates) for url in urls]
-            self._listen_http(self._member, self._table, self._grpc, certificates)
+            for addresses, handler in ((config.listen_client_http_urls, http), (config.listen_metrics_urls, metrics)):
+                for address in addresses:
+                    self._grpc.listen(parse_url(address), certificates, handler)
             await self._serve_peers(self._member)
             # Probes and metrics must respond while the member waits for a quorum. Clients must not be served yet.
             self._grpc.holding = True
@@ -225,7 +229,7 @@ class Server:
         tokens, users = self._tokens, member.state.auth
         authenticator = Authenticator(replica, tokens, certificates=config.client_security.client_cert_auth)
         identify = authenticator.identify
-        kv = KvApi(replica, max_txn_ops=config.max_txn_ops)
+        kv = KvApi(replica, member.compaction_finished, max_txn_ops=config.max_txn_ops)
         leases = LeaseApi(replica, network.ask_leader, identify)
         rows: list[Row] = [
             *kv.rows(),
@@ -237,21 +241,24 @@ class Server:
             *MaintenanceApi(member, quota_bytes=config.quota_bytes).rows(),
             *self.health.rows(),
         ]
-        table = Table(rows, slow_seconds=config.warning_unary_ms / 1000)
-        table.leaderless = lambda: not replica.leader or network.disk_hangs
-        table.learner = lambda: member.state.members.is_learner(member.identity.member_id)
+        table = Table(
+            rows,
+            slow_seconds=config.warning_unary_ms / 1000,
+            leaderless=lambda: not replica.leader or network.disk_hangs,
+            learner=lambda: member.state.members.is_learner(member.identity.member_id),
+        )
 
         def switch_auth() -> None:
             # Without authentication the table need not ask anybody, so calls cost nothing extra.
             table.authorizer = authenticator if users.enabled else None
 
-        users.on_switch = switch_auth
+        users.on_switch.append(switch_auth)
         switch_auth()
         if self._customize_table is not None:
             self._customize_table(table)
         return table
 
-    def _make_grpc(self, table: Table) -> GrpcServer:
+    def _make_grpc(self, table: Table, http: Handler | None) -> GrpcServer:
         config = self.config
         return GrpcServer(
             table,
@@ -263,29 +270,22 @@ class Server:
                 ping_timeout_s=config.grpc_keepalive_timeout_s,
             ),
             on_error=self._handler_failed,
+            http=http,
         )
 
-    def _listen_http(self, member: Member, table: Table, grpc: GrpcServer, certificates: Certificates) -> None:
-        """Serve HTTP/1.1 on the addresses for gRPC, or on addresses of its own if there are any."""
+    def _http_handlers(self, member: Member, table: Table, backups: Backups) -> tuple[Handler, Handler]:
+        """Return the HTTP/1.1 handlers for client addresses and for metrics addresses."""
         config = self.config
-        access = Access.of(config)
-        assert self._backups is not None
-        pages = Pages(member, table, self._backups, self._serving_clients)
-        gateway = Gateway(table, receive_bytes_max=config.receive_bytes_max, handler_failed=grpc.handler_failed)
-        v3 = gateway.handle if config.enable_grpc_gateway else None
-        handler = web_handler(
-            access, pages.find, v3, V2Api(member, table, self._passwords).handle, self._serving_clients
-        )
-        if not config.listen_client_http_urls:
-            grpc.http = handler
-        for url in config.listen_client_http_urls:
-            grpc.listen(parse_url(url), certificates, handler)
-        for url in config.listen_metrics_urls:
-            grpc.listen(parse_url(url), certificates, web_handler(access, pages.find_health))
+        access, pages = Access.of(config), Pages(member, table, backups, self._serving_clients)
+        handler_failed = partial(report_failure, table, self._handler_failed)
+        gateway = Gateway(table, receive_bytes_max=config.receive_bytes_max, handler_failed=handler_failed)
+        v3, v2 = gateway.handle if config.enable_grpc_gateway else None, V2Api(member, table, self._passwords).handle
+        return web_handler(access, pages.find, v3, v2, self._serving_clients), web_handler(access, pages.find_health)
 
     async def _serve_peers(self, member: Member) -> None:
         network = member.network
-        network.on_removed, network.on_stop = self._refuse_calls, self.request_stop
+        network.removed.on_done(lambda _: self._refuse_calls())
+        network.must_stop.on_done(lambda _: self.request_stop())
         urls = [parse_url(url) for url in dict.fromkeys(self.config.peer_listeners(len(member.state.members.list())))]
         if not urls:
             return
@@ -297,10 +297,10 @@ class Server:
             receive_bytes_max=max_bytes,
             keepalive=KeepalivePolicy(min_ping_interval_s=_PEER_PING_INTERVAL_S, permit_without_stream=True),
             on_error=self._handler_failed,
+            http=partial(service.accept, max_bytes, self._handler_failed),
             callers="peer",
             verify_addresses=security.verifies_clients and not security.skip_san_verification,
         )
-        self._peers.http = partial(service.accept, max_bytes, self._handler_failed)
         certificates = Certificates(security, self.config.tls)
         for url in urls:
             self._peers.listen(url, certificates)
@@ -385,8 +385,7 @@ class Server:
         if self.failure is None:
             self.failure = error
             _log.critical("the server failed", error=str(error))
-        if self._table is not None:
-            self._table.serving = False
+        self._refuse_calls()
         self.request_stop()
 
     def _handler_failed(self, error: BaseException) -> None:
@@ -412,7 +411,7 @@ class Server:
             if member is not None:
                 await member.network.resign(self.config.election_timeout_ms / 1000)
                 # A removed member does not wait: it had time before, and the others ignore its proposals.
-                await member.drain(0 if member.network.is_removed else STOP_GRACE_S)
+                await member.drain(0 if member.network.removed.done else STOP_GRACE_S)
             if self._backups is not None:
                 await self._backups.stop()
             if member is not None:

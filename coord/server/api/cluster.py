@@ -84,7 +84,7 @@ class ClusterApi:
         try:
             return await self._change(rpc_pb2.MemberRemoveResponse, lambda changes: changes.remove(own_id))
         except Refused:
-            if not self._network.is_removed:
+            if not self._network.removed.done:
                 raise
         left = [member for member in self._state.members.list() if own_id != member.ID]
         return rpc_pb2.MemberRemoveResponse(header=self._state.header(revision=0), members=left)

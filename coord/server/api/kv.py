@@ -42,10 +42,13 @@ def _lanes() -> tuple[object, object]:
 class KvApi:
     """Implements the KV service."""
 
-    def __init__(self, replica: Replica, *, max_txn_ops: int) -> None:
+    def __init__(
+        self, replica: Replica, compaction_finished: Callable[[int], Pending[None]], *, max_txn_ops: int
+    ) -> None:
         self._replica = replica
         self._state = replica.state
         self._auth = replica.state.auth
+        self._compaction_finished = compaction_finished
         self._max_txn_ops = max_txn_ops
         self._scheduler = replica.scheduler
 
@@ -170,7 +173,7 @@ class KvApi:
         return Chained(pending, lambda: self._when_deleted(request.revision, pending.result()))
 
     def _when_deleted(self, revision: int, response: Any) -> Pending[Any]:
-        return self._replica.compaction_finished(revision).map(lambda _: response)
+        return self._compaction_finished(revision).map(lambda _: response)
 
     def _check(self, check: Callable[[T], None], request: T, **body: Any) -> None:
         """Run `check`, but report a full database before an invalid request, as etcd does.

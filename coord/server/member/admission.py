@@ -1,6 +1,7 @@
 """Admission control: rejects writes that the disk, the quota or the state machine cannot take."""
 
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 from typing import Any, Final
 
 from coord._wire import statuses
@@ -26,10 +27,13 @@ _MIN_ROOM_FOR_DELETES: Final = 4 * 1024 * 1024
 """With this much room in the log's segment, deletions are accepted as well: releasing a lock deletes a key."""
 
 
+@dataclass(slots=True)
 class Admission:
     """Checks each command before it is proposed.
 
     Attributes:
+        log_writer: Knows the space that is left for the log.
+        limits: The limits of the replica.
         lagging: Returns True while the backend cannot keep up with flushing.
         alarmed: Returns True while any member has a NOSPACE alarm. Commands that add data would be refused when they
             are applied, but would fill the log of that member until then.
@@ -37,13 +41,12 @@ class Admission:
         on_no_space: Called when a command is refused because only the reserved disk space is left.
     """
 
-    def __init__(self, log_writer: LogWriter, limits: Limits) -> None:
-        self.lagging: Callable[[], bool] = lambda: False
-        self.alarmed: Callable[[], bool] = lambda: False
-        self.over_quota: Callable[[dict[str, Any]], bool] = lambda body: False
-        self.on_no_space: Callable[[], None] = lambda: None
-        self._log_writer = log_writer
-        self._limits = limits
+    log_writer: LogWriter
+    limits: Limits
+    lagging: Callable[[], bool] = lambda: False
+    alarmed: Callable[[], bool] = lambda: False
+    over_quota: Callable[[dict[str, Any]], bool] = lambda body: False
+    on_no_space: Callable[[], None] = lambda: None
 
     def rejection(self, body: dict[str, Any], unapplied: int, unwritten: int) -> Status | None:
         """The reason to refuse a command; None if it is accepted.
@@ -53,12 +56,12 @@ class Admission:
             unapplied: Number of committed entries that are not applied yet.
             unwritten: Bytes of this member's proposals that are not applied yet.
         """
-        limits = self._limits
+        limits = self.limits
         if unapplied > limits.unapplied and (unapplied > 2 * limits.unapplied or "lease_revoke" not in body):
             return statuses.TOO_MANY_REQUESTS
         if unwritten > proposals.QUEUED_BYTES:
             return statuses.TOO_MANY_REQUESTS
-        if self._log_writer.low_space and not self._fits_reserve(body, unwritten):
+        if self.log_writer.low_space and not self._fits_reserve(body, unwritten):
             self.on_no_space()
             return statuses.NO_SPACE
         refused = self.over_quota(body) or (self.alarmed() and cost(body) > 0)
@@ -83,7 +86,7 @@ class Admission:
             return True
         if "login" in body and body["login"].user == ROOT:
             return True  # without a token nobody could compact or clear the alarm
-        return cost(body) == 0 and self._log_writer.room - unwritten > _MIN_ROOM_FOR_DELETES
+        return cost(body) == 0 and self.log_writer.room - unwritten > _MIN_ROOM_FOR_DELETES
 
 
 _MIN_PUT_BYTES = 7

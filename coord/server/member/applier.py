@@ -1,6 +1,6 @@
 """Decodes committed entries and applies them to the state machine."""
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from types import GeneratorType
 from typing import Any, Final, TypeAlias
 
@@ -18,15 +18,17 @@ _NO_REQUEST: Final[Outcome] = (None, None, None)
 
 
 class EntryApplier:
-    """Applies one committed entry after the other to the state machine, and membership changes to consensus as well.
+    """Applies committed entries to the state machine, and membership changes to consensus as well."""
 
-    Attributes:
-        on_members_changed: Called when the membership has changed.
-    """
-
-    def __init__(self, state: StateMachine, consensus: Consensus, pending: Container[int]) -> None:
+    def __init__(
+        self,
+        state: StateMachine,
+        consensus: Consensus,
+        pending: Container[int],
+        on_members_changed: Iterable[Callable[[], None]] = (),
+    ) -> None:
         """`pending` contains the ids of requests that wait for a result. Others need not read for their answer."""
-        self.on_members_changed: Callable[[], None] = lambda: None
+        self._on_members_changed = on_members_changed
         self._state = state
         self._consensus = consensus
         self._pending = pending
@@ -50,7 +52,8 @@ class EntryApplier:
                 return _outcome_steps(envelope, result)
             if changes_members:
                 self._consensus.apply_change(entry.data)
-                self.on_members_changed()
+                for call in self._on_members_changed:
+                    call()
         except Refused as refused:
             failure = refused
         return envelope, result, failure

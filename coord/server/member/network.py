@@ -59,10 +59,10 @@ class Network:
         senders: Those who send messages to this member.
         advertised_urls: Peer URLs in this member's configuration. They may be newer than those in its membership.
         listening: True if other members can connect to this one.
-        is_removed: True if this member was removed from the cluster.
+        outbox: Takes the messages of the replica.
         disk_hangs: True while a write to the log or the database takes too long. This member learns nothing new then.
-        on_removed: Called when this member was removed from the cluster.
-        on_stop: Called some time after `on_removed`, when this member must stop.
+        removed: Done when this member was removed from the cluster.
+        must_stop: Done some time after `removed`, when this member must stop.
     """
 
     def __init__(
@@ -77,9 +77,8 @@ class Network:
         """`fetch_snapshot` is called with each `SNAP` message whose snapshot this member needs."""
         self.listening = False
         self.advertised_urls: Sequence[str] = ()
-        self.on_removed: Callable[[], None] = lambda: None
-        self.on_stop: Callable[[], None] = lambda: None
-        self.is_removed = False
+        self.removed: Pending[None] = Pending()
+        self.must_stop: Pending[None] = Pending()
         self.disk_hangs = False
         self._heartbeat_seconds = heartbeat_seconds
         self._replica = replica
@@ -97,9 +96,8 @@ class Network:
         self._last_leader = 0
         self._backlog_seconds = 0.0
         self._leadership_changed: Pending[None] = Pending()
-        self._outbox = Outbox(loop, raft.fastest_quorum, self._send)
-        replica.send = self._outbox.send
-        replica.applier.on_members_changed = self._update_members
+        self.outbox = Outbox(loop, raft.fastest_quorum, self._send)
+        replica.on_members_changed.append(self._update_members)
         replica.on_role_change.append(self._on_role_change)
         replica.on_failure.append(self._timer.stop)
 
@@ -145,12 +143,11 @@ class Network:
 
     def _handle_removal(self) -> None:
         """Stop for good: the log, or another member, says that this member was removed."""
-        if not self.is_removed:
-            self.is_removed = True
-            self.on_removed()
+        if not self.removed.done:
+            self.removed.resolve(None)
             self._loop.call_soon(self._replica.fail_pending)  # after the results of applied entries are delivered
             _log.warning("this member was removed from the cluster and stops; its data directory can be deleted")
-            self._loop.call_later(_HEARTBEATS_BEFORE_STOP * self._heartbeat_seconds, self.on_stop)
+            self._loop.call_later(_HEARTBEATS_BEFORE_STOP * self._heartbeat_seconds, self.must_stop.resolve, None)
 
     def connected(self, member: int, seconds: float = 0) -> bool:
         """True if the connection to the member has lasted for so many seconds, and for this member itself."""
@@ -176,10 +173,10 @@ class Network:
             if message.kind is Kind.SNAP and message.snapshot is not None:
                 self._handle_snapshot_message(message, message.snapshot)
             elif message.kind is Kind.PROP:
-                self._outbox.request_forwarded(message.sender)
+                self.outbox.request_forwarded(message.sender)
                 self._replica.propose_forwarded(message)
             elif message.kind is Kind.READ_INDEX:
-                self._outbox.request_forwarded(message.sender)
+                self.outbox.request_forwarded(message.sender)
             elif message.kind is Kind.APP:
                 self._replica.metrics.appends_received += 1
             elif message.kind is Kind.APP_RESP:

@@ -19,12 +19,12 @@ class PauseDetector:
     During a pause no keep-alive could be answered, so no lease may expire because of it. Everything that handles leases
     must get the time from here: after a pause, keep-alives, the expiry scan and this class's `tick` run in any order.
 
-    Attributes:
+    Args:
         extend_leases: Called with the length of each pause in seconds, before `now` returns the time after it.
     """
 
-    def __init__(self, clock: Callable[[], float], metrics: Metrics) -> None:
-        self.extend_leases: Callable[[float], None] = lambda seconds: None
+    def __init__(self, clock: Callable[[], float], metrics: Metrics, extend_leases: Callable[[float], None]) -> None:
+        self._extend_leases = extend_leases
         self._clock = clock
         self._metrics = metrics
         self._last: float | None = None
@@ -48,7 +48,6 @@ class PauseDetector:
         self._last = now
         pause = now - last - TICK_SECONDS
         if pause > PAUSE_SECONDS:
-            self._metrics.pauses += 1
             _log.warning("the server was paused; extending all leases", seconds=round(pause, 3))
-            self.extend_leases(pause)
+            self._extend_leases(pause)
         return now

@@ -27,7 +27,7 @@ from coord.server.member.commands import RequestIds
 from coord.server.member.environment import Environment
 from coord.server.member.group_commit import GroupCommit
 from coord.server.member.log_writer import LogWriter
-from coord.server.member.proposals import ForwardedProposals, Limits, PendingRequests, Proposal, ProposalTracker
+from coord.server.member.proposals import ForwardedProposals, PendingRequests, Proposal, ProposalTracker
 from coord.server.member.reads import ReadIndexQueue
 from coord.server.peers.identity import MemberIdentity
 from coord.server.raft.consensus import CONF_CHANGE, NORMAL, Consensus, Entry, Ready
@@ -66,16 +66,14 @@ class Replica:
         scheduler: Runs all work of this member that may take long.
         started: True once this member can answer reads.
         applied: Index of the last entry that is completely applied.
-        applier: Applies entries to the state machine.
         admission: Checks each command before it is proposed.
-        check_versions: Checks that all members can apply a command; see `VersionGuard.check`.
         send: Takes messages for other members. They may be lost.
         after_apply: Called after each slice of applied entries, when they are answered.
         on_leader_ready: Called when this member leads and has applied all entries of earlier leaders.
+        on_members_changed: Called when the membership has changed.
         on_role_change: Called when the leader changes or is lost.
         on_failure: Called first when the replica fails. An entry may be half applied then, so everything that writes,
             flushes or reads outside the log must stop before the loop runs anything else.
-        compaction_finished: Returns a pending that is done when all data dropped by a compaction has been deleted.
     """
 
     def __init__(
@@ -84,12 +82,14 @@ class Replica:
         consensus: Consensus,
         state: StateMachine,
         log_writer: LogWriter,
+        admission: Admission,
         *,
         loop: asyncio.AbstractEventLoop,
         environment: Environment | None = None,
         applied: tuple[int, int] = (0, 0),
-        seal: Callable[[int, int], None] | None = None,
-        limits: Limits | None = None,
+        seal: Callable[[int, int], None],
+        send: Callable[[Sequence[Any]], None] = lambda messages: None,
+        check_versions: Callable[[dict[str, Any]], Pending[None] | None] = lambda body: None,
         metrics: Metrics | None = None,
         on_fatal: Callable[[BaseException], None] | None = None,
     ) -> None:
@@ -97,26 +97,26 @@ class Replica:
         self.environment = environment or Environment()
         self.state = state
         self.metrics = metrics or Metrics()
-        self.limits = limits or Limits()
+        self.limits = admission.limits
         self.scheduler = Scheduler(loop)
         self.after_apply: list[Callable[[], None]] = []
-        self.on_leader_ready: Callable[[], None] = lambda: None
+        self.on_leader_ready: list[Callable[[], None]] = []
+        self.on_members_changed: list[Callable[[], None]] = []
         self.on_role_change: list[Callable[[], None]] = []
-        self.send: Callable[[Sequence[Any]], None] = lambda messages: None
-        self.admission = Admission(log_writer, self.limits)
-        self.check_versions: Callable[[dict[str, Any]], Pending[None] | None] = lambda body: None
+        self.send = send
+        self.admission = admission
+        self._check_versions = check_versions
         self.on_failure: list[Callable[[], None]] = [self.scheduler.stop]
-        self.compaction_finished: Callable[[int], Pending[None]] = _already_finished
         self.started = False
         self.applied, self._applied_term = applied
         self._loop = loop
         self._consensus = consensus
         self._log_writer = log_writer
-        self._seal = seal or (lambda index, term: None)
+        self._seal = seal
         self._on_fatal = on_fatal
         self._ids = RequestIds(identity.member_id, int(self.environment.wall_time() * 1000))
         self._pending = PendingRequests(self.limits.request_timeout)
-        self.applier = EntryApplier(state, consensus, self._pending)
+        self._applier = EntryApplier(state, consensus, self._pending, self.on_members_changed)
         self._queue: list[Proposal] = []  # not in the log yet
         self._group_commit = GroupCommit(loop, lambda: self._guarded(self._process), self.environment.cpu_time)
         self._committed: deque[Entry] = deque()  # not completely applied
@@ -127,11 +127,7 @@ class Replica:
         self._results: list[tuple[Pending[Any], Any, Exception | None]] = []
         self._reads = ReadIndexQueue(consensus, self._ids.next)
         self._proposals = ProposalTracker(
-            identity.member_id,
-            self._ids.next(),
-            consensus,
-            lambda messages: self.send(messages),  # noqa: PLW0108 - `send` is replaced later
-            self.limits.request_timeout,
+            identity.member_id, self._ids.next(), consensus, send, self.limits.request_timeout
         )
         self._forwarded = ForwardedProposals(identity.member_id, consensus)
         self._queued_bytes = 0
@@ -210,14 +206,14 @@ class Replica:
         Raises:
             Refused: If the command was not proposed, and never will be.
         """
-        if (waiting := self.check_versions(body)) is not None:
+        if (waiting := self._check_versions(body)) is not None:
             again = partial(self.propose, user=user, auth_revision=auth_revision, only_in_term=only_in_term, **body)
             return Chained(waiting, again)
         self._admit(body)
         request_id = self._ids.next()
         data = commands.encode(request_id, self.identity.member_id, body, user, auth_revision, only_in_term)
         if commands.too_large(data, request_id, self.limits.request_bytes):
-            raise self._refusal(statuses.REQUEST_TOO_LARGE)
+            raise Refused(statuses.REQUEST_TOO_LARGE)
         return self._enqueue(request_id, NORMAL, data)
 
     def propose_for(self, caller: Caller, **body: Any) -> Pending[Any]:
@@ -245,22 +241,17 @@ class Replica:
         pending = self._pending.add(request_id, self._loop.time())
         self._queue.append((request_id, kind, data))
         self._queued_bytes += len(data)
-        self.metrics.proposed += 1
         if not self._processing_scheduled and not self._writing and self._group_commit.is_complete(len(self._queue)):
             self._schedule_processing()
         return pending
 
     def _admit(self, body: dict[str, Any]) -> None:
         if self._stopping or self._failure is not None:
-            raise self._refusal(statuses.STOPPED)
+            raise Refused(statuses.STOPPED)
         unwritten = self._queued_bytes + self._proposals.size
         reason = self.admission.rejection(body, self._consensus.commit - self.applied, unwritten)
         if reason is not None:
-            raise self._refusal(reason)
-
-    def _refusal(self, status: Any) -> Refused:
-        self.metrics.refused += 1
-        return Refused(status)
+            raise Refused(reason)
 
     # Reads
 
@@ -285,7 +276,7 @@ class Replica:
         if self.leads_alone:
             done.resolve(None)
         elif self._stopping or self._failure is not None:
-            done.fail(self._refusal(statuses.STOPPED))
+            done.fail(Refused(statuses.STOPPED))
         else:
             return self._wait_for_read_index(applied=False)
         return done
@@ -298,7 +289,7 @@ class Replica:
 
     def _wait_for_read_index(self, *, applied: bool) -> Pending[None]:
         if self._stopping or self._failure is not None:
-            raise self._refusal(statuses.STOPPED)
+            raise Refused(statuses.STOPPED)
         request_id = self._ids.next()
         if self._reads.add(request_id, self._loop.time(), applied=applied):
             self._schedule_processing()
@@ -455,8 +446,7 @@ class Replica:
         self.state.adopt(loaded)
         # The snapshot may contain them. Proposed again in a later term, they would be applied twice.
         self._pending.fail([request_id for request_id, _, _ in self._proposals.take_lost(self.term + 1)], unknown)
-        self.applier.on_members_changed()
-        for call in self.after_apply:
+        for call in (*self.on_members_changed, *self.after_apply):
             call()
         self._guarded(lambda: self._advance(ready))
 
@@ -517,7 +507,7 @@ class Replica:
     def _begin_entry(self, entry: Entry, limit: int) -> int:
         self._entry_began = self.environment.monotonic()
         units = _ENTRY_UNITS + len(entry.data) // UNIT_BYTES
-        outcome = self.applier.begin(entry)
+        outcome = self._applier.begin(entry)
         if isinstance(outcome, tuple):
             self._end_entry(*outcome)
             return units
@@ -540,7 +530,6 @@ class Replica:
         entry = self._committed.popleft()
         self._committed_bytes -= len(entry.data)
         self.applied, self._applied_term = entry.index, entry.term
-        self.metrics.applied += 1
         if (took := self.environment.monotonic() - self._entry_began) > self.limits.slow_apply:
             self.metrics.slow_applies += 1
             _log.warning("apply request took too long", took=took, expected=self.limits.slow_apply)
@@ -549,7 +538,8 @@ class Replica:
             self._schedule_processing()
         elif not entry.data:  # the first entry of a term
             if self.is_leader and entry.term == self._consensus.term:
-                self.on_leader_ready()
+                for call in self.on_leader_ready:
+                    call()
             self._requeue(self._proposals.take_lost(entry.term))
         if envelope is not None and envelope.member_id == self.identity.member_id:
             request_id = envelope.request_id
@@ -657,12 +647,6 @@ class Replica:
         self._group_commit.reset()
         self._sweeper.stop()
         self.fail_pending()
-
-
-def _already_finished(_: int) -> Pending[None]:
-    pending: Pending[None] = Pending()
-    pending.resolve(None)
-    return pending
 
 
 def answer_as_leader(replica: Replica, answer: Callable[[], T]) -> T | Pending[T]:

@@ -14,7 +14,7 @@ class WatcherCatchUp:
         self._hub = hub
         self._fatal = fatal
         self._job: Job[None] | None = None
-        hub.on_work = self.check
+        hub.on_work.append(self.check)
 
     def check(self) -> None:
         """Start if a watcher lags behind."""

@@ -69,11 +69,13 @@ class GrpcProxy:
         self._health = Health()
         # The members log slow calls. Here every wait for a lock would be one.
         self._table = Table([*map(self._row, METHODS.values()), *self._health.rows()], slow_seconds=math.inf)
-        self._server = GrpcServer(
-            self._table, receive_bytes_max=request_bytes_max + GRPC_OVERHEAD_BYTES, keepalive=KeepalivePolicy()
-        )
         pages: dict[str, PageMaker] = {"/health": self._cluster_health, "/proxy/health": self._own_health}
-        self._server.http = web_handler(Access((), (), ()), pages.get)
+        self._server = GrpcServer(
+            self._table,
+            receive_bytes_max=request_bytes_max + GRPC_OVERHEAD_BYTES,
+            keepalive=KeepalivePolicy(),
+            http=web_handler(Access((), (), ()), pages.get),
+        )
 
     async def start(self, url: Url) -> None:
         """Serve clients.

@@ -63,7 +63,7 @@ class AuthStore:
     def __init__(self, backend: Backend, lessor: Lessor, logins: Logins) -> None:
         self.enabled = False
         self.revision = 1
-        self.on_switch: Callable[[], None] = lambda: None
+        self.on_switch: list[Callable[[], None]] = []
         self.logins = logins
         self._backend = backend
         self._lessor = lessor
@@ -92,7 +92,8 @@ class AuthStore:
         self._users = {key.decode(): User.FromString(stored) for key, stored in self._backend.scan(Bucket.AUTH_USERS)}
         self._roles = {key.decode(): Role.FromString(stored) for key, stored in self._backend.scan(Bucket.AUTH_ROLES)}
         self._ranges = {}
-        self.on_switch()
+        for call in self.on_switch:
+            call()
 
     # --- permissions
 
@@ -304,7 +305,8 @@ class AuthStore:
     def _switch(self, enabled: bool) -> None:
         self.enabled = enabled
         self._backend.put(Bucket.AUTH, _ENABLED, b"\x01" if enabled else b"\x00")
-        self.on_switch()
+        for call in self.on_switch:
+            call()
 
     def _add_user(self, request: pb.AuthUserAddRequest) -> None:
         _check_name(request.name, statuses.USER_EMPTY)

@@ -52,7 +52,6 @@ class GrpcServer:
 
     Attributes:
         keepalive: limits and keepalive settings of its connections.
-        http: answers HTTP/1.1 requests on the addresses for gRPC; without it such connections are closed.
         holding: gRPC connections get no response until `release`, so that their clients choose another member.
     """
 
@@ -63,6 +62,7 @@ class GrpcServer:
         receive_bytes_max: int,
         keepalive: KeepalivePolicy,
         on_error: Callable[[BaseException], None] = lambda error: None,
+        http: Handler | None = None,
         callers: str = "client",
         verify_addresses: bool = False,
     ) -> None:
@@ -73,21 +73,22 @@ class GrpcServer:
             receive_bytes_max: Maximum size of a request.
             keepalive: Limits and keepalive settings of the connections.
             on_error: Called with every exception of a handler that is not `Refused`.
+            http: Handles HTTP/1.1 requests on the addresses for gRPC; without it such connections are closed.
             callers: Who connects, for log messages: "client" or "peer".
             verify_addresses: Reject callers whose certificate is not valid for their address.
         """
         self.keepalive = keepalive
-        self.http: Handler | None = None
+        self._http = http
         self.holding = False
         self._table = table
-        self._on_error = on_error
+        handler_failed = partial(report_failure, table, on_error)
         self._verify_addresses = verify_addresses
         self._rejection = f"rejected connection on {callers} endpoint"  # etcd's text
         self._handlers: set[asyncio.Task[None]] = set()
         self._methods = {
             row.method.path: (
                 UnaryCall if row.method.kind is Kind.UNARY else StreamCall,
-                ServedMethod(table, row, table.unary(row), receive_bytes_max, self.handler_failed, self._handlers),
+                ServedMethod(table, row, table.unary(row), receive_bytes_max, handler_failed, self._handlers),
             )
             for row in table
         }
@@ -253,10 +254,10 @@ class GrpcServer:
 
     def switch_protocol(self, connection: Connection, received: bytes) -> None:
         """Continue with HTTP/1.1."""
-        if self.http is None:
+        if self._http is None:
             connection.transport.close()  # the client could not read an error
             return
-        http = HttpConnection(self, self.http)
+        http = HttpConnection(self, self._http)
         connection.transport.set_protocol(http)
         http.connection_made(connection.transport)
         http.data_received(received)
@@ -273,14 +274,15 @@ class GrpcServer:
         call, method = found
         connection.streams[stream_id] = call(method, connection, stream_id, headers)
 
-    def handler_failed(self, row: Row, error: BaseException) -> Status:
-        """Report an exception of a handler; returns the status for the client."""
-        if not self._table.serving:
-            # For example a long read whose store was closed meanwhile.
-            return statuses.STOPPED
-        _log.error("a handler failed", method=row.method.path, exc_info=error)
-        self._on_error(error)
-        return _HANDLER_FAILED
+
+def report_failure(table: Table, on_error: Callable[[BaseException], None], row: Row, error: BaseException) -> Status:
+    """Report an exception of a handler; returns the status for the client."""
+    if not table.serving:
+        # For example a long read whose store was closed meanwhile.
+        return statuses.STOPPED
+    _log.error("a handler failed", method=row.method.path, exc_info=error)
+    on_error(error)
+    return _HANDLER_FAILED
 
 
 @dataclass(frozen=True, slots=True)

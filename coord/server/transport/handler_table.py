@@ -110,11 +110,18 @@ class Table:
             versions that are long, come from anonymous callers, or follow many different ones.
     """
 
-    def __init__(self, rows: Iterable[Row], *, slow_seconds: float = 0.3) -> None:
+    def __init__(
+        self,
+        rows: Iterable[Row],
+        *,
+        slow_seconds: float = 0.3,
+        leaderless: Callable[[], bool] = lambda: False,
+        learner: Callable[[], bool] = lambda: False,
+    ) -> None:
         self.rows: dict[str, Row] = {row.method.path: row for row in rows}
         self.authorizer: Authorizer | None = None
-        self.leaderless: Callable[[], bool] = _never
-        self.learner: Callable[[], bool] = _never
+        self.leaderless = leaderless
+        self.learner = learner
         self.slow_seconds = slow_seconds
         self.serving = True
         self.client_versions: Counter[str] = Counter()
@@ -259,10 +266,6 @@ def decode(row: Row, raw: bytes) -> Any:
     # nesting limit of protobuf and make the entry unreadable.
     request.DiscardUnknownFields()
     return request
-
-
-def _never() -> bool:
-    return False
 
 
 class Call(Protocol):

@@ -42,7 +42,7 @@ class WatchHub:
     """
 
     def __init__(self, store: Store, encode_header: Callable[[int], bytes], *, max_response_bytes: int) -> None:
-        self.on_work: Callable[[], None] | None = None
+        self.on_work: list[Callable[[], None]] = []
         self.fragment_bytes = max_response_bytes
         self.streams: dict[WatchStream, None] = {}
         self.lagging: dict[Watcher, None] = {}
@@ -110,8 +110,8 @@ class WatchHub:
                 if watcher.synced:
                     self._fall_behind(watcher, max(first, watcher.next_revision))
                     self.lagging[watcher] = None
-        if self.on_work is not None:
-            self.on_work()
+        for call in self.on_work:
+            call()
 
     # --- catching up
 
@@ -165,8 +165,8 @@ class WatchHub:
     def _mark_lagging(self, watcher: Watcher) -> None:
         idle = not self.lagging
         self.lagging[watcher] = None
-        if idle and self.on_work is not None:
-            self.on_work()
+        for call in self.on_work if idle else ():
+            call()
 
     def _mark_synced(self, watcher: Watcher) -> None:
         watcher.synced = True

@@ -39,7 +39,7 @@ class Bench:
         self.state = member.state
         self.table = Table(
             [
-                *KvApi(member.replica, max_txn_ops=4).rows(),
+                *KvApi(member.replica, member.compaction_finished, max_txn_ops=4).rows(),
                 *LeaseApi(member.replica, member.network.ask_leader, lambda _: ANONYMOUS).rows(),
                 *WatchApi(member.replica, lambda _: ANONYMOUS, progress_interval_s=600).rows(),
                 *ClusterApi(member).rows(),

@@ -48,8 +48,7 @@ class TestPauseDetector:
         self.time = 100.0
         self.metrics = Metrics()
         self.extensions: list[float] = []
-        self.detector = PauseDetector(lambda: self.time, self.metrics)
-        self.detector.extend_leases = self.extensions.append
+        self.detector = PauseDetector(lambda: self.time, self.metrics, self.extensions.append)
 
     def test_short_delays_extend_no_lease(self) -> None:
         self.detector.start()
@@ -61,8 +60,7 @@ class TestPauseDetector:
     def test_a_pause_extends_leases_before_the_new_time_is_returned(self) -> None:
         self.detector.start()
         self.time += 5.0
-        extensions: list[float] = []
-        self.detector.extend_leases = extensions.append
+        extensions = self.extensions
         assert self.detector.now() == 105.0
         assert extensions == [pytest.approx(5.0 - TICK_SECONDS)]
         assert self.detector.now() == 105.0
@@ -75,11 +73,10 @@ class TestPauseDetector:
         self.detector.start()
         self.detector.tick()
         assert self.extensions == []
-        assert self.metrics.pauses == 0
 
     def test_a_lease_survives_a_pause_longer_than_its_ttl(self) -> None:
         lessor = Lessor(MemoryBackend())
-        self.detector.extend_leases = lessor.lengthen_all
+        self.detector = PauseDetector(lambda: self.time, self.metrics, lessor.lengthen_all)
         self.detector.start()
         lessor.promote(self.detector.now(), 0)
         lessor.grant(1, 2, self.detector.now())

@@ -11,6 +11,7 @@ import pytest
 from coord._wire.rpc_pb2 import LeaseRevokeRequest, PutRequest
 from coord._wire.statuses import KEY_NOT_FOUND, STOPPED, TIMED_OUT, TOO_MANY_REQUESTS, Refused, Status
 from coord.server.member import commands
+from coord.server.member.admission import Admission
 from coord.server.member.proposals import Limits
 from coord.server.member.raft_driver import make_raft_driver
 from coord.server.member.replica import Replica
@@ -54,7 +55,7 @@ class Recorder:
 
 
 class HeldLogWriter:
-    """A journal whose writes finish when the test calls `sync`."""
+    """A log writer whose writes finish when the test calls `sync`."""
 
     def __init__(self) -> None:
         self.low_space = False
@@ -103,10 +104,10 @@ class Bench:
             self.consensus,
             cast(StateMachine, self.machine),
             self.log_writer,
+            Admission(self.log_writer, limits or Limits()),
             applied=(1, 1),
             loop=asyncio.get_running_loop(),
             seal=lambda index, _: self.sealed.append(index),
-            limits=limits,
             metrics=Metrics(),
             on_fatal=self.fatal.append,
         )

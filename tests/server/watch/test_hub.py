@@ -124,7 +124,7 @@ def test_a_batch_is_bounded_in_bytes_but_takes_whole_revisions(watched):
 
 def test_on_work_is_called_when_a_watcher_starts_lagging(watched):
     asked = []
-    watched.hub.on_work = lambda: asked.append(1)
+    watched.hub.on_work.append(lambda: asked.append(1))
     watched.put(b"k")
     stream = watched.open()
     stream.create(create(b"k"))
