@@ -135,9 +135,6 @@ class FaultyFiles:
     def lock(self, path: Path) -> FileLock | None:
         return self._files.lock(path)
 
-    def free_space(self, path: Path) -> int:
-        return self._files.free_space(path)
-
     def database(self, directory: Path) -> DatabaseFiles:
         return FaultyDatabaseFiles(self._files.database(directory), self._fault)
 
@@ -343,9 +340,6 @@ class LossyFiles:
 
     def lock(self, path: Path) -> FileLock | None:
         return self._real.lock(path)
-
-    def free_space(self, path: Path) -> int:
-        return self._real.free_space(self._current_path(path))
 
     def database(self, directory: Path) -> DatabaseFiles:
         with self.locked():

@@ -161,8 +161,8 @@ class AuthApi:
             self._command(methods.ROLE_DELETE, "role_delete"),
             self._command(methods.ROLE_GRANT_PERMISSION, "role_grant_permission"),
             self._command(methods.ROLE_REVOKE_PERMISSION, "role_revoke_permission"),
-            Row(methods.USER_ADD, self.user_add, Rule.ADMIN, writes=True),
-            Row(methods.USER_CHANGE_PASSWORD, self.change_password, Rule.ADMIN, writes=True),
+            Row(methods.USER_ADD, self.user_add, Rule.ADMIN),
+            Row(methods.USER_CHANGE_PASSWORD, self.change_password, Rule.ADMIN),
             Row(methods.AUTHENTICATE, self.authenticate),
             # Everybody may ask for the status, and users for what concerns themselves.
             self._query(methods.AUTH_STATUS, self._status, Rule.KEYS),
@@ -175,12 +175,7 @@ class AuthApi:
     # --- changes
 
     def _command(self, method: Method, field: str) -> Row:
-        return Row(
-            method,
-            lambda ctx, request: self._replica.propose_for(ctx.identity, **{field: request}),
-            Rule.ADMIN,
-            writes=True,
-        )
+        return Row(method, lambda ctx, request: self._replica.propose_for(ctx.identity, **{field: request}), Rule.ADMIN)
 
     def user_add(self, ctx: Context, request: rpc_pb2.AuthUserAddRequest) -> Any:
         """Add a user.

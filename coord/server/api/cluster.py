@@ -42,10 +42,10 @@ class ClusterApi:
         """The handlers of this service."""
         return [
             Row(methods.MEMBER_LIST, self.member_list, Rule.USER),
-            Row(methods.MEMBER_ADD, self.member_add, Rule.ADMIN, writes=True),
-            Row(methods.MEMBER_REMOVE, self.member_remove, Rule.ADMIN, writes=True),
-            Row(methods.MEMBER_UPDATE, self.member_update, Rule.ADMIN, writes=True),
-            Row(methods.MEMBER_PROMOTE, self.member_promote, Rule.ADMIN, writes=True),
+            Row(methods.MEMBER_ADD, self.member_add, Rule.ADMIN),
+            Row(methods.MEMBER_REMOVE, self.member_remove, Rule.ADMIN),
+            Row(methods.MEMBER_UPDATE, self.member_update, Rule.ADMIN),
+            Row(methods.MEMBER_PROMOTE, self.member_promote, Rule.ADMIN),
         ]
 
     def member_list(self, ctx: Context, request: rpc_pb2.MemberListRequest) -> Any:

@@ -57,10 +57,10 @@ class KvApi:
         return [
             Row(methods.KV_RANGE, self.range, Rule.KEYS, served_by_learner=lambda request: request.serializable),
             Row(methods.KV_RANGE_STREAM, self.range_stream, Rule.KEYS),
-            Row(methods.KV_PUT, self.put, Rule.KEYS, writes=True),
-            Row(methods.KV_DELETE_RANGE, self.delete_range, Rule.KEYS, writes=True),
-            Row(methods.KV_TXN, self.txn, Rule.KEYS, writes=True),
-            Row(methods.KV_COMPACT, self.compact, Rule.ADMIN, writes=True),
+            Row(methods.KV_PUT, self.put, Rule.KEYS),
+            Row(methods.KV_DELETE_RANGE, self.delete_range, Rule.KEYS),
+            Row(methods.KV_TXN, self.txn, Rule.KEYS),
+            Row(methods.KV_COMPACT, self.compact, Rule.ADMIN),
         ]
 
     def range(self, ctx: Context, request: rpc_pb2.RangeRequest) -> Any:

@@ -49,8 +49,8 @@ class LeaseApi:
     def rows(self) -> list[Row]:
         """The handlers of this service."""
         return [
-            Row(methods.LEASE_GRANT, self.grant, Rule.USER, writes=True),
-            Row(methods.LEASE_REVOKE, self.revoke, Rule.LEASE, writes=True),
+            Row(methods.LEASE_GRANT, self.grant, Rule.USER),
+            Row(methods.LEASE_REVOKE, self.revoke, Rule.LEASE),
             Row(methods.LEASE_KEEP_ALIVE, self.keep_alive, Rule.LEASE),
             Row(methods.LEASE_TIME_TO_LIVE, self.time_to_live, Rule.LEASE),
             Row(methods.LEASE_LEASES, self.leases, Rule.LEASE),

@@ -49,8 +49,8 @@ class MaintenanceApi:
             Row(methods.SNAPSHOT, self.snapshot, Rule.ADMIN, needs_leader=False, served_by_learner=lambda _: True),
             Row(methods.DEFRAGMENT, self.defragment, Rule.ADMIN, needs_leader=False),
             Row(methods.DOWNGRADE, self.downgrade, Rule.ADMIN),
-            Row(methods.MOVE_LEADER, self.move_leader, Rule.ADMIN, writes=True),
-            Row(methods.ALARM, self.alarm, Rule.USER, writes=True),
+            Row(methods.MOVE_LEADER, self.move_leader, Rule.ADMIN),
+            Row(methods.ALARM, self.alarm, Rule.USER),
         ]
 
     def status(self, ctx: Context, request: rpc_pb2.StatusRequest) -> rpc_pb2.StatusResponse:

@@ -37,7 +37,7 @@ class Flag:
         kind: The type of the value.
         default: The default shown in the help.
         text: The description in the help.
-        field: The field of `ServerConfig` that the flag sets.
+        target: The field of `ServerConfig` that the flag sets, unless it is named like the flag.
         support: How this server treats the flag.
         choices: The only allowed values, if not empty.
         scale: The factor from the value of the flag to that of the field.
@@ -48,11 +48,16 @@ class Flag:
     kind: Kind
     default: str
     text: str
-    field: str = ""
+    target: str = ""
     support: Support = Support.SET
     choices: tuple[str, ...] = ()
     scale: float = 1.0
     reason: str = ""
+
+    @property
+    def field(self) -> str:
+        """The field of `ServerConfig` that the flag sets."""
+        return self.target or self.name.replace("-", "_")
 
     @property
     def without_effect(self) -> bool:
@@ -64,11 +69,11 @@ _T, _L, _B, _I, _U, _F, _D = Kind.TEXT, Kind.LIST, Kind.BOOL, Kind.INT, Kind.UIN
 _OK = Support.ACCEPTED
 
 _SET = (
-    Flag("name", _T, "default", "human-readable name of this member", "name"),
-    Flag("data-dir", _T, "", "directory of all durable state (default ${name}.etcd)", "data_dir"),
-    Flag("wal-dir", _T, "", "directory of the write-ahead log, to place it on another disk", "wal_dir"),
-    Flag("snapshot-count", _U, "10000", "log entries between two snapshots", "snapshot_count"),
-    Flag("snapshot-catchup-entries", _U, "5000", "log entries kept for slow followers", "snapshot_catchup_entries"),
+    Flag("name", _T, "default", "human-readable name of this member"),
+    Flag("data-dir", _T, "", "directory of all durable state (default ${name}.etcd)"),
+    Flag("wal-dir", _T, "", "directory of the write-ahead log, to place it on another disk"),
+    Flag("snapshot-count", _U, "10000", "log entries between two snapshots"),
+    Flag("snapshot-catchup-entries", _U, "5000", "log entries kept for slow followers"),
     Flag("heartbeat-interval", _U, "100", "milliseconds between heartbeats", "heartbeat_interval_ms"),
     Flag("election-timeout", _U, "1000", "milliseconds without heartbeats until an election", "election_timeout_ms"),
     Flag(
@@ -76,51 +81,28 @@ _SET = (
         _L,
         "",
         "URLs to listen on for members (default http://localhost:2380 in a cluster, otherwise none)",
-        "listen_peer_urls",
     ),
-    Flag("listen-client-urls", _L, "http://localhost:2379", "URLs to listen on for clients", "listen_client_urls"),
+    Flag("listen-client-urls", _L, "http://localhost:2379", "URLs to listen on for clients"),
+    Flag("listen-client-http-urls", _L, "", "URLs for HTTP/1.1 only; the other client URLs then accept only gRPC"),
+    Flag("listen-metrics-urls", _L, "", "more URLs for /metrics, /health, /livez and /readyz"),
+    Flag("enable-grpc-gateway", _B, "true", "serve the JSON gateway"),
+    Flag("enable-v2", _B, "", "serve the v2 API (default only on loopback without authentication)"),
+    Flag("cors", _L, "", "web pages that may use the server (default all, none on a loopback address)"),
     Flag(
-        "listen-client-http-urls",
-        _L,
-        "",
-        "URLs for HTTP/1.1 only; the other client URLs then accept only gRPC",
-        "listen_client_http_urls",
+        "host-whitelist", _L, "", "accepted names in Host headers (default all, only own names on a loopback address)"
     ),
-    Flag("listen-metrics-urls", _L, "", "more URLs for /metrics, /health, /livez and /readyz", "listen_metrics_urls"),
-    Flag("enable-grpc-gateway", _B, "true", "serve the JSON gateway", "enable_grpc_gateway"),
-    Flag("enable-v2", _B, "", "serve the v2 API (default only on loopback without authentication)", "enable_v2"),
-    Flag("cors", _L, "", "web pages that may use the server (default all, none on a loopback address)", "cors"),
-    Flag(
-        "host-whitelist",
-        _L,
-        "",
-        "accepted names in Host headers (default all, only own names on a loopback address)",
-        "host_whitelist",
-    ),
-    Flag("quota-backend-bytes", _I, "0", "database size limit, 0 for 2 GiB, negative for none", "quota_backend_bytes"),
-    Flag("max-txn-ops", _U, "128", "maximum number of operations in a transaction", "max_txn_ops"),
-    Flag("max-request-bytes", _U, "1572864", "maximum size of a request in bytes", "max_request_bytes"),
-    Flag("max-concurrent-streams", _U, "10000", "concurrent calls of one connection", "max_concurrent_streams"),
+    Flag("quota-backend-bytes", _I, "0", "database size limit, 0 for 2 GiB, negative for none"),
+    Flag("max-txn-ops", _U, "128", "maximum number of operations in a transaction"),
+    Flag("max-request-bytes", _U, "1572864", "maximum size of a request in bytes"),
+    Flag("max-concurrent-streams", _U, "10000", "concurrent calls of one connection"),
     Flag("grpc-keepalive-min-time", _D, "5s", "minimum time between pings of a client", "grpc_keepalive_min_time_s"),
     Flag("grpc-keepalive-interval", _D, "2h", "time between pings to a client", "grpc_keepalive_interval_s"),
     Flag("grpc-keepalive-timeout", _D, "20s", "time that a client has to answer a ping", "grpc_keepalive_timeout_s"),
-    Flag(
-        "initial-advertise-peer-urls",
-        _L,
-        "http://localhost:2380",
-        "peer URLs of this member",
-        "initial_advertise_peer_urls",
-    ),
-    Flag("advertise-client-urls", _L, "http://localhost:2379", "client URLs of this member", "advertise_client_urls"),
-    Flag("initial-cluster", _T, "", "initial members as name=URL,… (default this one)", "initial_cluster"),
-    Flag("initial-cluster-state", _T, "new", "new or existing", "initial_cluster_state", choices=("new", "existing")),
-    Flag(
-        "initial-cluster-token",
-        _T,
-        "etcd-cluster",
-        "distinguishes clusters with the same URLs",
-        "initial_cluster_token",
-    ),
+    Flag("initial-advertise-peer-urls", _L, "http://localhost:2380", "peer URLs of this member"),
+    Flag("advertise-client-urls", _L, "http://localhost:2379", "client URLs of this member"),
+    Flag("initial-cluster", _T, "", "initial members as name=URL,… (default this one)"),
+    Flag("initial-cluster-state", _T, "new", "new or existing", choices=("new", "existing")),
+    Flag("initial-cluster-token", _T, "etcd-cluster", "distinguishes clusters with the same URLs"),
     Flag("discovery", _T, "", "URL at which the first members find each other", "discovery.url"),
     Flag("discovery-proxy", _T, "", "HTTP proxy for requests to --discovery", "discovery.http_proxy"),
     Flag("discovery-token", _T, "", "token with which the first members find each other", "discovery.token"),
@@ -143,15 +125,15 @@ _SET = (
         "discovery.fallback",
         choices=("proxy", "exit"),
     ),
-    Flag("proxy", _T, "off", "on or readonly: be a v2 proxy, not a member", "proxy", choices=("off", "on", "readonly")),
+    Flag("proxy", _T, "off", "on or readonly: be a v2 proxy, not a member", choices=("off", "on", "readonly")),
     Flag("proxy-failure-wait", _U, "5000", "milliseconds between health checks of members", "proxy_failure_wait_ms"),
     Flag("proxy-refresh-interval", _U, "30000", "milliseconds between member lists", "proxy_refresh_interval_ms"),
     Flag("proxy-dial-timeout", _U, "1000", "milliseconds to connect to a member", "proxy_dial_timeout_ms"),
-    Flag("auto-compaction-mode", _T, "periodic", "periodic or revision", "auto_compaction_mode"),
-    Flag("auto-compaction-retention", _T, "0", "history to keep, 0 for all", "auto_compaction_retention"),
-    Flag("strict-reconfig-check", _B, "true", "refuse changes that could lose the quorum", "strict_reconfig_check"),
-    Flag("max-learners", _I, "1", "maximum number of learners", "max_learners"),
-    Flag("initial-corrupt-check", _B, "false", "compare with other members at startup", "initial_corrupt_check"),
+    Flag("auto-compaction-mode", _T, "periodic", "periodic or revision"),
+    Flag("auto-compaction-retention", _T, "0", "history to keep, 0 for all"),
+    Flag("strict-reconfig-check", _B, "true", "refuse changes that could lose the quorum"),
+    Flag("max-learners", _I, "1", "maximum number of learners"),
+    Flag("initial-corrupt-check", _B, "false", "compare with other members at startup"),
     Flag("corrupt-check-time", _D, "0s", "interval for comparing all members, 0 for never", "corrupt_check_s"),
     Flag("compact-hash-check-enabled", _B, "false", "compare all members after compactions", "compact_hash_check"),
     Flag("compact-hash-check-time", _D, "1m", "minimum time between such comparisons", "compact_hash_check_s"),
@@ -159,10 +141,10 @@ _SET = (
     Flag("enable-lease-checkpoint-persist", _B, "false", "and across restarts (always on)", "lease_checkpoint_persist"),
     Flag("lease-checkpoint-interval", _D, "5m", "interval; shorter leases have none", "lease_checkpoint_interval_s"),
     Flag("feature-gates", _T, "", "Gate=true,…: InitialCorruptCheck, LeaseCheckpoint, …", support=_OK),
-    Flag("log-level", _T, "info", "debug, info, warn or error", "log_level"),
-    Flag("log-format", _T, "json", "json or console", "log_format", choices=("json", "console")),
-    Flag("log-outputs", _L, "default", "stdout, stderr, systemd/journal or files", "log_outputs"),
-    Flag("unsafe-no-fsync", _B, "false", "never sync the disk; a crash loses data", "unsafe_no_fsync"),
+    Flag("log-level", _T, "info", "debug, info, warn or error"),
+    Flag("log-format", _T, "json", "json or console", choices=("json", "console")),
+    Flag("log-outputs", _L, "default", "stdout, stderr, systemd/journal or files"),
+    Flag("unsafe-no-fsync", _B, "false", "never sync the disk; a crash loses data"),
     Flag("watch-progress-notify-interval", _D, "10m", "interval for idle watchers", "watch_progress_interval_s"),
     Flag("warning-apply-duration", _D, "100ms", "log commands that apply slower", "warning_apply_ms", scale=1000),
     Flag("warning-unary-request-duration", _D, "300ms", "log calls that take longer", "warning_unary_ms", scale=1000),
@@ -180,9 +162,9 @@ _SET = (
         "client_security.allowed_hostnames",
     ),
     Flag("auto-tls", _B, "false", "make a certificate for clients", "client_security.auto_tls"),
-    Flag("auth-token", _T, "simple", "simple, or jwt,sign-method=…,priv-key=…", "auth_token"),
+    Flag("auth-token", _T, "simple", "simple, or jwt,sign-method=…,priv-key=…"),
     Flag("auth-token-ttl", _U, "300", "seconds that a simple token lives after its last use", "auth_token_ttl_s"),
-    Flag("bcrypt-cost", _U, "10", "strength with which passwords are hashed, 4 to 31", "bcrypt_cost"),
+    Flag("bcrypt-cost", _U, "10", "strength with which passwords are hashed, 4 to 31"),
     Flag("peer-cert-file", _T, "", "certificate for other members, PEM", "peer_security.cert_file"),
     Flag("peer-key-file", _T, "", "private key of --peer-cert-file", "peer_security.key_file"),
     Flag("peer-client-cert-file", _T, "", "certificate for outgoing connections", "peer_security.client_cert_file"),
@@ -206,17 +188,17 @@ _SET = (
         "peer_security.skip_san_verification",
     ),
     Flag("peer-auto-tls", _B, "false", "make a certificate for members", "peer_security.auto_tls"),
-    Flag("self-signed-cert-validity", _U, "1", "years that such certificates are valid", "self_signed_cert_validity"),
+    Flag("self-signed-cert-validity", _U, "1", "years that such certificates are valid"),
     Flag("tls-min-version", _T, "TLS1.2", "TLS1.2 or TLS1.3", "tls.min_version"),
     Flag("tls-max-version", _T, "", "TLS1.2 or TLS1.3", "tls.max_version"),
     Flag("cipher-suites", _L, "", "allowed cipher suites of TLS 1.2", "tls.cipher_suites"),
-    Flag("backup-dir", _T, "", "directory for periodic snapshots; none are saved without it", "backup_dir"),
+    Flag("backup-dir", _T, "", "directory for periodic snapshots; none are saved without it"),
     Flag("backup-interval", _D, "1h", "time between two backups", "backup_interval_s"),
-    Flag("backup-keep", _U, "24", "number of backups to keep", "backup_keep"),
+    Flag("backup-keep", _U, "24", "number of backups to keep"),
     Flag("idle-stop", _F, "0", "stop after this many seconds without clients and leases", "idle_stop_s"),
     Flag("config-file", _T, "", "YAML file that replaces all other settings", support=_OK),
-    Flag("ready-fd", _I, "-1", "file descriptor to write to when clients are served", "ready_fd"),
-    Flag("force-new-cluster", _B, "false", "continue alone after losing all other members", "force_new_cluster"),
+    Flag("ready-fd", _I, "-1", "file descriptor to write to when clients are served"),
+    Flag("force-new-cluster", _B, "false", "continue alone after losing all other members"),
 )
 
 _ACCEPTED = (

@@ -6,18 +6,14 @@ from typing import Any, Final
 
 from coord._wire import statuses
 from coord._wire.rpc_pb2 import AlarmRequest, AlarmType
-from coord._wire.statuses import Refused, Status
+from coord._wire.statuses import Status
 from coord.server.member import commands, proposals
 from coord.server.member.log_writer import LogWriter
-from coord.server.member.proposals import Limits, Proposal
+from coord.server.member.proposals import BackgroundProposer, Limits, Proposal
 from coord.server.raft.consensus import CONF_CHANGE
-from coord.server.runtime.logs import logger
 from coord.server.state.auth import ROOT
 from coord.server.state.costs import LEASE_OVERHEAD, PUT_OVERHEAD, put_cost, txn_cost
 from coord.server.state.v2.store import v2_cost
-
-_log = logger(__name__)
-
 
 _ALLOWED_IN_RESERVE: Final = frozenset(("alarm", "compaction", "lease_revoke", "lease_checkpoint", "member_attributes"))
 """Commands that are accepted when only the reserved disk space is left. They end that state, or are small entries that
@@ -149,8 +145,7 @@ class NoSpaceAlarm:
 
     def __init__(self, member_id: int, propose: Callable[..., Any]) -> None:
         self._member_id = member_id
-        self._propose = propose
-        self._in_progress = False
+        self._proposer = BackgroundProposer(propose, "change the NOSPACE alarm")
 
     def activate(self) -> None:
         """Propose the alarm, unless an earlier proposal is still pending."""
@@ -161,17 +156,4 @@ class NoSpaceAlarm:
         self._propose_once(AlarmRequest.AlarmAction.DEACTIVATE)
 
     def _propose_once(self, action: AlarmRequest.AlarmAction) -> None:
-        if self._in_progress:
-            return
-        request = AlarmRequest(action=action, memberID=self._member_id, alarm=AlarmType.NOSPACE)
-        try:
-            pending = self._propose(alarm=request)
-        except Refused as refused:
-            # The next write that is refused for lack of space tries again. Until then this member refuses by itself.
-            _log.warning("could not propose the NOSPACE alarm", reason=refused.status.text)
-            return
-        self._in_progress = True
-        pending.on_done(self._answered)
-
-    def _answered(self, _: Any) -> None:
-        self._in_progress = False
+        self._proposer.propose(alarm=AlarmRequest(action=action, memberID=self._member_id, alarm=AlarmType.NOSPACE))

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from coord._wire.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest, LeaseRevokeRequest
 from coord._wire.statuses import LEASE_NOT_FOUND, NOT_LEADER, Refused
+from coord.server.member.proposals import BackgroundProposer
 from coord.server.runtime.logs import logger
 from coord.server.runtime.metrics import Metrics
 from coord.server.runtime.pending import Pending
@@ -109,34 +110,19 @@ class LeaseCheckpointer:
         term: Callable[[], int],
     ) -> None:
         self._lessor = lessor
-        self._propose = propose
+        self._proposer = BackgroundProposer(propose, "record lease checkpoints")
         self._now = now
         self._term = term
-        self._in_progress = False
 
     def scan(self) -> None:
         """Propose the checkpoints that are due. Call this regularly."""
-        if not self._lessor.primary or self._in_progress:
+        if not self._lessor.primary or self._proposer.in_progress:
             return
         due = self._lessor.checkpoints(self._now(), MAX_LEASES_PER_SCAN)
-        if not due:
-            return
-        checkpoints = [LeaseCheckpoint(ID=lease_id, remaining_TTL=left) for lease_id, left in due]
-        try:
-            pending = self._propose(
-                lease_checkpoint=LeaseCheckpointRequest(checkpoints=checkpoints), only_in_term=self._term()
-            )
-        except Refused as refused:
-            _log.warning("could not propose lease checkpoints", leases=len(due), why=str(refused))
-            return
-        self._in_progress = True
-        pending.on_done(self._answered)
-
-    def _answered(self, pending: Pending[Any]) -> None:
-        self._in_progress = False
-        error = pending.error
-        if error is not None and not (isinstance(error, Refused) and error.status == NOT_LEADER):
-            _log.warning("failed to record lease checkpoints", why=str(error))
+        if due:
+            checkpoints = [LeaseCheckpoint(ID=lease_id, remaining_TTL=left) for lease_id, left in due]
+            request = LeaseCheckpointRequest(checkpoints=checkpoints)
+            self._proposer.propose(lease_checkpoint=request, only_in_term=self._term())
 
 
 class V2Expiry:
@@ -147,26 +133,11 @@ class V2Expiry:
 
     def __init__(self, store: V2Store, propose: Callable[..., Pending[Any]], is_leader: Callable[[], bool]) -> None:
         self._store = store
-        self._propose = propose
+        self._proposer = BackgroundProposer(propose, "delete expired v2 keys", self.scan)
         self._is_leader = is_leader
-        self._in_progress = False
 
     def scan(self) -> None:
         """Propose to delete what has expired. Call this regularly."""
         now = time.time_ns()
-        if self._in_progress or not self._store.has_expired(now) or not self._is_leader():
-            return
-        try:
-            pending = self._propose(user=ROOT, v2=V2Command(action="expire", time=now))
-        except Refused as refused:
-            _log.warning("could not propose to delete expired v2 keys", why=str(refused))
-            return
-        self._in_progress = True
-        pending.on_done(self._answered)
-
-    def _answered(self, pending: Pending[Any]) -> None:
-        self._in_progress = False
-        if pending.error is None:
-            self.scan()
-        else:
-            _log.warning("failed to delete expired v2 keys", why=str(pending.error))
+        if self._store.has_expired(now) and self._is_leader():
+            self._proposer.propose(user=ROOT, v2=V2Command(action="expire", time=now))

@@ -55,7 +55,11 @@ class FlushingBackend(Protocol):
 
 
 class Flusher:
-    """Runs one flush at a time."""
+    """Runs one flush at a time.
+
+    Attributes:
+        disk_full: True if the last flush failed because the disk was full.
+    """
 
     def __init__(
         self,
@@ -103,16 +107,11 @@ class Flusher:
         self._fatal = fatal
         self._running = False
         self._halted = False
-        self._disk_full = False
+        self.disk_full = False
         self._waiting: list[Pending[None]] = []  # for the next flush
         self._idle = asyncio.Event()
         self._idle.set()
         self._timer = Periodic(loop, FLUSH_SECONDS, self.flush, fatal)
-
-    @property
-    def disk_full(self) -> bool:
-        """True if the last flush failed because the disk was full."""
-        return self._disk_full
 
     @property
     def lagging(self) -> bool:
@@ -138,7 +137,7 @@ class Flusher:
 
     def flush_if_large(self) -> None:
         """Start a flush early if there are many unflushed changes. Called after each slice of applied entries."""
-        if not self._running and self._backend.pending_bytes > MAX_PENDING_BYTES and not self._disk_full:
+        if not self._running and self._backend.pending_bytes > MAX_PENDING_BYTES and not self.disk_full:
             self.flush()
 
     def flush_all(self) -> Pending[None]:
@@ -186,17 +185,16 @@ class Flusher:
     def _handle_result(self, job: FlushJob, error: BaseException | None, started: float) -> None:
         if isinstance(error, BackendFull):
             # Nothing is lost: the changes are in the log and in memory. The next flush tries again.
-            if not self._disk_full:
+            if not self.disk_full:
                 _log.error("the disk is full: the database cannot grow", error=str(error))
-            self._disk_full = True
+            self.disk_full = True
             self._on_disk_full()
             return
         if error is not None:
             self._fatal(error)
             return
-        self._disk_full = False
+        self.disk_full = False
         self._backend.finish_flush(job)
-        self._metrics.flushes += 1
         self._metrics.flush_seconds.observe(time.perf_counter() - started)
         self._record_snapshot(self._backend.durable_applied)
 
@@ -215,7 +213,7 @@ class Flusher:
 
     def snapshot_installed(self, index: int) -> None:
         """The database was replaced with a snapshot at `index`, whose mark is in the log."""
-        self._last_snapshot, self._disk_full = index, False
+        self._last_snapshot, self.disk_full = index, False
 
     def halt(self) -> None:
         """Start no more flushes after a failure: the latest changes may contain half of an entry."""

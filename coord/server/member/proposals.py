@@ -22,9 +22,13 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Any, Final, TypeAlias
 
+from coord._wire.statuses import NOT_LEADER, Refused
 from coord.server.raft.consensus import Consensus, Entry
 from coord.server.raft.messages import Kind, Message
+from coord.server.runtime.logs import logger
 from coord.server.runtime.pending import Pending
+
+_log = logger(__name__)
 
 Proposal: TypeAlias = tuple[int, int, bytes]
 """Request id, and the kind and data of the entry."""
@@ -295,3 +299,36 @@ class _ReceivedNumbers:
     def add(self, number: int) -> None:
         """Remember an accepted number."""
         self._numbers.add(number)
+
+
+class BackgroundProposer:
+    """Proposes commands of the server itself, one at a time. Failures are only logged: the caller repeats regularly.
+
+    Attributes:
+        in_progress: True while a proposal has no result.
+    """
+
+    def __init__(
+        self, propose: Callable[..., Pending[Any]], purpose: str, on_applied: Callable[[], None] = lambda: None
+    ) -> None:
+        self.in_progress = False
+        self._propose = propose
+        self._purpose = purpose
+        self._on_applied = on_applied
+
+    def propose(self, **command: Any) -> None:
+        """Propose a command, unless another one is in progress."""
+        if self.in_progress:
+            return
+        self.in_progress = True
+        try:
+            self._propose(**command).on_done(lambda pending: self._finished(pending.error))
+        except Refused as refused:
+            self._finished(refused)
+
+    def _finished(self, error: BaseException | None) -> None:
+        self.in_progress = False
+        if error is None:
+            self._on_applied()
+        elif not (isinstance(error, Refused) and error.status == NOT_LEADER):
+            _log.warning(f"failed to {self._purpose}", why=str(error))

@@ -74,6 +74,7 @@ class Replica:
         on_role_change: Called when the leader changes or is lost.
         on_failure: Called first when the replica fails. An entry may be half applied then, so everything that writes,
             flushes or reads outside the log must stop before the loop runs anything else.
+        failure: The error that ended the replica; None while it works.
     """
 
     def __init__(
@@ -140,7 +141,7 @@ class Replica:
         self._stopping = False
         self._stopped = False
         self._drained: Pending[None] = Pending()
-        self._failure: BaseException | None = None
+        self.failure: BaseException | None = None
         self._sweeper = Periodic(loop, _SWEEP_SECONDS, self._sweep, self.fatal)
 
     @property
@@ -170,11 +171,6 @@ class Replica:
     def write_seconds(self) -> float:
         """How long the current write to the log has taken so far; 0 if there is none."""
         return self._loop.time() - self._write_began if self._writing else 0.0
-
-    @property
-    def failure(self) -> BaseException | None:
-        """The error that ended the replica; None while it works."""
-        return self._failure
 
     @property
     def backlogged(self) -> bool:
@@ -246,7 +242,7 @@ class Replica:
         return pending
 
     def _admit(self, body: dict[str, Any]) -> None:
-        if self._stopping or self._failure is not None:
+        if self._stopping or self.failure is not None:
             raise Refused(statuses.STOPPED)
         unwritten = self._queued_bytes + self._proposals.size
         reason = self.admission.rejection(body, self._consensus.commit - self.applied, unwritten)
@@ -261,21 +257,21 @@ class Replica:
         Raises:
             Refused: If the replica has stopped.
         """
-        if self._failure is None and 0 <= self._consensus.local_read_index() <= self.applied:
+        if self.failure is None and 0 <= self._consensus.local_read_index() <= self.applied:
             return None
         return self._wait_for_read_index(applied=True)
 
     @property
     def leads_alone(self) -> bool:
         """True if this member leads and is the only voter, so that its leadership needs no confirmation."""
-        return self._failure is None and self._consensus.local_read_index() >= 0
+        return self.failure is None and self._consensus.local_read_index() >= 0
 
     def confirm_leader(self) -> Pending[None]:
         """Like `read_barrier`, but done as soon as a majority has confirmed the leader, whatever is applied by then."""
         done: Pending[None] = Pending()
         if self.leads_alone:
             done.resolve(None)
-        elif self._stopping or self._failure is not None:
+        elif self._stopping or self.failure is not None:
             done.fail(Refused(statuses.STOPPED))
         else:
             return self._wait_for_read_index(applied=False)
@@ -288,7 +284,7 @@ class Replica:
         return taken + self._consensus.committed_after(max(after, last))
 
     def _wait_for_read_index(self, *, applied: bool) -> Pending[None]:
-        if self._stopping or self._failure is not None:
+        if self._stopping or self.failure is not None:
             raise Refused(statuses.STOPPED)
         request_id = self._ids.next()
         if self._reads.add(request_id, self._loop.time(), applied=applied):
@@ -316,7 +312,7 @@ class Replica:
             Refused: If the replica stops.
         """
         while self._steps is not None:
-            if self._failure is not None or self._stopped:
+            if self.failure is not None or self._stopped:
                 raise Refused(statuses.STOPPED)
             await asyncio.sleep(_ENTRY_WAIT_SECONDS)
 
@@ -332,7 +328,7 @@ class Replica:
         self._guarded(self._process)
 
     def _guarded(self, work: Callable[[], None]) -> None:
-        if self._failure is not None or self._stopped:
+        if self.failure is not None or self._stopped:
             return
         try:
             work()
@@ -454,14 +450,14 @@ class Replica:
 
     def step(self, messages: Iterable[Any]) -> None:
         """Handle messages of other members."""
-        if self._failure is None:
+        if self.failure is None:
             for message in messages:
                 self._consensus.step(message)
             self._schedule_processing()
 
     def propose_forwarded(self, message: Any) -> None:
         """Propose what another member forwarded to this one."""
-        if self._failure is None:
+        if self.failure is None:
             if self._log_writer.low_space:
                 refused = set(self.admission.no_longer_accepted((e.index, e.kind, e.data) for e in message.entries))
                 message = replace(message, entries=[each for each in message.entries if each.index not in refused])
@@ -470,7 +466,7 @@ class Replica:
 
     def tick(self) -> None:
         """Advance Raft's clock by one heartbeat interval."""
-        if self._failure is None:
+        if self.failure is None:
             self._consensus.tick()
             self._schedule_processing()
 
@@ -601,17 +597,17 @@ class Replica:
                     await barrier
                 self.started = True
             except Refused as refused:
-                if self._failure is not None:
-                    raise self._failure from refused
+                if self.failure is not None:
+                    raise self.failure from refused
                 if self._stopping:
                     raise
                 _log.warning("no leader found yet; waiting for one")
 
     def fatal(self, error: BaseException) -> None:
         """End the replica and acknowledge nothing more. Only the first error counts."""
-        if self._failure is not None:
+        if self.failure is not None:
             return
-        self._failure = error
+        self.failure = error
         self._sweeper.stop()
         for stop in self.on_failure:
             stop()
@@ -637,7 +633,7 @@ class Replica:
     async def stop(self, grace: float = 5.0) -> None:
         """Refuse new requests, wait up to `grace` seconds for pending ones, and fail the rest."""
         self._stopping = True
-        if self._pending and self._failure is None:
+        if self._pending and self.failure is None:
             try:
                 async with asyncio.timeout(grace):
                     await self._drained

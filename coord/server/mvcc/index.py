@@ -2,12 +2,12 @@
 
 import struct
 from collections.abc import Iterable
-from itertools import islice, pairwise
+from itertools import islice
 from typing import Final
 
 from sortedcontainers import SortedList
 
-from coord.server.mvcc.records import REVISION_KEY_LEN, TOMBSTONE, is_tombstone, unpack_main
+from coord.server.mvcc.records import REVISION_KEY_LEN, TOMBSTONE, unpack_main
 from coord.server.runtime.invariant import invariant
 
 HISTORY_ITEM_LEN: Final = 18  # a revision key (17 bytes), then "t" for a deletion or a zero byte for a put
@@ -202,39 +202,6 @@ class KeyIndex:
         self._deleted = SortedList(key for key in self.history if key not in self.live)
 
     # --- self test
-
-    def check(self) -> None:
-        """Check every invariant of the fields.
-
-        Raises:
-            InvariantBroken: If one does not hold.
-        """
-        invariant(list(self.keys) == sorted(self.live), "sorted keys differ from live keys")
-        deleted = sorted(key for key in self.history if key not in self.live)
-        invariant(list(self._deleted) == deleted, "deleted keys differ from keys that have only a history")
-        for key, history in self.history.items():
-            invariant(
-                history and len(history) % HISTORY_ITEM_LEN == 0,
-                "a past of broken length",
-                key=key,
-                length=len(history),
-            )
-            items = [bytes(history[at : at + HISTORY_ITEM_LEN]) for at in range(0, len(history), HISTORY_ITEM_LEN)]
-            entry = self.live.get(key)
-            if entry is not None:
-                items.append(entry[:HISTORY_ITEM_LEN])
-            order = [revision[:REVISION_KEY_LEN] for revision in items]
-            invariant(order == sorted(set(order)), "revisions of a key out of order", key=key)
-            invariant(
-                all(not (is_tombstone(by_byte) and is_tombstone(by_pair)) for by_byte, by_pair in pairwise(items)),
-                "two deletions in a row",
-                key=key,
-            )
-            invariant(is_tombstone(items[-1]) == (entry is None), "a deleted key must end in a tombstone", key=key)
-        for key, entry in self.live.items():
-            create, mod, version = self.metadata(key)
-            invariant(len(entry) == _ENTRY.size, "an entry of broken length", key=key)
-            invariant(create <= mod and version >= 1, "an entry out of range", key=key, create=create, mod=mod)
 
 
 def _backend_key(revision: bytes | bytearray) -> bytes:

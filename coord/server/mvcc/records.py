@@ -9,7 +9,6 @@ _TOMBSTONE_BYTE: Final = TOMBSTONE[0]
 _REVISION: Final = struct.Struct(">QcQ")
 _pack_revision: Final = _REVISION.pack
 unpack_main: Final = struct.Struct(">Q").unpack_from
-_revision_of: Final = struct.Struct(">QxQ").unpack_from
 
 # Varints of up to 14 bits come from a table. Larger ones are split into their low 14 bits, with the continuation bits
 # set, and the rest.
@@ -53,12 +52,6 @@ def main_revision(revision: bytes) -> int:
     """Return the main revision of a revision key."""
     main: int = unpack_main(revision)[0]
     return main
-
-
-def split_revision_key(revision: bytes) -> tuple[int, int]:
-    """Return the main and the sub revision of a revision key."""
-    main, sub = _revision_of(revision)
-    return main, sub
 
 
 def is_tombstone(revision: bytes) -> bool:
@@ -149,16 +142,6 @@ def without_value(data: bytes, *, lease: bool) -> bytes:
     return data[:at] + data[start + length :]
 
 
-def record_lease(data: bytes) -> int:
-    """Return the lease id of a record, or 0."""
-    at = _decode_head(data)[4]
-    end = len(data)
-    if at < end and data[at] == 0x2A:
-        length, at = read_varint(data, at + 1)
-        at += length
-    return _signed(read_varint(data, at + 1)[0]) if at < end else 0
-
-
 def decode_metadata(data: bytes) -> tuple[bytes, int, int, int]:
     """Return key, create revision, version and lease. The index and the lessor need these after a restart."""
     key, create, _, version, at = _decode_head(data)
@@ -167,15 +150,6 @@ def decode_metadata(data: bytes) -> tuple[bytes, int, int, int]:
         length, at = read_varint(data, at + 1)
         at += length
     return key, create, version, _signed(read_varint(data, at + 1)[0]) if at < end else 0
-
-
-def record_value(data: bytes) -> bytes:
-    """Return the value of a record."""
-    at = _decode_head(data)[4]
-    if at == len(data) or data[at] != 0x2A:
-        return b""
-    length, at = read_varint(data, at + 1)
-    return data[at : at + length]
 
 
 def encode_event(record: bytes, mod: int, deleted: bool, previous: bytes | None = None) -> bytes:

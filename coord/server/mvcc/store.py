@@ -32,7 +32,7 @@ from coord.server.mvcc.records import (
     record_key,
     revision_key,
 )
-from coord.server.runtime.invariant import DEEP, invariant
+from coord.server.runtime.invariant import invariant
 from coord.server.runtime.steps import STEP, UNIT_BYTES, Steps
 from coord.server.storage.backend import Backend, Bucket
 
@@ -294,8 +294,6 @@ class Store:
         self.compact_revision = max(self._stored_revision(SCHEDULED_COMPACTION), self.finished_compaction)
         # The newest revisions may have been tombstones that a compaction removed. The revision must not go back.
         self.revision = max(newest, self.compact_revision)
-        if DEEP:
-            index.check()
         return leases
 
     def adopt(self, loaded: Store) -> None:

@@ -28,15 +28,10 @@ def encode_message(message: Message) -> bytes:
         wire.entries.add(term=entry.term, index=entry.index, kind=entry.kind, data=entry.data)
     if message.snapshot is not None:
         mark = message.snapshot
-        wire.snapshot.CopyFrom(Mark(index=mark.index, term=mark.term, conf=_conf(mark.conf)))
+        wire.snapshot.CopyFrom(
+            Mark(index=mark.index, term=mark.term, conf=Conf(voters=mark.conf.voters, learners=mark.conf.learners))
+        )
     return frame(wire.SerializeToString())
-
-
-def _conf(conf: ConfState) -> Conf:
-    return Conf(
-        voters=conf.voters,
-        learners=conf.learners,
-    )
 
 
 _KINDS: Final = {kind.value: kind for kind in Kind}
@@ -71,12 +66,4 @@ def decode_message(payload: bytes) -> Message:
 
 
 def _mark(wire: Mark) -> SnapshotMetadata:
-    conf = wire.conf
-    return SnapshotMetadata(
-        wire.index,
-        wire.term,
-        ConfState(
-            tuple(conf.voters),
-            tuple(conf.learners),
-        ),
-    )
+    return SnapshotMetadata(wire.index, wire.term, ConfState(tuple(wire.conf.voters), tuple(wire.conf.learners)))

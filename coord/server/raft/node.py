@@ -11,27 +11,14 @@ from coord.server.raft.core import Core
 from coord.server.raft.log import Storage
 from coord.server.raft.messages import Kind, Message
 from coord.server.raft.pending_reads import ReadRequest
-from coord.server.raft.progress import ProgressState
+from coord.server.raft.progress import Progress
 from coord.server.raft.settings import Settings
 from coord.server.runtime.invariant import invariant
 
 
 @dataclass(frozen=True, slots=True)
-class PeerStatus:
-    """What a leader knows of one member; see `Progress`."""
-
-    match: int
-    next: int
-    state: ProgressState
-    recent_active: bool
-    paused: bool
-    pending_snapshot: int
-    inflight: int
-
-
-@dataclass(frozen=True, slots=True)
 class Status:
-    """The status of one member. `peers` is empty unless it is the leader."""
+    """The status of one member. `peers` is empty unless it is the leader, and is not a copy."""
 
     id: int
     term: int
@@ -43,7 +30,7 @@ class Status:
     last_index: int
     transferee: int
     conf: ConfState
-    peers: dict[int, PeerStatus] = field(default_factory=dict)
+    peers: dict[int, Progress] = field(default_factory=dict)
 
 
 class RaftNode:
@@ -114,18 +101,7 @@ class RaftNode:
             core.log.last_index,
             core.transferee,
             core.tracker.config.to_state(),
-            {
-                member: PeerStatus(
-                    peer.match,
-                    peer.next,
-                    peer.state,
-                    peer.recent_active,
-                    peer.blocked,
-                    peer.pending_snapshot,
-                    len(peer.inflights),
-                )
-                for member, peer in peers.items()
-            },
+            peers,
         )
 
     # --- input

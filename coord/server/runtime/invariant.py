@@ -6,11 +6,6 @@ could return wrong answers afterwards.
 
 from __future__ import annotations
 
-import os
-
-DEEP = os.environ.get("COORD_DEEP_CHECKS") == "1"
-"""Enables checks that cost more than O(1); set by the test suite."""
-
 
 class InvariantBroken(AssertionError):
     """A condition that must always hold is false."""

@@ -84,17 +84,11 @@ class Appends:
 class Metrics:
     """All metrics of one replica."""
 
-    proposed: int = 0
-    refused: int = 0
     failed: int = 0
     timed_out: int = 0
-    applied: int = 0
     slow_applies: int = 0
-    slow_reads: int = 0
-    flushes: int = 0
     snapshots: int = 0
     leases_expired: int = 0
-    pauses: int = 0
     leader_changes: int = 0
     appends_received: int = 0
     appends: defaultdict[int, Appends] = field(default_factory=lambda: defaultdict(Appends))

@@ -10,7 +10,6 @@ Source: etcd server/auth/store.go, range_perm_cache.go, simple_token.go, server/
 from __future__ import annotations
 
 from base64 import b64decode
-from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any, Final, Protocol
@@ -20,6 +19,7 @@ from coord._wire import statuses
 from coord._wire.auth_pb2 import Permission, Role, User, UserAddOptions
 from coord._wire.statuses import Refused
 from coord.server.state.entry_pb2 import Envelope, Login
+from coord.server.state.key_ranges import KeyRanges
 from coord.server.state.lessor import Lessor
 from coord.server.state.ranges import OPEN_END, bounds
 from coord.server.storage.backend import Backend, Bucket
@@ -418,33 +418,6 @@ def _check_name(name: str, empty: statuses.Status) -> None:
         raise Refused(empty)
     if len(name.encode()) > MAX_NAME_BYTES:
         raise Refused(statuses.REQUEST_TOO_LARGE)
-
-
-class KeyRanges:
-    """A union of key ranges. An end of None means no upper bound."""
-
-    def __init__(self, ranges: Iterable[tuple[bytes, bytes | None]]) -> None:
-        self._starts: list[bytes] = []
-        self._ends: list[bytes | None] = []
-        for start, end in sorted(ranges, key=lambda each: each[0]):
-            last = self._ends[-1] if self._ends else b""
-            if not self._ends or (last is not None and last < start):
-                self._starts.append(start)
-                self._ends.append(end)
-            elif last is not None and (end is None or end > last):
-                self._ends[-1] = end
-
-    def contain(self, start: bytes, end: bytes | None) -> bool:
-        """Return whether a whole range is in the union."""
-        at = bisect_right(self._starts, start) - 1
-        if at < 0:
-            return False
-        last = self._ends[at]
-        return last is None or (end is not None and start < last and end <= last)
-
-    def end_after(self, key: bytes) -> bytes | None:
-        """Return the end of the range that contains `key`, which must be in the union."""
-        return self._ends[bisect_right(self._starts, key) - 1]
 
 
 class Logins:

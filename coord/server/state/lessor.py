@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping, MutableSet
+from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Any, Final
 
@@ -44,6 +45,7 @@ class Lessor:
         min_ttl: Smallest TTL that this member proposes, whatever the client requests. It is a setting of this member,
             so it must not influence how log entries are applied. When it did, a member with another setting ended a
             lease after 2 s although its holder had been told 8 s.
+        primary: Whether this member decides which leases have expired.
     """
 
     def __init__(self, backend: Backend, *, min_ttl: int = 2, checkpoint_interval: float = 0.0) -> None:
@@ -55,7 +57,7 @@ class Lessor:
         self._queue: SortedList = SortedList()  # (queued, id), one for each lease that can expire
         self._revoking: set[int] = set()  # returned by `due` and not revoked yet
         self._paused_seconds = 0.0
-        self._primary = False
+        self.primary = False
         self._epoch = 0  # counts changes of role; see `_get`
         self._inherited: list[int] = []  # leases from before the promotion that may not be in the queue yet
         self._inherited_from = 0.0  # the time from which their TTLs count
@@ -80,7 +82,7 @@ class Lessor:
         lease = Lease(lease_id, max(ttl, _MIN_TTL))
         lease.epoch = self._epoch
         self._leases[lease_id] = lease
-        if self._primary:
+        if self.primary:
             self._expire_at(lease, now - self._paused_seconds + lease.ttl)
             self._checkpoints.plan(lease, now - self._paused_seconds)
         self._persist(lease)
@@ -133,11 +135,6 @@ class Lessor:
 
     # --- expiry, known only to the primary
 
-    @property
-    def primary(self) -> bool:
-        """Whether this member decides which leases have expired."""
-        return self._primary
-
     def promote(self, now: float, extend: float) -> None:
         """Make this member the primary. Every lease gets its full TTL again, plus `extend` seconds.
 
@@ -146,13 +143,13 @@ class Lessor:
         keeps it alive.
         """
         self.demote()
-        self._primary = True
+        self.primary = True
         self._inherited, self._inherited_from = list(self._leases), now - self._paused_seconds + extend
         self._schedule_inherited()
 
     def demote(self) -> None:
         """Stop being the primary. Leases do not expire here any more."""
-        self._primary = False
+        self.primary = False
         self._epoch += 1
         self._queue, self._revoking, self._inherited, self._inherited_ttls = SortedList(), set(), [], Counter()
         self._checkpoints.clear()
@@ -165,7 +162,7 @@ class Lessor:
         An expired lease cannot be renewed while its revocation is pending, even if a pause of the process would extend
         it. Its keys are about to be deleted, so no client may be told that it is alive.
         """
-        invariant(self._primary, "a lease was renewed on a member that is not primary", lease=lease_id)
+        invariant(self.primary, "a lease was renewed on a member that is not primary", lease=lease_id)
         lease = self._get(lease_id)
         now -= self._paused_seconds
         if lease is None or lease_id in self._revoking or lease.expiry <= now:
@@ -272,11 +269,6 @@ class Lessor:
         lease = self._get(lease_id)
         return lease is not None and (lease_id in self._revoking or lease.expiry <= now - self._paused_seconds)
 
-    @property
-    def revoking(self) -> int:
-        """Number of pending revocations."""
-        return len(self._revoking)
-
     def ids(self) -> list[int]:
         """Return all leases, nearest expiry first."""
         leases = filter(None, map(self._get, self._leases))
@@ -322,7 +314,7 @@ class Lessor:
         if lease is not None and lease.epoch != self._epoch:
             lease.epoch, lease.unapplied_checkpoints = self._epoch, 0
             lease.expiry = lease.queued = lease.checkpoint_at = math.inf
-            if self._primary:
+            if self.primary:
                 # Like etcd's Promote, delay expiries that coincide, so that not all must be revoked within a second.
                 ttl = lease.failover_ttl
                 self._expire_at(lease, self._inherited_from + ttl + self._inherited_ttls[ttl] // REVOKES_PER_SECOND)
@@ -337,28 +329,8 @@ class Lessor:
     def _persist(self, lease: Lease) -> None:
         self._backend.put(Bucket.LEASE, _stored_id(lease.id), encode(lease))
 
-    def self_check(self) -> None:
-        """Check every invariant of this class.
 
-        Raises:
-            InvariantBroken: If one does not hold.
-        """
-        attached = {key: lease.id for lease in self._leases.values() for key in lease.keys}
-        invariant(attached == self._of_key, "the keys of leases do not match the leases of keys")
-        invariant(
-            all(lease_id in self._leases for lease_id in self._revoking), "a lease is being revoked that does not exist"
-        )
-        leases = list(filter(None, map(self._get, self._leases)))
-        queued = {(lease.queued, lease.id) for lease in leases if math.isfinite(lease.queued)}
-        invariant(
-            set(self._queue) == queued and len(self._queue) == len(queued), "the expiry queue does not match the leases"
-        )
-        for lease in self._leases.values():
-            invariant(lease.ttl >= _MIN_TTL or not lease.ttl, "a lease has a TTL below the minimum", lease=lease.id)
-            if math.isfinite(lease.expiry):
-                invariant(math.isfinite(lease.queued), "a lease that expires is not in the queue", lease=lease.id)
-
-
+@dataclass(eq=False, slots=True)
 class Lease:
     """One lease. Id, TTL, keys and remaining TTL are the same on every member; the other attributes are local.
 
@@ -374,28 +346,15 @@ class Lease:
         unapplied_checkpoints: Checkpoints that this member has proposed and not yet seen applied.
     """
 
-    __slots__ = (
-        "checkpoint_at",
-        "epoch",
-        "expiry",
-        "id",
-        "keys",
-        "queued",
-        "remaining_ttl",
-        "ttl",
-        "unapplied_checkpoints",
-    )
-
-    def __init__(self, lease_id: int, ttl: int, remaining_ttl: int = 0) -> None:
-        self.id = lease_id
-        self.ttl = ttl
-        self.remaining_ttl = remaining_ttl
-        self.keys: MutableSet[bytes] = set()
-        self.epoch = -1
-        self.expiry = math.inf
-        self.queued = math.inf
-        self.checkpoint_at = math.inf
-        self.unapplied_checkpoints = 0
+    id: int
+    ttl: int
+    remaining_ttl: int = 0
+    keys: MutableSet[bytes] = field(default_factory=set)
+    epoch: int = -1
+    expiry: float = math.inf
+    queued: float = math.inf
+    checkpoint_at: float = math.inf
+    unapplied_checkpoints: int = 0
 
     @property
     def failover_ttl(self) -> int:

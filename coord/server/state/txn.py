@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, KEY_NOT_FOUND, UNKNOWN, Refused, Status
-from coord.server.mvcc.records import REVISION_KEY_LEN, record_lease, record_value, varint
+from coord.server.mvcc.records import REVISION_KEY_LEN, decode_record, varint
 from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import UNIT_BYTES, Steps, sorted_steps
 from coord.server.state import ranges
@@ -308,7 +308,7 @@ class Writer:
         without value and lease. etcd panics in this case.
         """
         record = self._store.get(request.key)
-        value, lease = (b"", 0) if record is None else (record_value(record), record_lease(record))
+        value, lease = (b"", 0) if record is None else decode_record(record)[4:]
         return value if request.ignore_value else request.value, lease if request.ignore_lease else request.lease
 
     def delete(self, keys: list[bytes]) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -17,6 +16,7 @@ from coord._wire.statuses import (
     VALUE_PROVIDED,
     Refused,
 )
+from coord.server.state.key_ranges import KeyRanges
 
 MAX_TXN_DEPTH: Final = 32
 """Maximum nesting of transactions. protobuf reads messages up to 100 levels deep, but also writes deeper ones. Without
@@ -103,17 +103,17 @@ def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MA
     return several_writes
 
 
-def _check_duplicates(operations: Sequence[pb.RequestOp]) -> tuple[set[bytes], _Intervals]:
+def _check_duplicates(operations: Sequence[pb.RequestOp]) -> tuple[set[bytes], KeyRanges]:
     r"""Refuse a branch that writes a key twice. Returns the keys that it puts and the ranges that it deletes.
 
     Two peculiarities of etcd are kept, because clients can see them. In a delete, the open end "\0" is compared like a
     key, so the range is empty here. And deletes of a nested transaction conflict only with later operations.
     """
-    deletes = _Intervals()
+    deletes = KeyRanges()
     for operation in operations:
         if operation.WhichOneof("request") == "request_delete_range":
             request = operation.request_delete_range
-            deletes.add(request.key, request.range_end or request.key + b"\0")
+            deletes.update([(request.key, request.range_end or request.key + b"\0")])
     puts: set[bytes] = set()
     for operation in operations:
         if operation.WhichOneof("request") == "request_txn":
@@ -124,7 +124,7 @@ def _check_duplicates(operations: Sequence[pb.RequestOp]) -> tuple[set[bytes], _
     return puts, deletes
 
 
-def _check_nested(request: pb.TxnRequest, puts: set[bytes], deletes: _Intervals) -> None:
+def _check_nested(request: pb.TxnRequest, puts: set[bytes], deletes: KeyRanges) -> None:
     success_puts, success_deletes = _check_duplicates(request.success)
     failure_puts, failure_deletes = _check_duplicates(request.failure)
     before = set(puts)  # only one branch is executed, so the two cannot conflict with each other
@@ -134,44 +134,12 @@ def _check_nested(request: pb.TxnRequest, puts: set[bytes], deletes: _Intervals)
     deletes.update(failure_deletes)
 
 
-def _add_puts(keys: Iterable[bytes], conflicting: set[bytes], puts: set[bytes], deletes: _Intervals) -> None:
+def _add_puts(keys: Iterable[bytes], conflicting: set[bytes], puts: set[bytes], deletes: KeyRanges) -> None:
     """Add `keys` to `puts`. Refuse the request if one of them is in `conflicting` or `deletes`."""
     for key in keys:
-        if key in conflicting or key in deletes:
+        if key in conflicting or deletes.contain(key, key + b"\0"):
             raise Refused(DUPLICATE_KEY)
         puts.add(key)
-
-
-class _Intervals:
-    """A union of half-open key ranges. Overlapping ranges are merged, so that a lookup is one bisection.
-
-    A plain list would be too slow: a nested transaction of 1.5 MB can contain 70,000 operations.
-    """
-
-    def __init__(self) -> None:
-        self.starts: list[bytes] = []
-        self.ends: list[bytes] = []
-
-    def add(self, start: bytes, end: bytes) -> None:
-        if end <= start:
-            return
-        first = bisect_right(self.ends, start)
-        if first and self.ends[first - 1] == start:
-            first -= 1
-        last = bisect_right(self.starts, end)
-        if first < last:
-            start = min(start, self.starts[first])
-            end = max(end, self.ends[last - 1])
-        self.starts[first:last] = [start]
-        self.ends[first:last] = [end]
-
-    def __contains__(self, key: bytes) -> bool:
-        at = bisect_right(self.starts, key) - 1
-        return at >= 0 and key < self.ends[at]
-
-    def update(self, other: _Intervals) -> None:
-        for start, end in zip(other.starts, other.ends, strict=True):
-            self.add(start, end)
 
 
 def is_readonly(request: pb.TxnRequest) -> bool:

@@ -16,9 +16,8 @@ from itertools import chain
 from typing import Final
 
 from coord._system.files import read_at
+from coord.server.storage.backend import Pair
 from coord.server.storage.errors import StorageError
-
-Pair = tuple[bytes, bytes]
 
 PAGE: Final = 4096
 

@@ -10,28 +10,6 @@ LOCK_NAME = "data.lock"
 LOG_LOCK_NAME = "wal.lock"
 
 
-class DataDirLock:
-    """Exclusive use of a data directory, until released or until the process ends in any way."""
-
-    def __init__(self, files: Files, root: Path, name: str = LOCK_NAME) -> None:
-        """Lock the directory.
-
-        Raises:
-            DataDirLocked: If another process uses it.
-        """
-        path = root / name
-        lock = files.lock(path)
-        if lock is None:
-            raise DataDirLocked(
-                f"{root} is in use by another server{_describe_owner(path)}; each needs a directory of its own"
-            )
-        self._lock: FileLock = lock
-
-    def release(self) -> None:
-        """Allow other processes to use the directory."""
-        self._lock.release()
-
-
 class DataDir:
     """An opened and locked data directory.
 
@@ -57,7 +35,7 @@ class DataDir:
         self.incoming = self.member / "db.incoming"
         self._files = files
         make_directories(files, root)
-        self._locks = [DataDirLock(files, root)]
+        self._locks = [self._lock(root / LOCK_NAME)]
         for directory in (self.member, self.wal, self.db):
             files.mkdir(directory)
             files.sync_directory(directory.parent)
@@ -68,7 +46,14 @@ class DataDir:
         Raises:
             DataDirLocked: If another process uses it.
         """
-        self._locks.append(DataDirLock(self._files, path, LOG_LOCK_NAME))
+        self._locks.append(self._lock(path / LOG_LOCK_NAME))
+
+    def _lock(self, path: Path) -> FileLock:
+        lock = self._files.lock(path)
+        if lock is None:
+            owner = _describe_owner(path)
+            raise DataDirLocked(f"{path.parent} is in use by another server{owner}; each needs a directory of its own")
+        return lock
 
     def close(self) -> None:
         """Release the locks."""

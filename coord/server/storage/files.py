@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Protocol
@@ -107,10 +107,6 @@ class Files(Protocol):
         """Lock `path` exclusively, creating it if necessary. Return None if another process holds the lock."""
         ...
 
-    def free_space(self, path: Path) -> int:
-        """Return the bytes that an unprivileged process can still allocate on the file system of `path`."""
-        ...
-
     def database(self, directory: Path) -> DatabaseFiles: ...
 
     def replace_database(self, source: Path, target: Path) -> None:
@@ -127,14 +123,10 @@ class RealFile:
 
     def __init__(self, descriptor: int, position: int) -> None:
         self._descriptor = descriptor
-        self._position = position
-
-    @property
-    def position(self) -> int:
-        return self._position
+        self.position = position
 
     def write(self, buffers: Sequence[bytes]) -> None:
-        self._position = write_at(self._descriptor, buffers, self._position)
+        self.position = write_at(self._descriptor, buffers, self.position)
 
     def sync(self) -> None:
         system.sync(self._descriptor)
@@ -210,9 +202,6 @@ class RealFiles:
         system.write_at(descriptor, [b"%d\n" % os.getpid()], 0)
         return RealLock(descriptor)
 
-    def free_space(self, path: Path) -> int:
-        return shutil.disk_usage(path).free
-
     def database(self, directory: Path) -> DatabaseFiles:
         return RealDatabaseFiles(directory)
 
@@ -227,15 +216,10 @@ class RealFiles:
 
 def write_at(descriptor: int, buffers: Sequence[bytes], position: int) -> int:
     """Write all `buffers` at `position` with as few system calls as possible. Return the position after them."""
-    for group in _buffer_groups(buffers):
-        position += _write_group(descriptor, group, position)
-    return position
-
-
-def _buffer_groups(buffers: Sequence[bytes]) -> Iterator[list[bytes]]:
     rest = iter(buffers)
     while group := list(islice(rest, system.IOV_MAX)):
-        yield group
+        position += _write_group(descriptor, group, position)
+    return position
 
 
 def _write_group(descriptor: int, group: list[bytes], position: int) -> int:

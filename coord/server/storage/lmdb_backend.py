@@ -12,7 +12,7 @@ from typing import Any
 import lmdb
 
 from coord._system.files import SPARSE_MAPS
-from coord.server.runtime.invariant import DEEP, invariant
+from coord.server.runtime.invariant import invariant
 from coord.server.storage.backend import FORMAT, Bucket
 from coord.server.storage.errors import BackendFailed, BackendFull, UnsupportedFormat
 from coord.server.storage.files import DATABASE_FILE, DatabaseFiles, Files, RealFiles
@@ -42,6 +42,10 @@ class LmdbBackend:
 
     All methods must be called on the thread of the event loop. Only `FlushJob.run` and an open `DatabaseReader` may be
     used on other threads.
+
+    Attributes:
+        applied: The last sealed (index, term). After a start, the position of the durable state.
+        durable_applied: The (index, term) of the newest synced commit. The log may be purged up to it.
     """
 
     def __init__(
@@ -61,7 +65,7 @@ class LmdbBackend:
         self._sealed_bytes = 0
         self._frozen_bytes = 0
         self._read_transaction = environment.begin()
-        self._applied = self._durable_applied = read_applied(self._read_transaction, databases[Bucket.META])
+        self.applied = self.durable_applied = read_applied(self._read_transaction, databases[Bucket.META])
         self._sizes = measure_sizes(environment, databases)
         self._job: FlushJob | None = None
         self._readers: set[object] = set()
@@ -130,31 +134,19 @@ class LmdbBackend:
 
     def seal(self, index: int, term: int) -> None:
         """Declare that all effects up to the log position (index, term) have been written. A flush may include them."""
-        invariant((index, term) >= self._applied, "the sealed position went back", index=index, before=self._applied)
+        invariant((index, term) >= self.applied, "the sealed position went back", index=index, before=self.applied)
         for overlay in self._overlays.values():
             fresh = overlay.fresh
             if fresh.keys or fresh.deleted:  # inlined, because it runs for every entry and bucket
                 overlay.seal()
-                if DEEP:
-                    overlay.check()
         self._sealed_bytes += self._fresh_bytes
         self._fresh_bytes = 0
-        self._applied = (index, term)
-
-    @property
-    def applied(self) -> tuple[int, int]:
-        """The last sealed (index, term). After a start, the position of the durable state."""
-        return self._applied
+        self.applied = (index, term)
 
     @property
     def format(self) -> int:
         """The format of the durable state."""
         return read_format(self._read_transaction, self._databases)
-
-    @property
-    def durable_applied(self) -> tuple[int, int]:
-        """The (index, term) of the newest synced commit. The log may be purged up to it."""
-        return self._durable_applied
 
     @property
     def pending_bytes(self) -> int:
@@ -187,12 +179,12 @@ class LmdbBackend:
                 return None
             self._grow_map()
             return self._job
-        if self._applied == self._durable_applied and not self._sealed_bytes:
+        if self.applied == self.durable_applied and not self._sealed_bytes:
             return None
         layers = {bucket: overlay.freeze() for bucket, overlay in self._overlays.items() if overlay.sealed.has_changes}
         self._frozen_bytes, self._sealed_bytes = self._sealed_bytes, 0
         self._grow_map()
-        self._job = FlushJob(self._environment, self._databases, self._database_files, layers, self._applied)
+        self._job = FlushJob(self._environment, self._databases, self._database_files, layers, self.applied)
         return self._job
 
     def finish_flush(self, job: FlushJob) -> None:
@@ -203,7 +195,7 @@ class LmdbBackend:
         for overlay in self._overlays.values():
             overlay.drop_frozen()
         self._frozen_bytes = 0
-        self._durable_applied = job.applied
+        self.durable_applied = job.applied
         self._sizes = job.sizes
         self._job = None
 

@@ -12,15 +12,20 @@ _MEMORY_RECORD_OVERHEAD = 32  # what a B+tree spends on a pair besides its bytes
 
 
 class MemoryBackend:
-    """Implements `Backend` in memory."""
+    """Implements `Backend` in memory.
+
+    Attributes:
+        applied: The last sealed (index, term).
+        size: The estimated size on disk in bytes.
+    """
 
     def __init__(self) -> None:
         self._maps: dict[Bucket, dict[bytes, bytes]] = {bucket: {} for bucket in Bucket}
         # Sorted keys of each bucket, or None if they have to be sorted again. A scan sorts
         # them, because scans are rarer than writes.
         self._sorted: dict[Bucket, list[bytes] | None] = dict.fromkeys(Bucket, None)
-        self._applied = (0, 0)
-        self._size = 0
+        self.applied = (0, 0)
+        self.size = 0
 
     def get(self, bucket: Bucket, key: bytes) -> bytes | None:
         """Return the value of `key`, or None if there is none."""
@@ -32,22 +37,16 @@ class MemoryBackend:
         Raises:
             InvariantBroken: If a key is missing.
         """
-        find = self._maps[bucket].get
-        values = []
-        for key in keys:
-            value = find(key)
-            if value is None:
-                invariant(False, "a record of the index is missing", bucket=bucket.value, key=key.hex())
-                continue
-            values.append(value)
-        return values
+        records = self._maps[bucket]
+        invariant(all(key in records for key in keys), "a record of the index is missing", bucket=bucket.value)
+        return [records[key] for key in keys]
 
     def put(self, bucket: Bucket, key: bytes, value: bytes) -> None:
         """Set `key`."""
         records = self._maps[bucket]
         old = records.get(key)
         if old is None:
-            self._size += len(key) + _MEMORY_RECORD_OVERHEAD
+            self.size += len(key) + _MEMORY_RECORD_OVERHEAD
             ordered = self._sorted[bucket]
             if ordered is not None:
                 # Records of the store arrive in ascending order, so the list usually stays sorted while a watcher
@@ -57,15 +56,15 @@ class MemoryBackend:
                 else:
                     self._sorted[bucket] = None
         else:
-            self._size -= len(old)
-        self._size += len(value)
+            self.size -= len(old)
+        self.size += len(value)
         records[key] = value
 
     def delete(self, bucket: Bucket, key: bytes) -> None:
         """Delete `key` if it exists."""
         old = self._maps[bucket].pop(key, None)
         if old is not None:
-            self._size -= len(key) + len(old) + _MEMORY_RECORD_OVERHEAD
+            self.size -= len(key) + len(old) + _MEMORY_RECORD_OVERHEAD
             self._sorted[bucket] = None
 
     def scan(self, bucket: Bucket, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
@@ -81,28 +80,18 @@ class MemoryBackend:
 
     def seal(self, index: int, term: int) -> None:
         """Declare that all effects up to the log position (index, term) have been written."""
-        invariant(index >= self._applied[0], "the sealed position went back", index=index, applied=self._applied)
-        self._applied = (index, term)
-
-    @property
-    def applied(self) -> tuple[int, int]:
-        """The last sealed (index, term)."""
-        return self._applied
-
-    @property
-    def size(self) -> int:
-        """The estimated size on disk in bytes."""
-        return self._size
+        invariant(index >= self.applied[0], "the sealed position went back", index=index, applied=self.applied)
+        self.applied = (index, term)
 
     @property
     def size_in_use(self) -> int:
         """The same as `size`, because nothing is preallocated."""
-        return self._size
+        return self.size
 
     def copy(self) -> MemoryBackend:
         """Return an independent copy: what a new process would find if this one were killed after a complete flush."""
         copy = MemoryBackend()
         copy._maps = {bucket: dict(records) for bucket, records in self._maps.items()}
-        copy._applied = self._applied
-        copy._size = self._size
+        copy.applied = self.applied
+        copy.size = self.size
         return copy

@@ -53,15 +53,6 @@ class Layer:
             self._sorted_length = len(order)
         return order
 
-    def check(self) -> None:
-        """Check the invariants of the layer.
-
-        Raises:
-            InvariantBroken: If one does not hold.
-        """
-        invariant(self.deleted.isdisjoint(self.values), "a key is written or deleted, not both")
-        invariant(self.values.keys() <= set(self.keys), "a scan finds every written key")
-
 
 class BucketOverlay:
     """The unflushed changes of one bucket, in three layers. Reads use the newest layer that has the key.
@@ -155,15 +146,6 @@ class BucketOverlay:
         layers = [layer for layer in (self.fresh, self.sealed, self.frozen) if layer.has_changes]
         deleted = [layer.deleted for layer in layers if layer.deleted]
         return _merge_pairs(stored, _written_pairs(layers, start, end), deleted)
-
-    def check(self) -> None:
-        """Check the invariants of all layers.
-
-        Raises:
-            InvariantBroken: If one does not hold.
-        """
-        for layer in (self.fresh, self.sealed, self.frozen):
-            layer.check()
 
 
 def _written_pairs(layers: list[Layer], start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:

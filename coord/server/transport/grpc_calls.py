@@ -244,10 +244,8 @@ class UnaryCall(_Call):
                 self._record(statuses.OK)
                 self._connection.writer.respond_parts(self, response)
             else:
-                raw, writer = (
-                    response if response.__class__ is bytes else response.SerializeToString(),
-                    self._connection.writer,
-                )
+                raw = response if response.__class__ is bytes else response.SerializeToString()
+                writer = self._connection.writer
                 # Reads wait for a slow client. Writes that were proposed together cannot, and may return old values.
                 if writer.backlog > _UNSENT_BYTES and writer.congested and len(raw) > _SMALL_BUFFER_BYTES:
                     raise Refused(_TOO_SLOW)

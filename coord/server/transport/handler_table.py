@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import enum
-import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -47,7 +46,6 @@ class RowMetrics:
     """Counters of one method."""
 
     started: int = 0
-    open: int = 0
     codes: Counter[int] = field(default_factory=Counter)
     seconds: Histogram = field(default_factory=lambda: Histogram(_LATENCY_BUCKETS_S))
 
@@ -62,7 +60,6 @@ class Row:
         rule: the permission that the caller needs.
         needs_leader: False for methods that a member can answer alone. They are refused without a leader only if the
             client requires one.
-        writes: the method may change the store.
         always_served: also available while the server starts and stops.
         served_by_learner: tells whether a learner answers a request; by default it answers none.
         metrics: counters.
@@ -72,7 +69,6 @@ class Row:
     handler: Callable[..., Any]
     rule: Rule = Rule.NONE
     needs_leader: bool = True
-    writes: bool = False
     always_served: bool = False
     served_by_learner: Callable[[Any], bool] = lambda request: False
     metrics: RowMetrics = field(default_factory=RowMetrics)
@@ -130,11 +126,6 @@ class Table:
     def __iter__(self) -> Iterator[Row]:
         return iter(self.rows.values())
 
-    @property
-    def streams(self) -> int:
-        """Number of open streams."""
-        return len(self._streams)
-
     def unary(self, row: Row) -> Callable[[Call, bytes], Any]:
         """Return the function with which a transport handles a unary call: ``handle(call, encoded request)``.
 
@@ -177,7 +168,6 @@ class Table:
         """
         metrics = row.metrics
         metrics.started += 1
-        metrics.open += 1
         self._streams.add(ctx)
         code = statuses.OK
         try:
@@ -196,9 +186,7 @@ class Table:
             code = statuses.INTERNAL
             raise
         finally:
-            ctx.cancelled = True
             self._streams.discard(ctx)
-            metrics.open -= 1
             metrics.codes[code] += 1
 
     def check(self, ctx: Context, row: Row, request: Any) -> Pending[Any] | None:
@@ -304,20 +292,16 @@ class Identity:
 
 ANONYMOUS = Identity()
 
-_request_ids = itertools.count(1)
-
 
 class Context:
     """One call, as its handler sees it. Metadata and deadline are only read on demand: most calls do not need them."""
 
-    __slots__ = ("_on_end", "call", "cancelled", "ended", "identity", "request_id")
+    __slots__ = ("_on_end", "call", "ended", "identity")
 
     def __init__(self, call: Call) -> None:
         self.call = call
         self._on_end: Callable[[], object] | None = None
-        self.request_id = next(_request_ids)
         self.identity = ANONYMOUS
-        self.cancelled = False
         self.ended: Status | None = None
 
     @property

@@ -10,12 +10,11 @@ Source: etcd server/embed/serve.go accessController; CVE-2018-5702.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from urllib.parse import urlsplit
 
 from coord.server.config.server_config import ServerConfig
-from coord.server.config.urls import parse_url
+from coord.server.config.urls import Url, parse_url
 from coord.server.runtime.logs import logger
 from coord.server.transport.certificates import parse_ip
 from coord.server.transport.http1 import Exchange, Handler
@@ -90,7 +89,7 @@ class Access:
     def _knows_host(self, host: str, local: bool) -> bool:
         if self.hosts:
             return "*" in self.hosts or host in self.hosts
-        return not local or host in self.own_names or _is_address(host)  # nobody can rebind an address
+        return not local or host in self.own_names or Url("http", host).host_is_ip  # nobody can rebind an address
 
 
 def _is_browser(exchange: Exchange) -> bool:
@@ -108,14 +107,6 @@ def _is_loopback(exchange: Exchange) -> bool:
     if not isinstance(address, tuple):
         return False
     return parse_ip(address[0]).is_loopback
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def _host_name(host: str) -> str:

@@ -215,21 +215,5 @@ class WatchHub:
             "pending_responses": sum(map(len, self.streams)),
         }
 
-    def check(self) -> None:
-        """Check that every watcher is synced, lagging or blocked, and only one of these.
-
-        Raises:
-            InvariantBroken: If one is not.
-        """
-        self._synced.check()
-        synced = 0
-        for stream in self.streams:
-            for watcher in stream.watchers.values():
-                groups = watcher.synced + (watcher in self.lagging) + (watcher in stream.blocked)
-                invariant(groups == 1, "a watcher is in no group or in several", watch=watcher.id, groups=groups)
-                invariant(not (watcher.synced and watcher.batch), "a synced watcher holds events back")
-                synced += watcher.synced
-        invariant(synced == self._synced.count, "watchers of closed streams are kept")
-
 
 _EVENTS_PER_UNIT: Final = 32

@@ -93,17 +93,6 @@ class WatcherIndex(Generic[W]):
                     pending.append(node.right)
         return found
 
-    def check(self) -> None:
-        """Check the order, the heap order and the maximum ends of the tree, and the count.
-
-        Raises:
-            InvariantBroken: If one is wrong.
-        """
-        nodes = _check_subtree(self._root)
-        invariant(set(map(id, nodes)) == set(map(id, self._nodes.values())), "tree and table of ranges differ")
-        count = sum(map(len, self._single_keys.values())) + sum(len(node.watchers) for node in nodes)
-        invariant(count == self.count, "watchers miscounted", counted=count, kept=self.count)
-
 
 def _update_max_end(node: _Node[W]) -> _Node[W]:
     max_end = node.end
@@ -159,20 +148,3 @@ def _remove(tree: _Node[W] | None, node: _Node[W]) -> _Node[W] | None:
     else:
         tree.right = _remove(tree.right, node)
     return _update_max_end(tree)
-
-
-def _check_subtree(tree: _Node[W] | None) -> list[_Node[W]]:
-    """Check a subtree and return its nodes in order."""
-    if tree is None:
-        return []
-    left, right = _check_subtree(tree.left), _check_subtree(tree.right)
-    for child in (tree.left, tree.right):
-        invariant(child is None or child.priority <= tree.priority, "a treap out of heap order")
-    nodes = [*left, tree, *right]
-    sort_keys = [node.sort_key() for node in nodes]
-    invariant(sort_keys == sorted(sort_keys), "a treap out of key order")
-    ends = [node.end for node in nodes]
-    max_end = None if None in ends else max(end for end in ends if end is not None)
-    invariant(tree.max_end == max_end, "the maximum end of a subtree is wrong", start=tree.start)
-    invariant(tree.watchers, "a range without watchers was kept", start=tree.start)
-    return nodes

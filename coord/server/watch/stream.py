@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+from coord._wire.rpc_pb2 import WatchCreateRequest
 from coord._wire.statuses import WATCH_COMPACTED, WATCH_DUPLICATE_ID, WATCH_EMPTY_RANGE
 from coord.server.mvcc.records import varint
 
@@ -24,47 +26,29 @@ _FRAGMENT: Final = b"\x38\x01"
 _NO_EVENTS: Final[list[bytes]] = []
 
 
+@dataclass(eq=False, slots=True)
 class Watcher:
     """One watch of a client: what it covers, and how far it has been served."""
 
-    __slots__ = (
-        "batch",
-        "batch_bytes",
-        "batch_first_revision",
-        "batch_revisions",
-        "end",
-        "fragment",
-        "id",
-        "idle",
-        "next_revision",
-        "no_delete",
-        "no_put",
-        "prev_kv",
-        "progress",
-        "start",
-        "start_revision",
-        "stream",
-        "synced",
-    )
-
-    def __init__(self, stream: WatchStream, watch_id: int, start: bytes, end: bytes | None) -> None:
-        self.stream = stream
-        self.id = watch_id
-        self.start = start
-        self.end = end  # exclusive; b"" for a single key, None for no upper bound
-        self.start_revision = 0
-        self.next_revision = 0  # the first revision still to be delivered; does not advance while synced
-        self.synced = False
-        self.no_put = self.no_delete = False
-        self.prev_kv = self.fragment = False
-        self.progress = False
-        self.idle = True  # no events since the last progress notification was due
-        # Events read while catching up that are not queued yet. They belong to complete revisions, all below
-        # `next_revision`.
-        self.batch: list[bytes] = []
-        self.batch_first_revision = 0
-        self.batch_revisions = 0
-        self.batch_bytes = 0
+    stream: WatchStream
+    id: int
+    start: bytes
+    end: bytes | None  # exclusive; b"" for a single key, None for no upper bound
+    start_revision: int = 0
+    next_revision: int = 0  # the first revision still to be delivered; does not advance while synced
+    synced: bool = False
+    no_put: bool = False
+    no_delete: bool = False
+    prev_kv: bool = False
+    fragment: bool = False
+    progress: bool = False
+    idle: bool = True  # no events since the last progress notification was due
+    # Events read while catching up that are not queued yet. They belong to complete revisions, all below
+    # `next_revision`.
+    batch: list[bytes] = field(default_factory=list)
+    batch_first_revision: int = 0
+    batch_revisions: int = 0
+    batch_bytes: int = 0
 
     @property
     def size(self) -> int:
@@ -76,27 +60,6 @@ class Watcher:
         if self.end == b"":
             return key == self.start
         return self.start <= key and (self.end is None or key < self.end)
-
-
-class CreateRequest(Protocol):
-    """The fields of a create request that `WatchStream.create` reads, as in a `WatchCreateRequest` message."""
-
-    @property
-    def key(self) -> bytes: ...
-    @property
-    def range_end(self) -> bytes: ...
-    @property
-    def start_revision(self) -> int: ...
-    @property
-    def progress_notify(self) -> bool: ...
-    @property
-    def filters(self) -> Iterable[int]: ...
-    @property
-    def prev_kv(self) -> bool: ...
-    @property
-    def watch_id(self) -> int: ...
-    @property
-    def fragment(self) -> bool: ...
 
 
 NO_PUT: Final = 0
@@ -121,12 +84,11 @@ class WatchQuota:
 class Hub(Protocol):
     """What a stream needs from its `WatchHub`."""
 
+    fragment_bytes: int
+
     @property
     def revision(self) -> int: ...
-    @property
-    def fragment_bytes(self) -> int: ...
-    @property
-    def header(self) -> Callable[[], bytes]: ...
+    def header(self) -> bytes: ...
     def start(self, watcher: Watcher) -> None: ...
     def stop(self, watcher: Watcher) -> None: ...
     def resume(self, stream: WatchStream) -> None: ...
@@ -158,7 +120,7 @@ class WatchStream:
 
     # --- requests
 
-    def create(self, request: CreateRequest) -> int:
+    def create(self, request: WatchCreateRequest) -> int:
         """Start a watcher and return its id. If the request is refused, queue the reason and return `INVALID_ID`."""
         start = request.key or b"\0"
         end: bytes | None = request.range_end

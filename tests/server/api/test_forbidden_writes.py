@@ -60,7 +60,7 @@ def start(bench: Bench, method: Method, token: str, **fields: Any) -> Any:
 def test_forbidden_writes_are_refused_first(monkeypatch: pytest.MonkeyPatch, token: str, text: str) -> None:
     async def scenario(bench: Bench) -> None:
         await prepare(bench)
-        proposed, costly = bench.replica.metrics.proposed, Mock(return_value=False)
+        proposed, costly = bench.replica.commit, Mock(return_value=False)
         bench.replica.admission.over_quota = costly  # it raises the alarm
         monkeypatch.setattr("coord.server.state.validation.check_txn", costly)
         keyless: list[Any] = [] if token else [(methods.KV_TXN, {"success": [{"request_txn": {}}]})]
@@ -69,7 +69,7 @@ def test_forbidden_writes_are_refused_first(monkeypatch: pytest.MonkeyPatch, tok
                 await start(bench, method, token, **fields)
         with pytest.raises(Refused, match=statuses.KEY_NOT_PROVIDED.text):
             await start(bench, methods.KV_PUT, token)
-        assert bench.replica.metrics.proposed == proposed
+        assert bench.replica.commit == proposed
         costly.assert_not_called()
 
     run(scenario)

@@ -5,6 +5,7 @@ import pytest
 from coord.server.mvcc.index import KeyIndex
 from coord.server.mvcc.records import TOMBSTONE, revision_key
 from coord.server.runtime.invariant import InvariantBroken
+from tests.server.invariants import check_key_index
 
 
 def test_a_limit_never_splits_a_revision():
@@ -21,7 +22,7 @@ def test_check_detects_broken_invariants():
     index.put(b"k", 2, 0)
     index.history[b"other"] = bytearray(revision_key(1, 0) + b"\0")
     with pytest.raises(InvariantBroken):
-        index.check()
+        check_key_index(index)
 
 
 def test_deleting_an_unknown_key_breaks_an_invariant():

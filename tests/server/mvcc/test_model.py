@@ -12,6 +12,7 @@ from coord.server.mvcc.hash import hash_steps
 from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import finish
 from coord.server.storage.memory_backend import MemoryBackend
+from tests.server.invariants import check_key_index
 from tests.server.mvcc.reference import Reference, read, restored
 
 KEYS = [b"a", b"aa", b"ab", b"b", b"b\x00", b"c", b"d\xff", b"e"]
@@ -35,7 +36,7 @@ class Pair:
             k=1,
         )[0]
         verb()
-        self.store.index.check()
+        check_key_index(self.store.index)
         assert self.store.revision == self.reference.revision
 
     def write(self) -> None:

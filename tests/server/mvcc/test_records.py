@@ -20,9 +20,7 @@ from coord.server.mvcc.records import (
     main_revision,
     read_varint,
     record_key,
-    record_value,
     revision_key,
-    split_revision_key,
     varint,
     without_value,
 )
@@ -51,7 +49,6 @@ def test_fields_are_read_back(kv):
     ).SerializeToString()
     assert decode_record(data) == Record(key, create, mod, version, value, lease)
     assert record_key(data) == key
-    assert record_value(data) == value
     assert decode_metadata(data) == (key, create, version, lease)
     stripped = KeyValue(key=key, create_revision=create, mod_revision=mod, version=version, lease=lease)
     assert without_value(data, lease=True) == stripped.SerializeToString()
@@ -84,7 +81,6 @@ def test_varints_read_back(number):
 def test_revision_keys_sort_as_revisions(pair):
     main, sub = pair
     key = revision_key(main, sub)
-    assert split_revision_key(key) == pair
     assert main_revision(key) == main
     assert len(key) == REVISION_KEY_LEN
     assert not is_tombstone(key)

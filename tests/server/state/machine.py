@@ -13,6 +13,7 @@ from coord.server.state.entry_pb2 import Envelope
 from coord.server.state.machine import StateMachine
 from coord.server.state.validation import check_range, check_txn
 from coord.server.storage.memory_backend import MemoryBackend
+from tests.server.invariants import check_hub, check_key_index, check_lessor
 
 CLUSTER, MEMBER, TERM = 0xC000000000000001, 0xA, 4
 
@@ -41,9 +42,9 @@ class Machine:
         return response
 
     def check(self) -> None:
-        self.sm.store.index.check()
-        self.sm.lessor.self_check()
-        self.sm.watch_hub.check()
+        check_key_index(self.sm.store.index)
+        check_lessor(self.sm.lessor)
+        check_hub(self.sm.watch_hub)
 
     def put(self, key: bytes, value: bytes = b"", lease: int = 0, **options: bool) -> Any:
         return self.apply(put=pb.PutRequest(key=key, value=value, lease=lease, **options))

@@ -12,8 +12,9 @@ from hypothesis import strategies as st
 
 from coord._wire import auth_pb2, statuses
 from coord._wire import rpc_pb2 as pb
-from coord.server.state.auth import MAX_NAME_BYTES, KeyRanges, Logins
+from coord.server.state.auth import MAX_NAME_BYTES, Logins
 from coord.server.state.entry_pb2 import Envelope
+from coord.server.state.key_ranges import KeyRanges
 from coord.server.state.machine import StateMachine
 from coord.server.state.ranges import OPEN_END, bounds
 from tests.server.state.machine import Machine, refusal

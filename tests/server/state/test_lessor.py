@@ -9,6 +9,7 @@ from coord.server.runtime.steps import finish
 from coord.server.state.lessor import MAX_TTL, REVOKES_PER_SECOND, SCHEDULED_PER_CALL, Lessor
 from coord.server.storage.backend import Bucket
 from coord.server.storage.memory_backend import MemoryBackend
+from tests.server.invariants import check_lessor
 
 
 @pytest.fixture
@@ -38,7 +39,7 @@ def test_the_ttl_follows_only_from_the_log(backend, own_minimum, logged, granted
     lessor = Lessor(backend, min_ttl=own_minimum)
     assert lessor.grant(1, logged, 0.0) == granted
     assert lessor.granted_ttl(1) == granted
-    lessor.self_check()
+    check_lessor(lessor)
 
 
 def test_negative_ids_are_ids_and_zero_is_none(lessor, backend):
@@ -65,7 +66,7 @@ def test_no_more_than_the_limit_is_due_at_a_time(lessor):
     assert len(lessor.due(9.0, limit=4)) == 4
     assert len(lessor.due(9.0, limit=4)) == 4
     assert len(lessor.due(9.0, limit=4)) == 2
-    assert lessor.revoking == 10
+    assert len(lessor._revoking) == 10
 
 
 def test_a_lease_that_is_not_revoked_is_due_again_after_three_seconds(lessor):
@@ -75,7 +76,7 @@ def test_a_lease_that_is_not_revoked_is_due_again_after_three_seconds(lessor):
     assert lessor.due(8.0) == [1]
     lessor.forget(1)
     assert lessor.due(20.0) == []
-    assert lessor.revoking == 0
+    assert len(lessor._revoking) == 0
 
 
 def test_an_expired_lease_cannot_be_renewed(lessor):
@@ -134,7 +135,7 @@ def test_nothing_is_kept_of_removed_leases(lessor):
         lessor.renew(lease, 1.0)
         lessor.forget(lease)
     assert lessor.next_due() is None
-    lessor.self_check()
+    check_lessor(lessor)
 
 
 # --- leaders
@@ -236,7 +237,7 @@ def test_a_demoted_member_revokes_nothing(lessor):
     lessor.due(5.0)
     lessor.demote()
     assert lessor.due(100.0) == []
-    assert lessor.revoking == 0
+    assert len(lessor._revoking) == 0
     lessor.promote(100.0, 0.0)
     assert lessor.due(105.0) == [1]
 
@@ -263,7 +264,7 @@ def test_many_leases_are_inherited_in_steps_and_their_expiries_are_spread(backen
         assert len(found) == REVOKES_PER_SECOND
         for lease in found:
             lessor.forget(lease)
-    lessor.self_check()
+    check_lessor(lessor)
 
 
 def test_a_renewal_ends_the_delay_of_an_inherited_lease(backend):
@@ -287,8 +288,8 @@ def test_leases_and_keys_are_restored_after_a_restart(lessor, backend):
     assert len(again) == 1
     assert again.granted_ttl(1) == 5
     assert sorted(again.keys_of(1)) == [b"a", b"b"]
-    again.self_check()
-    again.self_check()
+    check_lessor(again)
+    check_lessor(again)
 
 
 def test_records_are_encoded_as_in_etcd(lessor, backend):
@@ -338,7 +339,7 @@ def test_random_operations(seed, backend):
                 expiry = {one: instant + 30.0 for one, instant in expiry.items()}
             case _:
                 pass
-        lessor.self_check()
+        check_lessor(lessor)
     later = now + 20.0
     seen: set[int] = set()
     for step in range(5):

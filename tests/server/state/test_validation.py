@@ -9,7 +9,8 @@ import pytest
 from coord._wire import rpc_pb2 as pb
 from coord._wire.statuses import TOO_MANY_OPS
 from coord.server.member import commands
-from coord.server.state.validation import MAX_TXN_DEPTH, _Intervals, check_txn, is_readonly, is_serializable
+from coord.server.state.key_ranges import KeyRanges
+from coord.server.state.validation import MAX_TXN_DEPTH, check_txn, is_readonly, is_serializable
 from tests.server.state.machine import op_delete, op_put, op_range, op_txn, refusal
 
 
@@ -24,15 +25,15 @@ def check(request: pb.TxnRequest, max_ops: int = 128) -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_merged_intervals_contain_the_same_keys(seed):
     rng = random.Random(seed)
-    intervals = _Intervals()
+    intervals = KeyRanges()
     parts = []
     for _ in range(60):
         start, end = (bytes([rng.randint(97, 122), rng.randint(97, 122)]) for _ in range(2))
         parts.append((start, end))
-        intervals.add(start, end)
+        intervals.update([(start, end)])
         for _ in range(20):
             key = bytes([rng.randint(96, 123), rng.randint(96, 123)])
-            assert (key in intervals) == any(low <= key < high for low, high in parts)
+            assert intervals.contain(key, key + b"\0") == any(low <= key < high for low, high in parts)
 
 
 def test_read_only_transactions():

@@ -62,7 +62,6 @@ def test_all_files_behave_alike_without_a_crash(files: Files, tmp_path: Path) ->
     assert files.names(tmp_path / "absent") == []
     with pytest.raises(FileNotFoundError):
         files.read(tmp_path / "d" / "g")
-    assert files.free_space(tmp_path) > 0
 
 
 def test_a_write_of_many_buffers_is_complete(tmp_path: Path) -> None:

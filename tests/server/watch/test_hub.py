@@ -10,6 +10,7 @@ from coord.server.mvcc.records import encode_event
 from coord.server.runtime.steps import STEP
 from coord.server.watch.catch_up import BYTES_PER_RESPONSE
 from coord.server.watch.stream import NO_DELETE
+from tests.server.invariants import check_hub
 from tests.server.watch.watching import Watched, create, responses, summaries
 
 
@@ -77,7 +78,7 @@ def test_closing_a_stream_removes_its_watchers(watched):
     other.create(create(b"k"))
     stream.close()
     stream.close()
-    watched.hub.check()
+    check_hub(watched.hub)
     assert watched.hub.statistics() == {"streams": 1, "watchers": 1, "slow_watchers": 0, "pending_responses": 1}
     watched.put(b"k")
     assert not list(watched.hub.catch_up())
@@ -170,7 +171,7 @@ def test_a_small_batch_is_kept_while_other_watchers_are_served(watched):
         stream.create(create(b"", b"\0", start_revision=2, filters=[NO_DELETE]))
         stream.create(create(b"r", b"s" * 9, start_revision=2))
     for _ in islice(watched.hub.catch_up(100), 0, None, 100):
-        watched.hub.check()
+        check_hub(watched.hub)
         held = sum(watcher.batch_bytes for stream in streams for watcher in stream.watchers.values())
         assert held < BYTES_PER_RESPONSE
     for stream in streams:

@@ -6,6 +6,7 @@ import pytest
 
 from coord.server.runtime.invariant import InvariantBroken
 from coord.server.watch.index import WatcherIndex
+from tests.server.invariants import check_watcher_index
 
 KEYS = [bytes((a,)) + (bytes((b,)) if b else b"") for a in range(97, 103) for b in (0, 97, 98, 255)]
 
@@ -29,7 +30,7 @@ def test_the_index_finds_the_same_watchers_as_a_linear_search(seed):
             start, other = sorted(rng.sample(KEYS, 2))
             there[number] = start, rng.choice([b"", None, other, other])
             index.add(number, *there[number])
-        index.check()
+        check_watcher_index(index)
         key = rng.choice(KEYS)
         assert sorted(one for group in index.matching(key) for one in group) == [
             one for one in sorted(there) if wants(key, *there[one])

@@ -17,6 +17,7 @@ from coord.server.mvcc.records import is_creation
 from coord.server.runtime.steps import finish
 from coord.server.storage.backend import Bucket
 from coord.server.watch.stream import NO_DELETE, NO_PUT, WatchQuota, WatchStream
+from tests.server.invariants import check_hub
 from tests.server.mvcc.reference import LoggedChange, Reference
 from tests.server.watch.watching import Watched
 
@@ -95,7 +96,7 @@ class World:
         ]
         verbs += [self.progress, self.close]
         self.random.choices(verbs, [50, 12, 15, 2, 6, 1, 1, 6, 3, 1], k=1)[0]()
-        self.watched.hub.check()
+        check_hub(self.watched.hub)
 
     def write(self) -> None:
         store = self.watched.store

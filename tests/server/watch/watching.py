@@ -11,6 +11,7 @@ from coord.server.runtime.steps import finish
 from coord.server.storage.memory_backend import MemoryBackend
 from coord.server.watch.hub import WatchHub
 from coord.server.watch.stream import WatchQuota, WatchStream
+from tests.server.invariants import check_hub
 
 CLUSTER = 77
 
@@ -52,8 +53,8 @@ class Watched:
     def settle(self) -> None:
         """Catch up as far as possible."""
         for _ in self.hub.catch_up():
-            self.hub.check()
-        self.hub.check()
+            check_hub(self.hub)
+        check_hub(self.hub)
 
 
 def create(key: bytes = b"", range_end: bytes = b"", filters: Iterable[int] = (), **fields: int) -> WatchCreateRequest:
