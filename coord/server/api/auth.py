@@ -223,9 +223,7 @@ class AuthApi:
         return pending_for(self._authenticate(request.name, password, ctx.peer), cancellable=True)
 
     async def _authenticate(self, user: str, password: str, peer: str) -> rpc_pb2.AuthenticateResponse:
-        barrier = self._replica.read_barrier()
-        if barrier is not None:
-            await barrier
+        await self._replica.wait_linearizable()
         while True:
             revision = self._store.revision
             if not await self._passwords.check(password, self._store.password_of(user), peer):

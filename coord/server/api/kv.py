@@ -99,8 +99,8 @@ class KvApi:
         request = await stream.receive()
         check_range(request)
         check_streamable(request)
-        if not request.serializable and (barrier := self._replica.read_barrier()) is not None:
-            await barrier
+        if not request.serializable:
+            await self._replica.wait_linearizable()
         async with per_connection(ctx.call, _range_stream_slots):
             if self._auth.enabled:
                 self._auth.check_keys(ctx.identity, request.key, request.range_end)

@@ -123,8 +123,8 @@ class Pages:
         if not serializable and not self._started.is_set():
             return "the member is starting and waits for its cluster"
         try:
-            if not serializable and (barrier := self._member.replica.read_barrier()) is not None:
-                await barrier
+            if not serializable:
+                await self._member.replica.wait_linearizable()
             self._member.state.range(rpc_pb2.RangeRequest(key=b"\0", keys_only=True))
         except Refused as refused:
             return refused.status.text

@@ -8,26 +8,15 @@ from yaml.reader import Reader
 from coord.server.config.errors import ConfigError
 from coord.server.config.flag_table import EXPERIMENTAL, FLAGS, Kind
 
+_TLS_KEYS = ("cert-file", "key-file", "client-cert-file", "client-key-file", "client-cert-auth", "trusted-ca-file")
 _SECTIONS = {
     "client-transport-security": {
-        "cert-file": "cert-file",
-        "key-file": "key-file",
-        "client-cert-file": "client-cert-file",
-        "client-key-file": "client-key-file",
-        "client-cert-auth": "client-cert-auth",
-        "trusted-ca-file": "trusted-ca-file",
-        "auto-tls": "auto-tls",
+        **{key: key for key in (*_TLS_KEYS, "auto-tls")},
         "allowed-cn": "client-cert-allowed-cn",
         "allowed-hostname": "client-cert-allowed-hostname",
     },
     "peer-transport-security": {
-        "cert-file": "peer-cert-file",
-        "key-file": "peer-key-file",
-        "client-cert-file": "peer-client-cert-file",
-        "client-key-file": "peer-client-key-file",
-        "client-cert-auth": "peer-client-cert-auth",
-        "trusted-ca-file": "peer-trusted-ca-file",
-        "auto-tls": "peer-auto-tls",
+        **{key: f"peer-{key}" for key in (*_TLS_KEYS, "auto-tls")},
         "allowed-cn": "peer-cert-allowed-cn",
         "allowed-hostname": "peer-cert-allowed-hostname",
         "skip-client-san-verification": "peer-skip-client-san-verification",

@@ -109,9 +109,7 @@ class CorruptionCheck:
         others = [member for member in members if member != replica.identity.member_id]
         answers = dict(zip(others, await asyncio.gather(*(self._ask(each, request) for each in others)), strict=True))
         # A follower may have applied more than this leader had when it asked, but not more than is committed now.
-        barrier = replica.read_barrier()
-        if barrier is not None:
-            await barrier
+        await replica.wait_linearizable()
         found = comparable_hashes(own_hash, answers, state.revision, state.compact_revision)
         corrupt = find_corrupt_members(found, len(members))
         if corrupt:

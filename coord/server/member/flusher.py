@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
-from typing import Protocol
 
 from coord._wire.statuses import STOPPED, Refused
 from coord.server.member.log_writer import LogWriter
@@ -24,6 +23,7 @@ from coord.server.runtime.timers import Periodic
 from coord.server.runtime.workers import WorkerThread
 from coord.server.storage.errors import BackendFull
 from coord.server.storage.flush import FlushJob
+from coord.server.storage.lmdb_backend import LmdbBackend
 
 _log = logger(__name__)
 
@@ -37,23 +37,6 @@ MAX_LOG_BYTES = 256 << 20
 """Limit of the entries that wait in memory for a slow flush. Those that change nothing do not fill the overlay."""
 
 
-class FlushingBackend(Protocol):
-    """The part of a backend that the flusher uses."""
-
-    @property
-    def applied(self) -> tuple[int, int]: ...
-
-    @property
-    def durable_applied(self) -> tuple[int, int]: ...
-
-    @property
-    def pending_bytes(self) -> int: ...
-
-    def begin_flush(self) -> FlushJob | None: ...
-
-    def finish_flush(self, job: FlushJob) -> None: ...
-
-
 class Flusher:
     """Runs one flush at a time.
 
@@ -64,7 +47,7 @@ class Flusher:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        backend: FlushingBackend,
+        backend: LmdbBackend,
         worker: WorkerThread,
         log_writer: LogWriter,
         metrics: Metrics,

@@ -7,15 +7,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from coord._wire import statuses
 from coord._wire.methods import Method
-from coord._wire.statuses import (
-    BAD_LEADER_TRANSFEREE,
-    LEADER_TRANSFER_TIMED_OUT,
-    NO_LEADER,
-    NOT_LEADER,
-    TIMED_OUT,
-    Refused,
-)
+from coord._wire.statuses import Refused
 from coord.server.member.outbox import Outbox
 from coord.server.member.raft_driver import RaftDriver
 from coord.server.member.replica import Replica
@@ -280,7 +274,7 @@ class Network:
             try:
                 return await self._peers.call(self._replica.leader, method, request, max(left, 0.001))
             except Refused as refused:
-                if left <= 0 or refused.status.code != NO_LEADER.code:
+                if left <= 0 or refused.status.code != statuses.NO_LEADER.code:
                     raise
             await self._wait_briefly_for_leader()
         return None
@@ -302,7 +296,7 @@ class Network:
         try:
             await self._wait_until(lambda: self._replica.leader != 0, self._replica.limits.request_timeout)
         except TimeoutError:
-            raise Refused(TIMED_OUT) from None
+            raise Refused(statuses.TIMED_OUT) from None
 
     async def move_leader(self, to: int) -> None:
         """Transfer leadership to another voter.
@@ -311,16 +305,16 @@ class Network:
             Refused: If this member does not lead, the other one is no voter, or the transfer takes too long.
         """
         if not self._replica.is_leader:
-            raise Refused(NOT_LEADER)
+            raise Refused(statuses.NOT_LEADER)
         if to == self._raft.id:
             return
         if to not in self._raft.status().conf.voters:
-            raise Refused(BAD_LEADER_TRANSFEREE)
+            raise Refused(statuses.BAD_LEADER_TRANSFEREE)
         self._transfer_leadership(to)
         try:
             await self._wait_until(lambda: self._replica.leader == to, self._replica.limits.request_timeout)
         except TimeoutError:
-            raise Refused(LEADER_TRANSFER_TIMED_OUT) from None
+            raise Refused(statuses.LEADER_TRANSFER_TIMED_OUT) from None
 
     async def resign(self, seconds: float) -> None:
         """If this member leads, transfer leadership to the best other voter. Wait at most `seconds` for it."""

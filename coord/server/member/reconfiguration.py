@@ -5,17 +5,7 @@ from typing import Any, Final
 
 from coord._wire import statuses
 from coord._wire.rpc_pb2 import Member
-from coord._wire.statuses import (
-    LEARNER_NOT_READY,
-    MEMBER_NOT_FOUND,
-    MEMBER_NOT_LEARNER,
-    NOT_ENOUGH_STARTED,
-    NOT_LEADER,
-    TOO_MANY_LEARNERS,
-    UNHEALTHY,
-    Refused,
-    Status,
-)
+from coord._wire.statuses import Refused, Status
 from coord.server.member.network import Network
 from coord.server.member.replica import Replica
 from coord.server.runtime.pending import Pending
@@ -63,11 +53,11 @@ class Reconfiguration:
         if self._strict and len(voters) > 1:
             needed = _majority(len(voters) + 1)
             if not member.isLearner and sum(bool(each.name) for each in voters) < needed:
-                raise Refused(NOT_ENOUGH_STARTED)
+                raise Refused(statuses.NOT_ENOUGH_STARTED)
             if self._working(voters) < needed:
-                raise Refused(UNHEALTHY)
+                raise Refused(statuses.UNHEALTHY)
         if member.isLearner and sum(each.isLearner for each in self._members.list()) >= self._max_learners:
-            raise Refused(TOO_MANY_LEARNERS)
+            raise Refused(statuses.TOO_MANY_LEARNERS)
         return self._propose(MembershipChange.ADD, member)
 
     def remove(self, member_id: int) -> Pending[Any]:
@@ -81,9 +71,9 @@ class Reconfiguration:
         others = [each for each in voters if member_id != each.ID]
         if self._strict and not member.isLearner:
             if sum(bool(each.name) for each in others) < _majority(len(others)):
-                raise Refused(NOT_ENOUGH_STARTED)
+                raise Refused(statuses.NOT_ENOUGH_STARTED)
             if self._network.connected(member_id) and self._working(voters) - 1 < _majority(len(others)):
-                raise Refused(UNHEALTHY)
+                raise Refused(statuses.UNHEALTHY)
         return self._propose(MembershipChange.REMOVE, Member(ID=member_id))
 
     def update(self, member_id: int, peer_urls: Sequence[str]) -> Pending[Any]:
@@ -102,14 +92,14 @@ class Reconfiguration:
             Refused: If this member does not lead, the other one is no learner, or it is too far behind.
         """
         if not self._replica.is_leader:
-            raise Refused(NOT_LEADER)
+            raise Refused(statuses.NOT_LEADER)
         if not self._get(member_id).isLearner:
-            raise Refused(MEMBER_NOT_LEARNER)
+            raise Refused(statuses.MEMBER_NOT_LEARNER)
         if not self._network.in_sync(member_id):
-            raise Refused(LEARNER_NOT_READY)
+            raise Refused(statuses.LEARNER_NOT_READY)
         voters = self._voters()
         if self._strict and sum(bool(each.name) for each in voters) + 1 < _majority(len(voters) + 1):
-            raise Refused(NOT_ENOUGH_STARTED)
+            raise Refused(statuses.NOT_ENOUGH_STARTED)
         return self._propose(MembershipChange.PROMOTE, Member(ID=member_id))
 
     def _propose(self, kind: MembershipChange.Kind, member: Member) -> Pending[Any]:
@@ -118,7 +108,7 @@ class Reconfiguration:
     def _get(self, member_id: int) -> Member:
         member = self._members.get(member_id)
         if member is None:
-            raise Refused(MEMBER_NOT_FOUND)
+            raise Refused(statuses.MEMBER_NOT_FOUND)
         return member
 
     def _voters(self) -> list[Member]:

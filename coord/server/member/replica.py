@@ -261,6 +261,15 @@ class Replica:
             return None
         return self._wait_for_read_index(applied=True)
 
+    async def wait_linearizable(self) -> None:
+        """Wait for `read_barrier`.
+
+        Raises:
+            Refused: If the replica has stopped, or no leader confirms the read in time.
+        """
+        if (barrier := self.read_barrier()) is not None:
+            await barrier
+
     @property
     def leads_alone(self) -> bool:
         """True if this member leads and is the only voter, so that its leadership needs no confirmation."""
@@ -592,9 +601,7 @@ class Replica:
         self._schedule_processing()
         while not self.started:
             try:
-                barrier = self.read_barrier()
-                if barrier is not None:
-                    await barrier
+                await self.wait_linearizable()
                 self.started = True
             except Refused as refused:
                 if self.failure is not None:

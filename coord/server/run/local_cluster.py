@@ -27,7 +27,7 @@ _MEMBERS_MAX: Final = 9
 
 
 @dataclass(slots=True)
-class TrialMember:
+class MemberProcess:
     """One member.
 
     Attributes:
@@ -77,19 +77,19 @@ class LocalCluster:
             UsageError: The size is out of range.
         """
         if not 1 <= size <= _MEMBERS_MAX:
-            raise UsageError(f"a trial cluster has 1 to {_MEMBERS_MAX} members, not {size}")
+            raise UsageError(f"a local cluster has 1 to {_MEMBERS_MAX} members, not {size}")
         self.directory = Path(directory).resolve()
         self.members = [self._member(number, port) for number in range(size)]
         self._flags = list(flags)
 
-    def _member(self, number: int, port: int | None) -> TrialMember:
+    def _member(self, number: int, port: int | None) -> MemberProcess:
         name, directory = f"m{number}", self.directory / f"m{number}"
         if port is None and not local_sockets.NATIVE:  # gRPC, which members also use, cannot reach the emulated ones
-            return TrialMember(name, f"unix://{directory}.sock", f"http://127.0.0.1:{_free_port()}", directory)
+            return MemberProcess(name, f"unix://{directory}.sock", f"http://127.0.0.1:{_free_port()}", directory)
         if port is None:
-            return TrialMember(name, f"unix://{directory}.sock", f"unix://{directory}.peer", directory)
+            return MemberProcess(name, f"unix://{directory}.sock", f"unix://{directory}.peer", directory)
         host = "http://127.0.0.1"
-        return TrialMember(name, f"{host}:{port + 10 * number}", f"{host}:{port + 10 * number + 1}", directory)
+        return MemberProcess(name, f"{host}:{port + 10 * number}", f"{host}:{port + 10 * number + 1}", directory)
 
     @property
     def url(self) -> str:
@@ -109,11 +109,11 @@ class LocalCluster:
         for member, ready in starting:
             _wait_ready(member, ready, deadline)
 
-    def _spawn(self, member: TrialMember) -> Future[bytes]:
+    def _spawn(self, member: MemberProcess) -> Future[bytes]:
         """Start one member; returns a future for its message that it serves clients, which is empty if it exits."""
         pipe, member_end = os.pipe()
         ready: Future[bytes] = Future()
-        threading.Thread(target=_read_message, args=(pipe, ready), name="coord-trial-member", daemon=True).start()
+        threading.Thread(target=_read_message, args=(pipe, ready), name="coord-local-member", daemon=True).start()
         cluster = ",".join(f"{each.name}={each.peer_url}" for each in self.members)
         command = [
             *(sys.executable, "-m", "coord.server"),
@@ -138,7 +138,7 @@ class LocalCluster:
             os.close(member_end)
         return ready
 
-    def signal(self, member: TrialMember, number: int) -> None:
+    def signal(self, member: MemberProcess, number: int) -> None:
         """Send a signal to a running member: SIGKILL simulates a crash, SIGSTOP and SIGCONT a machine that hangs.
 
         Windows has only SIGTERM, which kills the member.
@@ -185,7 +185,7 @@ def _read_message(pipe: int, message: Future[bytes]) -> None:
         message.set_result(file.read(64))
 
 
-def _wait_ready(member: TrialMember, ready: Future[bytes], deadline: float) -> None:
+def _wait_ready(member: MemberProcess, ready: Future[bytes], deadline: float) -> None:
     try:
         message = ready.result(max(0.0, deadline - time.monotonic()))
     except TimeoutError:
@@ -194,7 +194,7 @@ def _wait_ready(member: TrialMember, ready: Future[bytes], deadline: float) -> N
         raise Unavailable(f"member {member.name} ended; {_log_end(member)}")
 
 
-def _log_end(member: TrialMember) -> str:
+def _log_end(member: MemberProcess) -> str:
     """Return the last warnings of its log, since a temporary directory may be deleted before anybody can read it."""
     lines = member.log.read_text("utf-8", "replace").splitlines()
     warnings = [line for line in lines if '"level":"info"' not in line]

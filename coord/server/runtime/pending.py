@@ -87,6 +87,13 @@ class Pending(Generic[T]):
     def cancel(self) -> None:
         """Stop the work if possible, because nobody waits for the result any more. Proposals go on."""
 
+    async def wait(self) -> T:
+        """Return the result. The work stops if the caller is cancelled."""
+        try:
+            return await self
+        finally:
+            self.cancel()
+
     def __await__(self) -> Generator[Any, None, T]:
         if not self.done:
             future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

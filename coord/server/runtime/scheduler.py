@@ -34,13 +34,6 @@ class Job(Pending[T]):
         super().__init__()
         self.steps = steps
 
-    async def wait(self) -> T:
-        """Return the result. The work stops if the caller is cancelled."""
-        try:
-            return await self
-        finally:
-            self.cancel()
-
     def cancel(self) -> None:
         """Stop the work, because its result is no longer needed."""
         self.abort(asyncio.CancelledError())

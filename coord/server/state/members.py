@@ -9,14 +9,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from coord._wire import rpc_pb2 as pb
-from coord._wire.statuses import (
-    MEMBER_EXISTS,
-    MEMBER_NOT_FOUND,
-    MEMBER_NOT_LEARNER,
-    NOT_ENOUGH_STARTED,
-    PEER_URLS_EXIST,
-    Refused,
-)
+from coord._wire import statuses
+from coord._wire.statuses import Refused
 from coord.server.raft.consensus import ConfState
 from coord.server.state.entry_pb2 import MemberAttributes, MembershipChange
 from coord.server.storage.backend import Backend, Bucket
@@ -67,8 +61,8 @@ class Members:
         if change.kind == MembershipChange.ADD:
             self._add(member)
         else:
-            self._check_exists(member.ID)
-            known = self._members[member.ID]
+            if (known := self._members.get(member.ID)) is None:
+                raise Refused(statuses.MEMBER_NOT_FOUND)
             if change.kind == MembershipChange.REMOVE:
                 self._remove(member.ID)
             elif change.kind == MembershipChange.UPDATE:
@@ -76,7 +70,7 @@ class Members:
                 known.peerURLs[:] = member.peerURLs
                 self._put(known)
             elif not known.isLearner:
-                raise Refused(MEMBER_NOT_LEARNER)
+                raise Refused(statuses.MEMBER_NOT_LEARNER)
             else:
                 known.isLearner = False
                 self._put(known)
@@ -84,27 +78,23 @@ class Members:
 
     def _add(self, member: pb.Member) -> None:
         if member.ID in self._removed or member.ID in self._members:
-            raise Refused(MEMBER_EXISTS)
+            raise Refused(statuses.MEMBER_EXISTS)
         self._check_urls(member)
         self.put(member)
 
     def _remove(self, member_id: int) -> None:
         # The check before the proposal is not enough, because two removals can be proposed at the same time.
         if all(each.isLearner or member_id == each.ID for each in self._members.values()):
-            raise Refused(NOT_ENOUGH_STARTED)
+            raise Refused(statuses.NOT_ENOUGH_STARTED)
         del self._members[member_id]
         self._removed.add(member_id)
         self._backend.delete(Bucket.MEMBERS, _member_key(member_id))
         self._backend.put(Bucket.MEMBERS, _REMOVED + _member_key(member_id), b"")
 
-    def _check_exists(self, member_id: int) -> None:
-        if member_id not in self._members:
-            raise Refused(MEMBER_NOT_FOUND)
-
     def _check_urls(self, member: pb.Member) -> None:
         taken = {url for each in self._members.values() if each.ID != member.ID for url in each.peerURLs}
         if not taken.isdisjoint(member.peerURLs):
-            raise Refused(PEER_URLS_EXIST)
+            raise Refused(statuses.PEER_URLS_EXIST)
 
     def is_removed(self, member_id: int) -> bool:
         """Return whether a member with this id was removed."""

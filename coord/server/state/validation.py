@@ -6,16 +6,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from coord._wire import rpc_pb2 as pb
-from coord._wire.statuses import (
-    DUPLICATE_KEY,
-    INVALID_SORT_OPTION,
-    KEY_NOT_FOUND,
-    KEY_NOT_PROVIDED,
-    LEASE_PROVIDED,
-    TOO_MANY_OPS,
-    VALUE_PROVIDED,
-    Refused,
-)
+from coord._wire import statuses
+from coord._wire.statuses import Refused
 from coord.server.state.key_ranges import KeyRanges
 
 MAX_TXN_DEPTH: Final = 32
@@ -33,9 +25,9 @@ def check_range(request: pb.RangeRequest) -> None:
         Refused: If the key is missing, or the sort order or target is unknown.
     """
     if not request.key:
-        raise Refused(KEY_NOT_PROVIDED)
+        raise Refused(statuses.KEY_NOT_PROVIDED)
     if request.sort_order not in _SORT_ORDERS or request.sort_target not in _SORT_TARGETS:
-        raise Refused(INVALID_SORT_OPTION)
+        raise Refused(statuses.INVALID_SORT_OPTION)
 
 
 def check_put(request: pb.PutRequest) -> None:
@@ -45,11 +37,11 @@ def check_put(request: pb.PutRequest) -> None:
         Refused: If the key is missing, or a value or lease is given although the existing one is to be kept.
     """
     if not request.key:
-        raise Refused(KEY_NOT_PROVIDED)
+        raise Refused(statuses.KEY_NOT_PROVIDED)
     if request.ignore_value and request.value:
-        raise Refused(VALUE_PROVIDED)
+        raise Refused(statuses.VALUE_PROVIDED)
     if request.ignore_lease and request.lease:
-        raise Refused(LEASE_PROVIDED)
+        raise Refused(statuses.LEASE_PROVIDED)
 
 
 def check_delete(request: pb.DeleteRangeRequest) -> None:
@@ -59,7 +51,7 @@ def check_delete(request: pb.DeleteRangeRequest) -> None:
         Refused: If the key is missing.
     """
     if not request.key:
-        raise Refused(KEY_NOT_PROVIDED)
+        raise Refused(statuses.KEY_NOT_PROVIDED)
 
 
 def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
@@ -77,10 +69,10 @@ def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MA
     """Check all operations. Returns whether a key may be written twice, because a branch has several writes."""
     longest = max(len(request.compare), len(request.success), len(request.failure))
     if longest > max_ops or not depth_left:
-        raise Refused(TOO_MANY_OPS)
+        raise Refused(statuses.TOO_MANY_OPS)
     for compare in request.compare:
         if not compare.key:
-            raise Refused(KEY_NOT_PROVIDED)
+            raise Refused(statuses.KEY_NOT_PROVIDED)
     several_writes = False
     for branch in (request.success, request.failure):
         writes = 0
@@ -98,7 +90,7 @@ def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MA
                     _check_operations(operation.request_txn, max_ops - longest, depth_left - 1)
                     several_writes = True
                 case _:
-                    raise Refused(KEY_NOT_FOUND)
+                    raise Refused(statuses.KEY_NOT_FOUND)
         several_writes = several_writes or writes > 1
     return several_writes
 
@@ -138,7 +130,7 @@ def _add_puts(keys: Iterable[bytes], conflicting: set[bytes], puts: set[bytes], 
     """Add `keys` to `puts`. Refuse the request if one of them is in `conflicting` or `deletes`."""
     for key in keys:
         if key in conflicting or deletes.contain(key, key + b"\0"):
-            raise Refused(DUPLICATE_KEY)
+            raise Refused(statuses.DUPLICATE_KEY)
         puts.add(key)
 
 

@@ -101,7 +101,9 @@ class FlushJob:
         write_format(transaction, self._databases)
 
     def _failure(self, error: Exception) -> BackendFull | BackendFailed:
-        full = isinstance(error, lmdb.MapFullError) or _error_number(error) in (errno.ENOSPC, errno.EDQUOT)
+        full = isinstance(error, lmdb.MapFullError) or any(
+            _is_error(error, each) for each in (errno.ENOSPC, errno.EDQUOT)
+        )
         if full or self._is_short_write(error):
             self.state = FULL
             return BackendFull(f"no space to flush up to {self.applied[0]}: {error}")
@@ -124,17 +126,6 @@ def _write_applied(transaction: lmdb.Transaction[bytes], meta: Any, applied: tup
     transaction.put(APPLIED_TERM, term.to_bytes(8, "big"), db=meta)
 
 
-def _error_number(error: Exception) -> int | None:
-    """Return the errno of `error`. LMDB includes it only in the message text."""
-    if isinstance(error, OSError):
-        return error.errno
-    text = str(error)
-    for number in (errno.ENOSPC, errno.EDQUOT):
-        if os.strerror(number) in text:
-            return number
-    return None
-
-
 def measure_sizes(environment: lmdb.Environment, databases: Mapping[Bucket, Any]) -> Sizes:
     """Return the sizes as of the last commit."""
     page = environment.stat()["psize"]
@@ -144,3 +135,8 @@ def measure_sizes(environment: lmdb.Environment, databases: Mapping[Bucket, Any]
             stats = transaction.stat(database) if database is not None else environment.stat()
             pages += stats["branch_pages"] + stats["leaf_pages"] + stats["overflow_pages"]
     return Sizes((environment.info()["last_pgno"] + 1) * page, pages * page)
+
+
+def _is_error(error: Exception, number: int) -> bool:
+    """LMDB's exceptions have only the text of an error, not its number."""
+    return error.errno == number if isinstance(error, OSError) else os.strerror(number) in str(error)

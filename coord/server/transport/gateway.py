@@ -181,14 +181,14 @@ class Gateway:
             unary = replace(row, method=row.method._replace(kind=Kind.UNARY), rule=Rule.USER)
             waiting = self._table.authorizer.authorize(Context(call), unary, None)
             if waiting is not None:
-                await _result(waiting)
+                await waiting.wait()
 
     async def _call_unary(self, row: Row, call: HttpCall, request: bytes) -> Any:
         began, code = perf_counter(), statuses.OK
         try:
             async with asyncio.timeout(call.time_remaining()):
                 response = self._unary[row.method.path](call, request)
-                return await _result(response) if isinstance(response, Pending) else response
+                return await response.wait() if isinstance(response, Pending) else response
         except Refused as refused:
             code = refused.status.code
             raise
@@ -246,14 +246,6 @@ class Gateway:
 
 def _too_large(size: int, limit: int) -> Status:
     return Status(statuses.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size} vs. {limit})")
-
-
-async def _result(pending: Pending[Any]) -> Any:
-    try:
-        return await pending
-    except asyncio.CancelledError:
-        pending.cancel()
-        raise
 
 
 class HttpCall:

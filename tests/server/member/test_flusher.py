@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import pytest
 
@@ -71,7 +71,7 @@ class FlushBench:
         self.reported: list[SnapshotMetadata] = []
         self.flusher = Flusher(
             loop,
-            cast(FlushingBackend, self.backend),
+            cast(Any, cast(FlushingBackend, self.backend)),
             WorkerThread(loop, "test-flush"),
             self.log_writer,
             Metrics(),

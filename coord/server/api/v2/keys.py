@@ -71,8 +71,8 @@ class KeysApi:
         await _send(exchange, status, self._headers(event.node.modified_index), [text])
 
     async def _get(self, exchange: Exchange, request: _Request) -> None:
-        if request.quorum and (barrier := self._replica.read_barrier()) is not None:
-            await barrier
+        if request.quorum:
+            await self._replica.wait_linearizable()
         await self._replica.between_entries()
         node, listing = self._store.get(request.command.key, recursive=request.command.recursive)
         await _send(exchange, 200, self._headers(self._store.index), _get_json(node, listing, time.time_ns()))
