@@ -1,20 +1,24 @@
-"""The bundled server, compatible with etcd 3.7: one member alone, or a Raft cluster.
+"""The bundled server, compatible with etcd 3.7: a single member, or a Raft cluster.
 
-`server.py` starts everything; `embedded.py` does so in a Python process, `local.py` for a user. A request passes these
-packages:
+Each part imports only from those below it.
 
 ::
 
-    transport, http2   gRPC over HTTP/2, JSON over HTTP/1.1, and the table of handlers
-    api                the services, and the pages about health and metrics
-    v2                 etcd's old API, with a store of its own
-    member             one member: replica, log, snapshots and background work
-    raft               consensus; the interface to it is `consensus.py`
-    machine            the replicated state machine: transactions, leases, members
-    mvcc               all keys at every revision, and their watchers
-    storage            the write-ahead log and the database on disk
-    peers              messages and snapshots between members, and how they find each other
-    settings           command line, environment and configuration file
-
-`proxy` has the gateway and the gRPC proxy, which run in front of a cluster.
+    run            ways to run a server: as a process, embedded, local, as a local cluster
+    server         starts and stops everything
+    proxy          the gateway, the gRPC proxy and the v2 proxy
+    api            the services, the v2 API, and the health and metrics pages
+    boot           opens a data directory and assembles a member
+    local_member   that member: its parts and their background work
+    snapshot       snapshots for other members, and backup files
+    member         the replica and its parts: proposals, reads, log writer, flusher, expiry
+    peers          connections to other members, and discovery
+    transport      gRPC over HTTP/2, JSON over HTTP/1.1, TLS, and the table of handlers
+    state          the replicated state machine: transactions, leases, users, members, alarms
+    watch          watchers of the store
+    mvcc           all keys at every revision
+    storage        the write-ahead log and the database
+    raft           consensus
+    config         flags, environment variables and the configuration file
+    runtime        scheduler, timers, worker threads, logs and metrics
 """

@@ -1,5 +1,5 @@
 """The settings of a server.
 
-`config.py` has the settings and checks them. `flags.py` reads them from etcd's flags, environment variables and
-configuration file, and prints the help.
+`server_config.py` holds and validates them. `flags.py`, `environment.py` and `file.py` read them from etcd's flags,
+environment variables and configuration file, as `flag_table.py` defines them.
 """

@@ -1,16 +1,18 @@
-"""One member of the cluster.
+"""The parts of one member of a cluster.
 
-`replica.py` is the centre: it turns requests into log entries, writes them in batches, and applies what is committed.
-Start there.
+Start with `replica.py`: it turns requests into log entries, writes them in batches, and applies what is committed.
 
 ::
 
-    boot, member      start a member from its data directory, and stop it
-    proposals         requests on their way through the log
-    raft_driver       Raft, with its log in memory
-    log_writer, flusher  write the log, and the database, on worker threads
-    network           Raft's messages, leadership, membership changes
-    snapshots         save the data in etcd's format, and start a new cluster with it
-    credentials       passwords and JSON web tokens of users
-    housekeeping      lease expiry, compaction and other background work
+    admission, version_guard   which commands may enter the log
+    proposals, group_commit    commands on their way into the log
+    commands, applier          the format of log entries, and how they reach the state machine
+    reads, renewals            linearizable reads and lease renewals
+    raft_driver                Raft, with its log in memory
+    log_writer, flusher        write the log and the database on worker threads
+    network, outbox            Raft's messages and clock, and leadership
+    reconfiguration, joining   membership changes, and a new member's first contact
+    bootstrap                  creates or recovers the log and the database
+    expiry, compaction, ...    background work
+    environment                clocks, randomness, threads, disk and connections, which the simulator replaces
 """

@@ -1,5 +1,4 @@
-"""All keys at every revision, and their watchers. Independent of Raft, the network and the clock.
+"""All keys at every revision. Independent of Raft, the network and the clock.
 
-`store.py` keeps the revisions: an index in memory, and records in a backend (`storage/backend.py`). `watchers.py`
-delivers the changes of each commit to the clients that watch them.
+Start with `store.py`, which combines an index in memory with records in a backend (`storage/backend.py`).
 """

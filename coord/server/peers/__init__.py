@@ -1,5 +1,5 @@
 """Communication between the members of a cluster.
 
-`links.py` sends messages to each other member, `service.py` receives them, and `connections.py` has their sockets.
-`joining.py` asks a running cluster before a new member starts. `discovery.py` finds the other founders of a new one.
+`links.py` sends messages over `connections.py` and makes calls over `dialer.py`; `api/peer.py` receives both.
+`protocol.py` and `codec.py` define what is sent. `discovery.py` finds the other founding members of a new cluster.
 """

@@ -5,9 +5,10 @@ out work as `Ready` batches. `node.RaftNode` is the interface; the other modules
 
 ::
 
+    consensus     entries, batches of work, and the interface that the replica uses
     log           the log: entries on disk, and entries that are still being written
-    tracker       configuration, quorums, and what the leader knows of each member
-    core          messages, settings, and the state of one member
+    tracker       the `configuration`, its `quorum`, and the `progress` of each member
+    core          the state of one member, with its `settings`, `messages` and `pending_reads`
     replication   a leader appends, sends and commits entries
     reading       linearizable reads
     roles         changes of role and term

@@ -1,1 +1,1 @@
-"""What the server runs on: its environment and its scheduler."""
+"""What the rest of the server runs on: the scheduler, timers, worker threads, pending results, logs and metrics."""

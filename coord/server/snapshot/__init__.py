@@ -1,4 +1,4 @@
-"""Snapshots: the whole state of a member, for another member or for a backup.
+"""Snapshots: the whole state of a member, for another member. Also backup files, in etcd's format.
 
 A follower that needs entries which the leader's log no longer has is offered a snapshot with Raft's `SNAP` message.
 
@@ -8,4 +8,6 @@ A follower that needs entries which the leader's log no longer has is offered a 
     parts     the format of that stream; an interrupted transfer continues where it stopped
     receive   the follower writes the stream to a second database
     install   it replaces its own database and state with that one, while it keeps serving clients
+
+`backup_file` has the format of backups, `backup` writes them periodically, and `restore` starts a new cluster from one.
 """

@@ -1,6 +1,6 @@
 """The replicated state machine: the same log gives the same state on every member.
 
-`apply.py` applies the commands of the log one after the other. Nothing here reads the clock, a random number or the
-network: what differs between members, such as the time, is in the log entry. `txn.py` carries out transactions,
-`ranges.py` reads, `lessor.py` knows the leases, `members.py` the membership, `auth.py` the users and what they may do.
+Start with `machine.py`, which applies the commands of the log in order. Nothing here reads a clock, a random number or
+the network: whatever differs between members, such as the time, is in the log entry. `txn.py` executes transactions,
+`ranges.py` reads keys, and `lessor.py`, `auth.py`, `members.py` and `alarms.py` hold the rest of the state.
 """

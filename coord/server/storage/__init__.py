@@ -1,6 +1,6 @@
 """Durable storage.
 
-`wal.py` is the write-ahead log: a write is acknowledged when it is synced there. `backend.py` is the database, which
-follows later. `files.py` has the file operations that both use. `bbolt.py` knows the format of etcd's database, for
-snapshots.
+`wal/` is the write-ahead log: a write is acknowledged when it is synced there. `backend.py` defines the database, which
+is written later; `lmdb_backend.py` and `memory_backend.py` implement it. `files.py` has the file operations of both.
+`bbolt.py` reads and writes etcd's database format, for backup files.
 """
