@@ -207,7 +207,7 @@ def test_messages_of_the_leader_for_ten_operations(
         network._timer.stop()
         await until(lambda: follower.member.replica.applied == other.member.replica.applied == replica.applied)
         await asyncio.sleep(0.05)
-        network._outbox._active_until.clear()
+        network.outbox._active_until.clear()
         monkeypatch.setattr(outbox, "DELAY_SECONDS", 1000)
         with patch.object(network._peers, "send", wraps=network._peers.send) as send:
             for _ in range(10):
@@ -228,7 +228,7 @@ def test_delayed_messages_are_sent_in_the_end(tmp_path: Path) -> None:
         barrier = replica.read_barrier()
         assert barrier is not None
         await barrier
-        network._outbox._active_until.clear()
+        network.outbox._active_until.clear()
         await put(leader)
         await until(lambda: living.member.replica.applied == replica.applied)
 

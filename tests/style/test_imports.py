@@ -110,12 +110,16 @@ def runs_alone(tree: ast.Module) -> bool:
     return any(isinstance(node, ast.If) and "__main__" in ast.unparse(node.test) for node in tree.body)
 
 
-@pytest.mark.parametrize("url", ["'memory://'", "f'embedded://{sys.argv[1]}'"])
-def test_a_single_server_loads_no_grpc(url, tmp_path):
-    program = f"""
-import coord, coord.cli.main, coord.server.__main__, coord.server.run.process
-sys.argv.append({str(tmp_path)!r})
-with coord.connect({url}) as client, client.lock("x"):
-    client.put("key", "value")
-"""
-    assert not loaded_by(program) & {"grpc", "httpx2", "dns"}
+@pytest.mark.parametrize(
+    "program",
+    [
+        "with coord.connect('memory://') as client, client.lock('x'): client.put('key', 'value')",
+        "url = 'http://127.0.0.1:0'\n"
+        "flags = [f'--{name}-urls={url}' for name in ('listen-client', 'advertise-client', 'listen-peer')]\n"
+        "assert coord.server.__main__.run([*flags, '--idle-stop=0.1', '--data-dir=' + directory]) == 0",
+    ],
+    ids=["memory", "process"],
+)
+def test_a_single_server_loads_no_grpc(program, tmp_path):
+    start = f"import coord.cli.main, coord.server.__main__\ndirectory = {str(tmp_path)!r}\n"
+    assert not loaded_by(start + program) & {"grpc", "httpx2", "dns"}

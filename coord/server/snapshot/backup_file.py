@@ -23,7 +23,7 @@ from coord.server.mvcc.store import FINISHED_COMPACTION, SCHEDULED_COMPACTION
 from coord.server.state.machine import StateMachine
 from coord.server.state.members import conf_state_of, decode_members
 from coord.server.storage import bbolt
-from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, Bucket
+from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, Bucket, Pair
 from coord.server.storage.memory_backend import MemoryBackend
 from coord.server.storage.reading import DatabaseReader
 from coord.server.version import STORAGE_VERSION
@@ -54,7 +54,7 @@ def tree_parts(state: DatabaseReader | MemoryBackend) -> Iterator[bytes]:
     yield b"".join(pages)
 
 
-def _buckets(state: DatabaseReader | MemoryBackend) -> list[tuple[bytes, Iterable[bbolt.Pair]]]:
+def _buckets(state: DatabaseReader | MemoryBackend) -> list[tuple[bytes, Iterable[Pair]]]:
     """Return the buckets of etcd's database in order."""
     members = decode_members(state.scan(Bucket.MEMBERS))
     conf = conf_state_of(members)
@@ -66,7 +66,7 @@ def _buckets(state: DatabaseReader | MemoryBackend) -> list[tuple[bytes, Iterabl
         APPLIED_TERM: term.to_bytes(8, "big"),
         **{name: stored for name in COMPACTIONS if (stored := state.get(Bucket.META, name))},
     }
-    found: dict[bytes, Iterable[bbolt.Pair]] = {each.value.encode(): state.scan(each) for each in COPIED}
+    found: dict[bytes, Iterable[Pair]] = {each.value.encode(): state.scan(each) for each in COPIED}
     found[b"cluster"] = [(b"clusterVersion", STORAGE_VERSION.encode())]
     found[b"members"] = sorted((f"{member.ID:x}".encode(), _member_document(member)) for member in members)
     found[b"members_removed"] = ()

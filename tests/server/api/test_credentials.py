@@ -6,6 +6,7 @@ import asyncio
 import threading
 from base64 import b64encode
 from pathlib import Path
+from unittest.mock import Mock
 
 import bcrypt
 import jwt
@@ -152,7 +153,7 @@ def test_nobody_gets_a_lease_from_the_lock_service() -> None:
     async def scenario(bench: Bench) -> None:
         await enable_users(bench)
         authenticator = Authenticator(bench.replica, None, certificates=False)
-        kv = KvApi(bench.replica, max_txn_ops=4)
+        kv = KvApi(bench.replica, Mock(), max_txn_ops=4)
         leases = LeaseApi(bench.replica, bench.member.network.ask_leader, authenticator.identify)
         locks = ConcurrencyApi(kv, leases, bench.state.watch_hub, authenticator.identify_first)
         row = next(row for row in locks.rows() if row.method.path == methods.LOCK.path)

@@ -45,7 +45,9 @@ async def prepare(bench: Bench) -> None:
     bench.state.auth.logins.add("ann", "ann")
     bench.table.authorizer = authenticator = Authenticator(replica, None, certificates=False)
     leases = LeaseApi(replica, bench.member.network.ask_leader, authenticator.identify)
-    locks = ConcurrencyApi(KvApi(replica, max_txn_ops=4), leases, bench.state.watch_hub, authenticator.identify_first)
+    locks = ConcurrencyApi(
+        KvApi(replica, Mock(), max_txn_ops=4), leases, bench.state.watch_hub, authenticator.identify_first
+    )
     bench.table.rows |= {row.method.path: row for row in locks.rows()}
 
 

@@ -193,7 +193,7 @@ def test_a_supplied_address_cannot_declare_this_member_removed(tmp_path: Path) -
             supplied.refusal = REMOVED.text
             async with it.leading(STRANGER, it.metadata(url=supplied.url)):
                 await until(lambda: supplied.calls > 4)
-            assert not it.member.network.is_removed
+            assert not it.member.network.removed.done
 
     asyncio.run(check())
 

@@ -228,7 +228,7 @@ def test_a_physical_compaction_ends_when_its_space_is_free(tmp_path: Path) -> No
         await member.replica.propose(delete_range=DeleteRangeRequest(key=b"0", range_end=b"9"))
         revision = member.state.revision
         await member.replica.propose(compaction=CompactionRequest(revision=revision))
-        await member.replica.compaction_finished(revision)
+        await member.compaction_finished(revision)
         assert member.backend.size_in_use < 1_000_000
         await member.stop()
 
