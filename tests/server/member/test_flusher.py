@@ -12,7 +12,7 @@ from coord._wire.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutReques
 from coord._wire.statuses import Refused
 from coord.server.boot import open_member
 from coord.server.config.server_config import ServerConfig
-from coord.server.member.flusher import MAX_PENDING_BYTES, Flusher, FlushingBackend
+from coord.server.member.flusher import MAX_PENDING_BYTES, Flusher
 from coord.server.member.log_writer import MemoryLogWriter
 from coord.server.raft.consensus import ConfState, SnapshotMetadata
 from coord.server.runtime.metrics import Metrics
@@ -71,7 +71,7 @@ class FlushBench:
         self.reported: list[SnapshotMetadata] = []
         self.flusher = Flusher(
             loop,
-            cast(Any, cast(FlushingBackend, self.backend)),
+            cast(Any, self.backend),
             WorkerThread(loop, "test-flush"),
             self.log_writer,
             Metrics(),
