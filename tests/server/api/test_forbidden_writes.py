@@ -64,7 +64,7 @@ def test_forbidden_writes_are_refused_first(monkeypatch: pytest.MonkeyPatch, tok
         await prepare(bench)
         proposed, costly = bench.replica.commit, Mock(return_value=False)
         bench.replica.admission.over_quota = costly  # it raises the alarm
-        monkeypatch.setattr("coord.server.state.validation.check_txn", costly)
+        monkeypatch.setattr("coord.server.api.kv.check_txn", costly)
         keyless: list[Any] = [] if token else [(methods.KV_TXN, {"success": [{"request_txn": {}}]})]
         for method, fields in (*WRITES, *keyless):
             with pytest.raises(Refused, match=text):

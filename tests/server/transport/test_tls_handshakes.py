@@ -88,7 +88,7 @@ def test_nothing_is_answered_before_the_address_is_verified(
 
     async def main() -> None:
         verdict: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        monkeypatch.setattr("coord.server.transport.certificates.address_mismatch", lambda transport: verdict)
+        monkeypatch.setattr("coord.server.transport.grpc_server.address_mismatch", lambda transport: verdict)
         server = GrpcServer(Table([]), receive_bytes_max=1000, keepalive=KeepalivePolicy(), verify_addresses=True)
         url = server.listen(Url("https", "127.0.0.1", 0), certificates)
         await server.start()
