@@ -273,10 +273,12 @@ class BackendBase:
         """Like `watch`, with all options of a watcher."""
         return Watching(self, self._hub, specs)
 
-    def declare(self, key: bytes, value: bytes, *, ttl: float, pace: float = 0.0, owner: object = None) -> Declared:
+    def declare(
+        self, key: bytes, value: bytes, *, ttl: float, pace: float = 0.0, owner: object = None, shared: bool = False
+    ) -> Declared:
         """See `Backend.declare`."""
         self._start_keeper()
-        return Declared(self, self._keeper.keeper.declare(key, value, ttl, pace, owner))
+        return Declared(self, self._keeper.keeper.declare(key, value, ttl, pace, owner, shared))
 
 
 class Watching:

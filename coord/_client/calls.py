@@ -49,6 +49,7 @@ class Call(NamedTuple, Generic[T]):
             another effect.
         linearizable: The revision of the response is not older than that of any write acknowledged before.
         done_error: If a repeated call fails with this error, an earlier attempt was applied.
+        metadata: Sent in addition to the token.
     """
 
     method: Method
@@ -57,6 +58,7 @@ class Call(NamedTuple, Generic[T]):
     write: bool = False
     linearizable: bool = False
     done_error: type[CoordError] | None = None
+    metadata: tuple[tuple[str, str], ...] = ()
 
     def raise_unless_done(self, error: CoordError) -> None:
         """Raise the error of the call, unless it proves that an earlier attempt was applied.

@@ -316,7 +316,9 @@ class Backend(Protocol):
         """Watch `targets` from revision `from_revision` on, or from now on if it is 0."""
         ...
 
-    def declare(self, key: bytes, value: bytes, *, ttl: float, pace: float = 0.0, owner: object = None) -> Declared:
+    def declare(
+        self, key: bytes, value: bytes, *, ttl: float, pace: float = 0.0, owner: object = None, shared: bool = False
+    ) -> Declared:
         """Have the keeper maintain `key` with `value`, attached to a lease.
 
         Args:
@@ -325,5 +327,6 @@ class Backend(Protocol):
             ttl: Time to live of the lease in seconds.
             pace: Shortest time between two puts in seconds. Of the updates in between only the newest is put.
             owner: The key is deleted when this object is garbage-collected; None for never.
+            shared: If this process dies, even the local server keeps the key until its lease expires.
         """
         ...

@@ -10,6 +10,9 @@ This file runs as a script, in one of three modes:
 by SIGTERM at once, but `work` would continue while the next owner has the lock. A separate process group would break
 Ctrl-C, Ctrl-Z and `| less` in a terminal. So the command stays in the process group of its parent, and this process is
 its "subreaper": the kernel makes it the parent of all orphaned descendants, so that it finds them in /proc.
+
+If `COORD_SUPERVISED_LEASE` is a lease id and the path of a server's socket, `run` revokes that lease after it has
+killed all processes, so that the lock of a `coord lock` that has died is released.
 """
 
 from __future__ import annotations
@@ -84,6 +87,9 @@ class Supervisor:
         """Return all descendants, parents first: a shell that outlives its child would start the next command."""
         raise NotImplementedError
 
+    def _after_kill(self) -> None:
+        """Called when the parent has died or has asked to kill all processes, and that was done."""
+
     def run(self) -> int:
         """Wait for the end of the command and return its exit code, or 128 plus the signal that ended it.
 
@@ -105,6 +111,7 @@ class Supervisor:
             return
         if number == KILL_ALL:
             self._kill_all()
+            self._after_kill()
             sys.exit(128 + signal.SIGKILL)
         ending_until = now + GRACE_SECONDS if number == signal.SIGINT else math.inf
         self._ending_until = max(self._ending_until, ending_until)
@@ -153,8 +160,9 @@ if sys.platform == "linux":
     class Subreaper(Supervisor):
         """Becomes the parent of orphaned descendants, so that none can escape."""
 
-        def __init__(self, parent: int, command: list[str]) -> None:
+        def __init__(self, parent: int, command: list[str], lease: str) -> None:
             super().__init__()
+            self._lease = lease
             self._parent = parent
             mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED)
             _prctl(_PR_SET_CHILD_SUBREAPER, 1)
@@ -168,6 +176,13 @@ if sys.platform == "linux":
         def _next_signal(self, seconds: float | None) -> tuple[int, bool] | None:
             got = signal.sigwaitinfo(_HANDLED) if seconds is None else signal.sigtimedwait(_HANDLED, seconds)
             return None if got is None else (got.si_signo, got.si_pid == self._parent)
+
+        def _after_kill(self) -> None:
+            try:
+                os.waitpid(-1, os.WNOHANG)
+            except ChildProcessError:  # a subreaper without children has no descendants
+                if self._lease:
+                    _revoke(*self._lease.split(" ", 1))
 
         def _descendants(self) -> list[int]:
             children: dict[int, list[int]] = {}
@@ -241,6 +256,19 @@ def _send(process: int, number: int) -> bool:
     return True
 
 
+def _revoke(lease: str, path: str) -> None:
+    """Use the JSON gateway, because importing coord would take ten times as long. On failure the lease expires."""
+    import socket
+
+    body = f'{{"ID":{lease}}}'
+    request = f"POST /v3/lease/revoke HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n{body}"
+    with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as server:
+        server.settimeout(1)
+        server.connect(path)
+        server.sendall(request.encode())
+        server.recv(1024)
+
+
 def _signal_on_death(parent: int, number: int) -> None:
     if sys.platform == "linux":
         _prctl(_PR_SET_PDEATHSIG, number)
@@ -276,8 +304,9 @@ def main(mode: str, parent: int, command: list[str]) -> int:
     """Run the command in one of the modes and return the exit code."""
     if mode == "exec":
         return exec_command(parent, command)
+    lease = os.environ.pop("COORD_SUPERVISED_LEASE", "")
     if sys.platform == "linux" and mode == "run":
-        return Subreaper(parent, command).run()
+        return Subreaper(parent, command, lease).run()
     else:
         return PollingSupervisor(parent, command).run()
 

@@ -65,6 +65,8 @@ def lock(
 
 def _locked(options: Options, name: str, command: Sequence[str], ttl: float, timeout: float | None) -> int:
     with options.connect() as client:
+        # The command outlives this process for a moment, so only its supervisor knows when the lock may be released.
+        client._backend.keeper.bound = not command
         wanted = client.lock(name, ttl=ttl, timeout=timeout)
         client.get(name)  # fails if there is no server, instead of waiting for the lock forever
         try:
@@ -75,7 +77,7 @@ def _locked(options: Options, name: str, command: Sequence[str], ttl: float, tim
         try:
             with guard:
                 if command:
-                    return _run(guard, command, ttl)
+                    return _run(guard, command, ttl, client._core.settings.endpoints[0].address)
                 _hold(options, guard)
                 return 0
         except LockLost as lost:
@@ -92,7 +94,7 @@ def _hold(options: Options, guard: Guard) -> None:
     guard.check()
 
 
-def _run(guard: Guard, command: Sequence[str], ttl: float) -> int:
+def _run(guard: Guard, command: Sequence[str], ttl: float, address: str) -> int:
     """Run a command while the lock is held, and return its exit code.
 
     Raises:
@@ -112,6 +114,8 @@ def _run(guard: Guard, command: Sequence[str], ttl: float) -> int:
         return KILL if left <= ttl * _KILL_SHARE else None
 
     names = {"ETCD_LOCK_KEY": os.fsdecode(guard.key), "ETCD_LOCK_REV": str(guard.fence)}
+    if address.startswith("unix:"):
+        names["COORD_SUPERVISED_LEASE"] = f"{guard.lease} {address.removeprefix('unix:')}"
     code = processes.run(command, environment=names, signal_to_send=signal_to_send)
     if not ending:
         return code

@@ -19,6 +19,7 @@ from coord.server.api.concurrency import ConcurrencyApi
 from coord.server.api.credentials import JsonWebTokens, Passwords
 from coord.server.api.kv import KvApi
 from coord.server.api.lease import LeaseApi
+from coord.server.api.lease_owners import LeaseOwners
 from coord.server.api.maintenance import MaintenanceApi
 from coord.server.api.pages import Pages
 from coord.server.api.peer import PeerService
@@ -125,6 +126,7 @@ class Server:
         self._timers: list[Periodic] = []
         self._leaderless_checks = 0
         self._backups: Backups | None = None
+        self._owners: LeaseOwners | None = None
         self._prober: asyncio.Task[None] | None = None
         self._serving_clients = asyncio.Event()
         self._stopping = asyncio.Event()
@@ -230,7 +232,8 @@ class Server:
         authenticator = Authenticator(replica, tokens, certificates=config.client_security.client_cert_auth)
         identify = authenticator.identify
         kv = KvApi(replica, member.compaction_finished, max_txn_ops=config.max_txn_ops)
-        leases = LeaseApi(replica, network.ask_leader, identify)
+        self._owners = LeaseOwners(replica) if config.revoke_on_exit else None
+        leases = LeaseApi(replica, network.ask_leader, identify, self._owners)
         rows: list[Row] = [
             *kv.rows(),
             *WatchApi(replica, identify, progress_interval_s=config.watch_progress_interval_s).rows(),
@@ -421,6 +424,8 @@ class Server:
             if member is not None:
                 await member.stop()
         finally:
+            if self._owners is not None:
+                self._owners.close()
             if grpc is not None:
                 await grpc.stop(_CLOSE_CONNECTIONS_S)
         _log.info("closed etcd server", name=self.config.name)

@@ -49,6 +49,9 @@ class EphemeralBase(Generic[V]):
     _pace: ClassVar[float] = 0.0
     """Minimum interval between two writes, in seconds."""
 
+    _shared = False
+    """Whether another process takes the key over if this one dies."""
+
     def __init__(self, client: RecipeClient, value: V, label: str, ttl: Duration, timeout: Timeout = DEFAULT) -> None:
         self._label = label  # for messages, such as "the registration of 'orders'"
         self._client = client
@@ -123,8 +126,9 @@ class EphemeralBase(Generic[V]):
         elif self._declared is not None:
             self._declared.update(value._encode())
         else:
+            owner = self if self._scoped else None
             self._declared = self._client._backend.declare(
-                value.key, value._encode(), ttl=self._ttl, pace=self._pace, owner=self if self._scoped else None
+                value.key, value._encode(), ttl=self._ttl, pace=self._pace, owner=owner, shared=self._shared
             )
         self._value = value
 

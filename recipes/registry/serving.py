@@ -166,7 +166,9 @@ class AsyncServing:
         with closing(Claim(self._service, address)) as claim:
             await run_async(_eventually(backend, claim.take))
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
-            async with AsyncRegistration(self._client, self._service, address, **options) as registration:
+            registration = AsyncRegistration(self._client, self._service, address, **options)
+            registration._shared = True
+            async with registration:
                 try:
                     await run_async(backend.sleep(until=inf))
                 finally:

@@ -251,6 +251,8 @@ class AsyncConnection(_AsyncOwner):
             if not pool.ready or now() - pool.used > IDLE_SECONDS:
                 await self._connect(pool, pending)
             token = None if self.core.anonymous else await self._token(pool, pending)
+            if call.metadata:
+                token = (*call.metadata, *(token or ()))
             until = pending.deadline if call.write else self.core.answer_until(pending, endpoint)
             response = await self._exchange(pool, call.method, call.request, until, token)
         except Failed as failed:

@@ -60,6 +60,7 @@ class Declaration:
         ttl: Time to live of the lease, in seconds.
         pace: The least number of seconds between two puts of updates.
         owner: The key is withdrawn when this object is garbage collected; None for never.
+        shared: The key stays until its lease expires if this process dies, so that another one can take it over.
 
     Attributes:
         stage: Whether the key is kept, withdrawn or ended.
@@ -69,10 +70,18 @@ class Declaration:
     """
 
     def __init__(
-        self, context: KeeperContext, key: bytes, value: bytes, ttl: float, pace: float = 0.0, owner: object = None
+        self,
+        context: KeeperContext,
+        key: bytes,
+        value: bytes,
+        ttl: float,
+        pace: float = 0.0,
+        owner: object = None,
+        shared: bool = False,
     ) -> None:
         self.key = key
         self.ttl = ttl
+        self.shared = shared
         self.stage = Stage.KEPT
         self.session: LeaseSession | None = None
         self._context = context

@@ -57,6 +57,7 @@ class Keeper:
 
     Attributes:
         ledger: The tickets of the client.
+        bound: Whether requested sessions are bound to this process; see `LeaseSession.bound`.
     """
 
     def __init__(
@@ -74,6 +75,7 @@ class Keeper:
         self._sessions: list[LeaseSession] = []  # all that are not GONE
         self._declarations: list[Declaration] = []  # all that have not ended
         self.ledger = Ledger(self._context)
+        self.bound = True
         self._close_deadline = _FOREVER  # when closing ends at the latest; infinity while it is open
         self._farewell_deadline = _FOREVER  # until then closing waits for the farewells of declared keys
 
@@ -87,7 +89,8 @@ class Keeper:
         seconds, now = math.ceil(ttl), self._context.clock()
         with self._context.lock:
             for session in self._sessions:
-                if session.requested_ttl == seconds and session.phase is Phase.LIVE and now < session.proven_until:
+                matches = session.requested_ttl == seconds and session.bound is self.bound
+                if matches and session.phase is Phase.LIVE and now < session.proven_until:
                     return session
         return None
 
@@ -106,7 +109,7 @@ class Keeper:
         token = object()
         with self._context.lock:
             self._check_open()
-            session = self._find_or_create_session(math.ceil(ttl))
+            session = self._find_or_create_session(math.ceil(ttl), self.bound)
             if session.phase is Phase.LIVE:
                 self._context.callbacks.append(partial(callback, session))
             else:
@@ -119,15 +122,15 @@ class Keeper:
             for session in self._sessions:
                 session.waiters.pop(token, None)
 
-    def _find_or_create_session(self, requested_ttl: int) -> LeaseSession:
+    def _find_or_create_session(self, requested_ttl: int, bound: bool) -> LeaseSession:
         for session in self._sessions:
-            if session.requested_ttl != requested_ttl:
+            if session.requested_ttl != requested_ttl or session.bound is not bound:
                 continue
             if session.phase is Phase.REQUESTED:
                 return session
             if session.phase is Phase.LIVE and session.state is not LeaseState.LOST:
                 return session
-        session = LeaseSession(self._context, self._lease_ids(), requested_ttl, self._context.clock())
+        session = LeaseSession(self._context, self._lease_ids(), requested_ttl, self._context.clock(), bound)
         self._sessions.append(session)
         return session
 
@@ -193,10 +196,12 @@ class Keeper:
         with self._context.lock:
             return self.ledger.tickets
 
-    def declare(self, key: bytes, value: bytes, ttl: float, pace: float = 0.0, owner: object = None) -> Declaration:
+    def declare(
+        self, key: bytes, value: bytes, ttl: float, pace: float = 0.0, owner: object = None, shared: bool = False
+    ) -> Declaration:
         """Keep `key` = `value` in place under a lease of `ttl` seconds until it is withdrawn or `owner` is collected.
 
-        Updates are put at most every `pace` seconds.
+        Updates are put at most every `pace` seconds. The lease of a `shared` key is not bound to this process.
 
         Raises:
             UsageError: If this client keeps the key in place already.
@@ -208,7 +213,7 @@ class Keeper:
                 if other.key == key and other.stage is Stage.KEPT:
                     raise UsageError(f"this client keeps {key!r} in place already")
             withdrawn = [other for other in self._declarations if other.key == key and other.stage is Stage.WITHDRAWN]
-            declaration = Declaration(self._context, key, value, ttl, pace, owner)
+            declaration = Declaration(self._context, key, value, ttl, pace, owner, shared)
             # First, since a signal handler may raise at any point: then one of them still deletes the key.
             self._declarations.append(declaration)
             for other in withdrawn:
@@ -321,7 +326,7 @@ class Keeper:
             if declaration.abandoned:
                 declaration.withdraw()
             if declaration.needs_session:
-                session = self._find_or_create_session(math.ceil(declaration.ttl))
+                session = self._find_or_create_session(math.ceil(declaration.ttl), not declaration.shared)
                 if session.phase is Phase.LIVE:
                     declaration.use_session(session)
                 else:
@@ -341,7 +346,7 @@ class Keeper:
             if session.phase is Phase.GONE:
                 self.ledger.remove_session(session)
             if session.waiters and self._close_deadline == _FOREVER:
-                successor = self._find_or_create_session(session.requested_ttl)
+                successor = self._find_or_create_session(session.requested_ttl, session.bound)
                 successor.take_over(session, self._context.clock())
                 self._context.wake()
 

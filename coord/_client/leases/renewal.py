@@ -47,16 +47,18 @@ class LeaseSession:
         phase: Its phase, for the keeper and the ledger.
         proven_until: The time until which the lease is known to exist; minus infinity once it is lost.
         requested_ttl: The TTL that was asked for, in seconds.
+        bound: Whether the local server may revoke the lease as soon as this process has exited.
         waiters: Who waits for the lease to be granted, with the callback that gets the session or the error. None
             instead of a callback is for a declared key: it looks for its session by itself, and keeps waiting after
             a refusal.
         last_error: Why the last request failed; part of the error if a caller times out.
     """
 
-    def __init__(self, context: KeeperContext, lease: int, requested_ttl: int, now: float) -> None:
+    def __init__(self, context: KeeperContext, lease: int, requested_ttl: int, now: float, bound: bool = True) -> None:
         self._context = context
         self.lease = lease
         self.requested_ttl = requested_ttl
+        self.bound = bound
         self.waiters: dict[object, Callable[[LeaseSession | CoordError], None] | None] = {}
         self.last_error: CoordError | None = None
         self.phase = Phase.REQUESTED
@@ -171,8 +173,8 @@ class LeaseSession:
             return Revoke(self, now, now + max(1.0, seconds), self.lease)
         if self.phase is Phase.REQUESTED and not self._must_confirm:
             self._grant_in_flight = True
-            return Grant(self, now, now + max(1.0, seconds), self.lease, self.requested_ttl)
-        return Renew(self, now, now + seconds, self.lease)
+            return Grant(self, now, now + max(1.0, seconds), self.lease, self.requested_ttl, self.bound)
+        return Renew(self, now, now + seconds, self.lease, self.bound)
 
     def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
         """Take the result of a request. Results may come late and out of order."""

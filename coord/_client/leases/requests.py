@@ -96,6 +96,7 @@ class Grant(Request):
 
     lease: int
     ttl: int
+    bound: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -103,6 +104,7 @@ class Renew(Request):
     """Send one keep-alive for `lease`. The result is the new TTL, 0 or less if the lease does not exist."""
 
     lease: int
+    bound: bool = False
 
 
 @dataclass(slots=True, eq=False)

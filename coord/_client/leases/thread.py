@@ -7,6 +7,7 @@ own connections, so neither a blocked event loop nor a burst of calls can delay 
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 import weakref
@@ -25,6 +26,8 @@ from coord._client.leases.sender import RequestSender
 from coord._client.settings import Settings
 from coord._core import clock, fork
 from coord._core.shutdown import ExitStage, at_exit, hook_worker_exit
+from coord._system import exits
+from coord._wire.methods import OWNER_METADATA
 from coord.errors import ClosedError, CoordError, HistoryLost
 
 logger = logging.getLogger("coord.keeper")
@@ -171,14 +174,21 @@ class KeeperThread:
     def _call_for(self, request: Request) -> Call[Any]:
         match request:
             case Grant():
-                return calls.grant(request.ttl, request.lease)
+                return calls.grant(request.ttl, request.lease)._replace(metadata=self._owner_metadata(request.bound))
             case Renew():
-                return calls.keep_alive(request.lease)
+                return calls.keep_alive(request.lease)._replace(metadata=self._owner_metadata(request.bound))
             case Revoke():
                 return calls.revoke(request.lease)
             case Commit():
                 return calls.txn(request.txn, self._namespace)
         raise AssertionError(f"unknown request {request!r}")
+
+    def _owner_metadata(self, bound: bool) -> tuple[tuple[str, str], ...]:
+        """Name this process, so that the local server revokes the lease when it has exited."""
+        if bound and all(each.address.startswith("unix:") for each in self._settings.endpoints):
+            owner = exits.identity(os.getpid())
+            return () if owner is None else ((OWNER_METADATA, owner),)
+        return ()
 
     def _revive_server(self) -> None:
         try:

@@ -12,6 +12,7 @@ from typing import Any
 from coord._wire import methods, rpc_pb2
 from coord._wire.methods import Method
 from coord._wire.statuses import USER_EMPTY, Refused
+from coord.server.api.lease_owners import LeaseOwners
 from coord.server.member.renewals import Renewals
 from coord.server.member.replica import Replica, answer_as_leader
 from coord.server.peers.protocol import LEASE_TIME_TO_LIVE
@@ -30,6 +31,7 @@ class LeaseApi:
         replica: Replica,
         ask_leader: Callable[[Method, Any], Coroutine[Any, Any, Any]],
         identify: Callable[[Context], Identity],
+        owners: LeaseOwners | None = None,
     ) -> None:
         """Prepare the service.
 
@@ -37,9 +39,11 @@ class LeaseApi:
             replica: Takes the writes.
             ask_leader: Sends a request to the leader and returns its answer, or None if this member is the leader.
             identify: Returns the present user of a stream.
+            owners: Told which process each lease belongs to.
         """
         self._replica = replica
         self._identify = identify
+        self._owners = owners
         self._ask_leader = ask_leader
         self._state = replica.state
         self._auth = replica.state.auth
@@ -66,7 +70,10 @@ class LeaseApi:
         if not request.ID:
             request.ID = self._free_id()
         request.TTL = max(request.TTL, self._lessor.min_ttl)
-        return self._replica.propose_for(ctx.identity, lease_grant=request)
+        pending = self._replica.propose_for(ctx.identity, lease_grant=request)
+        if (owners := self._owners) is not None:
+            pending.on_done(lambda done: None if done.error else owners.granted(ctx, request.ID))
+        return pending
 
     def revoke(self, ctx: Context, request: rpc_pb2.LeaseRevokeRequest) -> Pending[Any]:
         """End a lease and delete its keys.
@@ -133,6 +140,8 @@ class LeaseApi:
         leases = [request.ID for request in requests]
         if self._auth.enabled:
             leases = self._permitted(self._identify(ctx), leases)
+        if self._owners is not None:
+            self._owners.declare(ctx, leases)
         return self._renewals.renew(leases, self._encode_renewals)
 
     def _encode_renewals(self, leases: Sequence[int], ttls: list[int]) -> list[bytes]:

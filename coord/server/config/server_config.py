@@ -103,6 +103,7 @@ class ServerConfig:
         warning_unary_ms: Calls that take longer are logged.
         auto_compaction_mode: "periodic" or "revision".
         auto_compaction_retention: A number of hours, a duration, or a number of revisions; "0" disables compaction.
+        revoke_on_exit: Revoke the leases of a client's sessions when its process has exited.
         unattended: True if nobody operates this server, as for the local server and an embedded one. By default it
             keeps a limited history, and it ends a space alarm when there is space again.
         unsafe_no_fsync: Never sync the disk, for tests. A crash of the machine loses data.
@@ -172,6 +173,7 @@ class ServerConfig:
     auto_compaction_mode: str = "periodic"
     auto_compaction_retention: str = "0"
     unattended: bool = False
+    revoke_on_exit: bool = False
     unsafe_no_fsync: bool = False
     log_level: str = "info"
     log_format: str = "json"

@@ -104,6 +104,7 @@ def configuration(directory: Path) -> ServerConfig:
         advertise_client_urls=(url,),
         initial_advertise_peer_urls=(_PEER_URL,),
         unattended=True,
+        revoke_on_exit=True,
         idle_stop_s=idle_seconds(),
         log_format="console",
         log_level="warn",

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from time import perf_counter
 from typing import Any, TypeVar
 
+from coord._system.peers import peer_pid
 from coord._wire import frames, statuses
 from coord._wire.frames import PREFACE, PREFIX, PREFIX_BYTES
 from coord._wire.methods import Kind
@@ -84,6 +85,13 @@ def per_connection(call: object, create: Callable[[], T]) -> T:
         shared[create] = create()
     found: T = shared[create]
     return found
+
+
+def caller_pid(call: object) -> int:
+    """Return the id of the process at the other end of a gRPC call's connection, or 0 if it is unknown."""
+    if not isinstance(call, _Call) or call._connection.transport.is_closing():
+        return 0
+    return peer_pid(call._connection.transport.get_extra_info("socket"))
 
 
 def is_congested(call: object) -> bool:

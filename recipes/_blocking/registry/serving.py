@@ -143,7 +143,9 @@ class Serving:
         with closing(Claim(self._service, address)) as claim:
             run_blocking(_eventually(backend, claim.take))
             options: Any = {"id": id_of_address(address), "timeout": None, **self._options}
-            with Registration(self._client, self._service, address, **options) as registration:
+            registration = Registration(self._client, self._service, address, **options)
+            registration._shared = True
+            with registration:
                 try:
                     run_blocking(backend.sleep(until=inf))
                 finally:

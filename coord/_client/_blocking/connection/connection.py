@@ -197,6 +197,8 @@ class Connection(_Owner):
             if not pool.ready or now() - pool.used > IDLE_SECONDS:
                 self._connect(pool, pending)
             token = None if self.core.anonymous else self._token(pool, pending)
+            if call.metadata:
+                token = (*call.metadata, *(token or ()))
             until = pending.deadline if call.write else self.core.answer_until(pending, endpoint)
             response = self._exchange(pool, call.method, call.request, until, token)
         except Failed as failed:

@@ -1,0 +1,42 @@
+"""Proof that a process has exited. Only Linux provides it here."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+_SYS_PIDFD_OPEN = 434
+
+
+def identity(pid: int) -> str | None:
+    """Return a name for a running process that no other process has, on any machine; None if there is none.
+
+    The id alone would not do: ids are reused, and repeat in other PID namespaces and on other machines.
+    """
+    if sys.platform == "linux":
+        try:
+            with open("/proc/sys/kernel/random/boot_id", "rb") as boot, open(f"/proc/{pid}/stat", "rb") as status:
+                started = int(status.read().rpartition(b")")[2].split()[19])
+                return f"{boot.read().decode().strip()}/{os.stat('/proc/self/ns/pid').st_ino}/{pid}/{started}"
+        except (OSError, IndexError):
+            return None
+    else:
+        return None
+
+
+def open_process(pid: int, expected: str) -> int | None:
+    """Return a descriptor that becomes readable when a process has exited.
+
+    Returns None if its `identity` is not the expected one, or the system cannot watch it.
+    """
+    if sys.platform == "linux":
+        import ctypes
+
+        # conda-forge's builds of Python have no `os.pidfd_open`.
+        descriptor: int = ctypes.CDLL(None).syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
+        if descriptor < 0:
+            return None
+        if identity(pid) == expected:  # checked after opening, because the id may be reused at any time
+            return descriptor
+        os.close(descriptor)
+    return None

@@ -1,0 +1,73 @@
+"""Revokes the leases of sessions whose process has exited. Only the local server does this.
+
+A client names its process in the metadata of the grants and renewals of its sessions. The server watches that process
+if it is also the peer of the socket, which rules out relays. In every other case the lease expires as usual. Owners are
+not stored: after a restart, the next renewal declares them again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+
+from coord._system import exits
+from coord._wire.methods import OWNER_METADATA
+from coord._wire.rpc_pb2 import LeaseRevokeRequest
+from coord._wire.statuses import Refused
+from coord.server.member.replica import Replica
+from coord.server.state.auth import ROOT
+from coord.server.transport.grpc_calls import caller_pid
+from coord.server.transport.handler_table import Context
+
+
+class LeaseOwners:
+    """The processes that own sessions, by their `coord._system.exits.identity`."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._lessor = replica.state.lessor
+        self._loop = asyncio.get_running_loop()
+        self._descriptors: dict[str, int] = {}
+        self._owners: dict[int, str] = {}
+        self._prune_above = 0
+
+    def granted(self, ctx: Context, lease: int) -> None:
+        """Record the owner of a new lease, if it has one. An earlier lease may have had the same id."""
+        self._owners.pop(lease, None)
+        self.declare(ctx, (lease,))
+
+    def declare(self, ctx: Context, leases: Iterable[int]) -> None:
+        """Record the caller as the owner of these leases, if it claims to be."""
+        owner = ctx.metadata.get(OWNER_METADATA)
+        if not isinstance(owner, str):
+            return
+        if owner not in self._descriptors:
+            descriptor = exits.open_process(caller_pid(ctx.call), owner)
+            if descriptor is None:
+                return
+            self._descriptors[owner] = descriptor
+            self._loop.add_reader(descriptor, self._exited, owner)
+        for lease in leases:
+            self._owners.setdefault(lease, owner)
+        if len(self._owners) > self._prune_above:
+            self._owners = {lease: each for lease, each in self._owners.items() if lease in self._lessor}
+            self._prune_above = 2 * len(self._owners)
+
+    def close(self) -> None:
+        """Stop watching."""
+        for owner in tuple(self._descriptors):
+            self._unwatch(owner)
+
+    def _exited(self, owner: str) -> None:
+        self._unwatch(owner)
+        for lease, each in self._owners.items():
+            if each == owner and lease in self._lessor:
+                with suppress(Refused):  # it expires instead
+                    self._replica.propose(user=ROOT, lease_revoke=LeaseRevokeRequest(ID=lease))
+
+    def _unwatch(self, owner: str) -> None:
+        descriptor = self._descriptors.pop(owner)
+        self._loop.remove_reader(descriptor)
+        os.close(descriptor)
