@@ -18,14 +18,14 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 TEST := lint types unit conformance core
-MORE := etcd process integrations console installations oldest slow load cluster releases sim
+MORE := etcd process integrations console installations oldest pythons slow load cluster releases sim
 
 test: prepare ## what finds most mistakes: lint, types, unit tests, conformance, killed processes (needs only Python)
 	@BACKGROUND=types $(CHECKS) $(TEST)
 
 test-all releases: export OLDER ?= etcd36,etcd35,etcd34
 test-all: prepare-all ## everything (an hour on two cores)
-	@$(CHECKS) $(TEST) $(MORE) etcd-tests matrix schedules pythons
+	@$(CHECKS) $(TEST) $(MORE) etcd-tests matrix schedules
 
 # The checks in the background only compute, while most others wait for servers.
 ci: export OLDER = etcd34
@@ -98,7 +98,7 @@ schedules: prepare ## more simulated schedules of each (SCHEDULES=2000)
 soak: prepare ## three members under load and kills: flat memory, linearizable, no lease lost (MINUTES=20)
 	@$(BIN)/python -m tests.e2e.load.soak --minutes $(MINUTES)
 
-pythons: prepare ## unit tests on the other Pythons found here
+pythons: prepare ## start methods, exit, TLS and README on Python 3.12 to 3.14, with the oldest dependencies
 	@$(CHECKS) pythons
 
 etcd-tests: prepare-all ## a selection of etcd's own tests, with this server in place of etcd (2 minutes)

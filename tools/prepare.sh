@@ -41,7 +41,7 @@ apt_install() {
 working() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }
 
 find_python() {
-    for each in ${PYTHON:-} python3.11 python3.12 python3.13 python3; do
+    for each in ${PYTHON:-} python3.11 python3.12 python3.13 python3.14 python3; do
         if command -v "$each" >/dev/null && working "$each"; then
             echo "$each"
             return

@@ -4,7 +4,7 @@
 #   tools/run_checks.sh lint types unit conformance core
 #
 # JOBS: processes at once (2). RECIPES: of the matrix, by commas (all). SCHEDULES: simulated for each recipe (2000).
-# OLDER: releases of etcd besides the newest (etcd36,etcd35,etcd34). PYTHONS: besides that of .venv ("3.12 3.13").
+# OLDER: releases of etcd besides the newest (etcd36,etcd35,etcd34). PYTHONS: besides that of .venv ("3.12 3.13 3.14").
 # BACKGROUND: those of the named checks that run beside the others, on the processor time that these leave (none).
 # Only checks without a real clock can do so.
 set -uo pipefail
@@ -114,44 +114,48 @@ check_schedules() {
     return "$failed"
 }
 
-# The unit tests on every other supported Python that is installed here.
+# What differs between Pythons: start methods, fork, exit, TLS, and the private attributes that coord uses.
+differing=(
+    "tests/e2e/client/test_documents.py::test_its_programs_run[README]"
+    "tests/e2e/client/test_inheritance.py::test_no_child_gets_its_parents_lock[password]"
+    "tests/e2e/client/test_fork_recipes.py::test_a_child_inherits_nothing_and_the_parent_keeps_everything["{fork,spawn,forkserver}"-blocking]"
+    tests/e2e/client/test_exit.py
+    tests/e2e/client/test_dead_holder.py::test_a_killed_holder_loses_its_sessions_but_not_its_explicit_leases
+    tests/e2e/server/test_certificate_chains.py::test_resuming_a_session_does_not_hide_a_revoked_ca
+    tests/e2e/integrations/test_flask.py::test_stays_registered_while_workers_are_replaced
+    tests/conformance/test_client_transport.py::test_both_sides_show_certificates
+    tests/recipes/registry/test_serving.py
+)
+
+# The other supported Pythons, each with the oldest allowed dependencies.
 check_pythons() {
-    local failed=0 version python
-    for version in ${PYTHONS:-3.12 3.13}; do
-        if [ "$("$bin/python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')" = "$version" ]; then
-            echo "Python $version: it is the one of .venv"
-        elif python="$(find_python "$version")"; then
-            other_python "$version" "$python" || failed=1
-        else
-            echo "Python $version: SKIPPED, no interpreter found"
-        fi
+    local failed=0 version each running=()
+    for version in ${PYTHONS:-3.12 3.13 3.14}; do
+        prepare_python "$version" || return
+        name="python$version" bin="$PWD/.venv-$version/bin" pytest --servers=bundled "${differing[@]}" \
+            >"$logs/python$version" 2>&1 &
+        running+=($!)
     done
+    for each in "${running[@]}"; do wait "$each" || failed=1; done
+    tail -n +1 "$logs"/python3*
     return "$failed"
 }
 
-find_python() {
-    local each
-    for each in "python$1" /usr/bin/"python$1" /usr/local/bin/"python$1" "${PYENV_ROOT:-$HOME/.pyenv}"/versions/"$1".*/bin/python; do
-        if "$each" -c 'import venv, ensurepip' 2>/dev/null; then
-            echo "$each"
-            return
-        fi
-    done
-    return 1
-}
-
-other_python() {
-    local venv=".venv-$1"
-    if ! cmp -s pyproject.toml "$venv/installed"; then
-        "$2" -m venv "$venv" && "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -e '.[test]' || {
-            echo "Python $1: SKIPPED, the packages cannot be installed for it"
-            rm -rf "$venv"
-            return 0
-        }
-        cp pyproject.toml "$venv/installed"
+# Prefers conda-forge's builds, which lack some functions of `os`. Without micromamba, uv finds or downloads a Python.
+prepare_python() {
+    local venv=".venv-$1" python="$1"
+    if cmp -s pyproject.toml "$venv/installed"; then return; fi
+    if command -v micromamba >/dev/null; then
+        python="$PWD/$venv-conda/bin/python"
+        [ -x "$python" ] ||
+            micromamba create --quiet --yes --prefix "$PWD/$venv-conda" --channel conda-forge --no-pyc "python=$1" || return
     fi
-    echo "Python $1:"
-    bin="$PWD/$venv/bin" pytest -n "$jobs" tests "${not_unit[@]}" --servers=bundled -m "not real_etcd"
+    "$bin/uv" venv --quiet --clear --python "$python" "$venv" &&
+        "$bin/uv" pip install --quiet --python "$venv" --resolution lowest-direct --requirements pyproject.toml \
+            --extra={discovery,tls,jwt,flask,prometheus} &&
+        "$bin/uv" pip install --quiet --python "$venv" --editable . \
+            pytest pytest-{timeout,xdist} hypothesis gunicorn "psycopg[binary]" &&
+        cp pyproject.toml "$venv/installed"
 }
 
 # --- make etcd-tests

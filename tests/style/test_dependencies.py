@@ -37,6 +37,7 @@ def test_no_reason_without_dependency():
 def test_floors_are_those_of_the_project():
     """The first cell behind a name that is always installed is the lowest version that was tried."""
     wanted = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    wanted = [each for each in wanted if "python_version" not in each]  # higher floors for newer Pythons
     floors = {match[1].lower(): match[2] for each in wanted if (match := re.match(r"([\w-]+)>=([\d.]+)", each))}
     assert len(floors) == len(wanted), "a dependency without a floor"
     stated = {name: explained()[name].split("|")[0].strip() for name in floors}
