@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import logging
+import signal
 import socket
 import tempfile
 import threading
@@ -13,7 +14,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-import coord
 from coord.cli.options import options_of
 from coord.errors import UsageError
 
@@ -44,7 +44,6 @@ def ui(
     endpoints, tls = options.credentials.secure(options.endpoints) if options.endpoints else (None, None)
     console = Console(endpoints, namespace=options.namespace, tls=tls, write=write)
     _log_changes()
-    coord.exit_on_sigterm()
     with socket.create_server(("127.0.0.1", port)) as listener, tempfile.TemporaryDirectory() as private:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}/?token={console.token}"
         print(f"coord console ({'changes allowed' if write else 'read-only'}): {url}", flush=True)
@@ -76,4 +75,7 @@ def _serve(console: Console, listener: socket.socket) -> None:
             await console.close()  # ends the event streams, which uvicorn would wait for
             await super().shutdown(sockets)
 
-    Server(uvicorn.Config(console, log_level="warning", proxy_headers=False, ws="none")).run([listener])
+    server = Server(uvicorn.Config(console, log_level="warning", proxy_headers=False, ws="none"))
+    # uvicorn raises the signal again after its shutdown, and the default handler would skip our cleanup.
+    signal.signal(signal.SIGTERM, server.handle_exit)
+    server.run([listener])

@@ -35,17 +35,17 @@ PAGES = {
 
 
 @contextmanager
-def serve(endpoint: str, *, write: bool = True, log=None) -> Iterator[str]:
+def serve(endpoint: str, *, write: bool = True) -> Iterator[str]:
     """Run `coord ui`, and yield the URL that it prints."""
     command = [sys.executable, "-m", "coord", "--endpoints", endpoint, "ui", "--port=0", "--no-browser"]
-    with subprocess.Popen(command + ["--write"] * write, stdout=subprocess.PIPE, stderr=log, text=True) as process:
+    with subprocess.Popen(command + ["--write"] * write, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
             yield re.findall(r"http://\S+", process.stdout.readline())[0]
         finally:
             process.terminate()
             try:
-                process.wait(30)
+                assert process.wait(30) == 0
             finally:
                 process.kill()
 
