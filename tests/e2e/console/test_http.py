@@ -2,9 +2,13 @@
 
 import html
 import logging
+import os
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import partial
 
 import httpx2
 import pytest
@@ -205,3 +209,14 @@ def test_tabs_share_a_watch_and_users_share_nothing(fresh_server):
         assert ana.post("actions/revoke", data=form).status_code == 403
         assert ana.post("logout", data=form).status_code == 401
         until(lambda: watchers() == 1, "ana's watch has ended")
+
+
+def test_the_command_in_a_dialog_has_the_same_effect(store):
+    lease = store.lease.grant(600).id
+    store.put("leased", lease=lease)
+    with mounted(store) as browser:
+        shown = re.findall(r'data-copy="([^"]*)"', loaded(browser, f"actions/revoke?lease={lease:x}"))[0]
+    run = partial(subprocess.check_output, text=True, env=os.environ | {"COORD_ENDPOINTS": store.endpoints[0]})
+    assert "leased" in run([sys.executable, "-m", "coord", "lease", "list"])
+    run([sys.executable, "-m", *shown.split()])
+    assert store.get("leased") is None
