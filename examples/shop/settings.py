@@ -5,6 +5,6 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Settings:
-    """Return the configuration under /shop/, with its defaults."""
+    """The settings stored under /shop/, with their defaults."""
 
-    discount: int = 0  # per cent
+    discount: int = 0  # percent
