@@ -32,7 +32,7 @@ class Endpoint(NamedTuple):
 
     Attributes:
         address: ``host:port`` or ``unix:/path``.
-        secure: The server uses TLS.
+        secure: Whether the server uses TLS.
     """
 
     address: str
@@ -51,7 +51,7 @@ class Endpoint(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A parsed URL: endpoints, and user and password if it contains them."""
+    """A parsed URL: its endpoints and optional credentials."""
 
     endpoints: tuple[Endpoint, ...]
     user: str | None = None
@@ -66,14 +66,14 @@ def parse(url: str) -> Target:
     """Parse a URL or a comma-separated list.
 
     Raises:
-        UsageError: If it is empty, has an unknown scheme or an invalid port, or names different users.
+        UsageError: If the URL is empty, has an unknown scheme or an invalid port, or specifies different users.
     """
     endpoints: list[Endpoint] = []
     users: set[tuple[str, str | None]] = set()
     scheme = ""
     for piece in (part.strip() for part in url.split(",")):
         if not piece:
-            raise UsageError(f"an endpoint is empty in {_safe(url)!r}")
+            raise UsageError(f"empty endpoint in {_safe(url)!r}")
         scheme, rest = _split_scheme(piece, scheme)
         if scheme.startswith("unix"):
             endpoints.append(Endpoint(_unix(rest), SCHEME_USES_TLS[scheme]))
@@ -89,7 +89,7 @@ def parse(url: str) -> Target:
 
 
 def _split_scheme(piece: str, inherited: str) -> tuple[str, str]:
-    """Scheme and rest. An endpoint without a scheme has that of the previous one, as in ``etcd://a,b``."""
+    """Split off the scheme. An endpoint without one inherits the previous scheme, as in ``etcd://a,b``."""
     scheme, found, rest = piece.partition("://")
     if not found:
         if piece.startswith("unix:"):
@@ -123,7 +123,7 @@ def _split_user(rest: str) -> tuple[tuple[str, str | None] | None, str]:
 def _host_port(rest: str) -> str:
     rest = rest.rstrip("/")
     if any(mark in rest for mark in "/?#"):
-        raise UsageError(f"an endpoint has a host and a port, but no path or query: {rest!r}")
+        raise UsageError(f"an endpoint must not have a path or query: {rest!r}")
     if rest.startswith("["):
         host, closed, after = rest.partition("]")
         if not closed or (after and not after.startswith(":")):
@@ -143,5 +143,5 @@ def _host_port(rest: str) -> str:
 
 
 def _safe(url: str) -> str:
-    """The URL without user and password, for messages."""
+    """Return the URL without credentials, for use in messages."""
     return url.rpartition("@")[2]

@@ -1,6 +1,6 @@
 """Users, roles and permissions of a cluster: ``client.auth``.
 
-Keys in permissions are absolute: the namespace of the client is not prepended.
+Keys in permissions are absolute: the client's namespace is not prepended.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from coord._wire import methods, users
 
 
 def _change(method: methods.Method, **fields: Any) -> Call[None]:
-    """A call that changes users or roles. It is never retried, because others may have changed them in the meantime."""
+    """Build a call that changes users or roles. It is never retried, since that could undo a concurrent change."""
     return Call(method, method.request(**fields), no_result, write=True)
 
 
@@ -40,7 +40,7 @@ class AsyncAuth:
         await self._caller.run(_change(methods.AUTH_ENABLE), timeout)
 
     async def disable(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Disable authentication: every client may do everything.
+        """Disable authentication, giving every client full access.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -48,7 +48,7 @@ class AsyncAuth:
         await self._caller.run(_change(methods.AUTH_DISABLE), timeout)
 
     async def status(self, *, timeout: Timeout = DEFAULT) -> AuthStatus:
-        """Whether authentication is enabled.
+        """Return whether authentication is enabled.
 
         Raises:
             Unsupported: If the server is older than etcd 3.5.
@@ -76,7 +76,7 @@ class AsyncAuth:
         await self._caller.run(_change(methods.USER_DELETE, name=name), timeout)
 
     async def change_password(self, name: str, password: str, *, timeout: Timeout = DEFAULT) -> None:
-        """Change the password of a user. Its tokens become invalid.
+        """Change a user's password and invalidate their tokens.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.

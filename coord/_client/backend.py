@@ -29,22 +29,22 @@ from coord.ops import Get, Txn
 T = TypeVar("T")
 
 CLEANUP_SECONDS: Final = 1.0
-"""Time that a caller spends on its own cleanup. After that the keeper takes over."""
+"""How long a caller spends on its own cleanup before the keeper takes over."""
 
 
 class Hub(Protocol):
     """The watches of a client, which share one stream."""
 
     def add(self, spec: WatchSpec, inbox: Inbox) -> int:
-        """Start a watcher; returns its token."""
+        """Start a watcher and return its token."""
         ...
 
     def drop(self, tokens: Sequence[int]) -> None:
-        """End watchers. May be called from a finalizer."""
+        """Cancel watchers. Safe to call from a finalizer."""
         ...
 
     def consumed(self, token: int, size: int) -> None:
-        """The reader took a batch of this weight."""
+        """Record that the reader consumed a batch of this weight."""
         ...
 
     def lag(self) -> float:
@@ -52,16 +52,16 @@ class Hub(Protocol):
         ...
 
     def trouble(self) -> CoordError | None:
-        """Why the stream is not open; None if it is."""
+        """The reason the stream is not open, or None if it is."""
         ...
 
 
 class HasKeeper(Protocol):
-    """Has the keeper of a client."""
+    """Provides a client's keeper."""
 
     @property
     def keeper(self) -> Keeper:
-        """The keeper. Its thread starts with the first use."""
+        """The keeper. Its thread starts on first use."""
         ...
 
 
@@ -79,7 +79,7 @@ class BackendBase:
 
     @property
     def closed(self) -> bool:
-        """Whether the client is being closed, or was."""
+        """Whether the client is closing or closed."""
         raise NotImplementedError
 
     async def range(self, request: Get, *, deadline: float | None) -> RangeResult:
@@ -99,13 +99,13 @@ class BackendBase:
         raise NotImplementedError
 
     async def _delete(self, keys: Sequence[bytes], deadline: float) -> int:
-        """Delete keys to the end, also if the caller is cancelled; returns how many existed."""
+        """Delete keys, even if the caller is cancelled, and return how many existed."""
         raise NotImplementedError
 
     async def _wait(
         self, attempt: Callable[[], T | None], listen: Listen, *, until: float | None, session: Session | None = None
     ) -> T | None:
-        """Wait until `attempt` returns something; returns None if `until` passed first.
+        """Wait until `attempt` returns a value. Return None if `until` passes first.
 
         `listen` registers a callback that is called whenever another attempt is worthwhile.
 
@@ -133,7 +133,7 @@ class BackendBase:
         return self._keeper.keeper
 
     def _start_keeper(self) -> None:
-        """Make sure that something drives the keeper."""
+        """Ensure that the keeper is running."""
 
     now = staticmethod(clock.now)
     """See `Backend.now`."""
@@ -148,7 +148,7 @@ class BackendBase:
         return result
 
     async def wait(self, attempt: Callable[[], T | None], listen: Listen) -> T:
-        """Wait until `attempt` returns something; see `_wait`.
+        """Wait until `attempt` returns a value; see `_wait`.
 
         Raises:
             ClosedError: If the client was closed.
@@ -181,7 +181,7 @@ class BackendBase:
 
         got: Outcome | None = await self._wait(lambda: outcomes[0] if outcomes else None, listen, until=deadline)
         if got is None:
-            trouble = keeper.last_error(ttl) or CallTimeout("the server did not answer", unanswered=1)
+            trouble = keeper.last_error(ttl) or CallTimeout("the server did not respond", unanswered=1)
             raise _timed_out("no lease was granted in time", trouble)
         if isinstance(got, CoordError):
             raise got
@@ -189,7 +189,7 @@ class BackendBase:
 
     def ticket(self, session: Session, name: bytes, *, again: bool = False, holder: object = None) -> Ticket:
         """See `Backend.ticket`."""
-        assert isinstance(session, LeaseSession)  # sessions come from this backend alone
+        assert isinstance(session, LeaseSession)  # sessions only ever come from this backend
         return self._keeper.keeper.ledger.new_ticket(session, name, again=again, holder=holder)
 
     @overload
@@ -202,7 +202,7 @@ class BackendBase:
         """See `Backend.claim`."""
         ledger: Ledger = ticket.ledger
         session: LeaseSession = ticket.session
-        # A response that comes after the lease may have expired could not be used.
+        # A response is useless if the lease may have expired by the time it arrives.
         give_up = session.proven_until if deadline is None else min(session.proven_until, deadline)
         ledger.begin_claim(ticket, give_up)
         try:
@@ -240,7 +240,7 @@ class BackendBase:
             if isinstance(error, HistoryLost):
                 self.keeper.lose_all("history")
             return True
-        # If two callers delete one key, the second finds nothing, and that does not mean that it was lost.
+        # If two callers delete the same key, the second finds nothing, which does not mean the key was lost.
         known = found == len(leaving) or any(each.several_deletions for each in leaving.values())
         for each in leaving.values():
             each.ledger.deleted(each, sent)
@@ -270,7 +270,7 @@ class BackendBase:
         )
 
     def watching(self, specs: Sequence[WatchSpec]) -> Watching:
-        """Like `watch`, with all options of a watcher."""
+        """Like `watch`, but with all watcher options."""
         return Watching(self, self._hub, specs)
 
     def declare(
@@ -289,7 +289,7 @@ class Watching:
         self._hub = hub
         self._inbox = Inbox()
         self._tokens: list[int] = []
-        # Registered first: if an interrupt comes between two watchers, the garbage collection ends the first.
+        # Register first, so that garbage collection cancels earlier watchers if this loop is interrupted.
         self._finalizer = weakref.finalize(self, hub.drop, self._tokens)
         for spec in specs:
             self._tokens.append(hub.add(spec, self._inbox))
@@ -297,16 +297,16 @@ class Watching:
 
     async def next(self, *, deadline: float | None, session: Session | None = None) -> WatchBatch:
         """See `coord._core.backend.Watching.next`."""
-        # _wait returns immediately with what it took, so that a cancellation cannot lose a batch.
+        # _wait returns as soon as it has dequeued a batch, so a cancellation cannot lose one.
         got = await self._backend._wait(self._inbox.take, self._inbox.listen, until=deadline, session=session)
         if got is None:
-            raise _timed_out("no event came in time", self._hub.trouble())
+            raise _timed_out("timed out waiting for an event", self._hub.trouble())
         token, batch = got
         self._hub.consumed(token, batch_size(batch))
         return batch
 
     async def confirmed(self, *, deadline: float | None) -> int:
-        """Wait until the server has all watchers; returns the revision after which every event will be delivered.
+        """Wait until all watchers are created. Return the revision after which every event is delivered.
 
         Raises:
             CallTimeout: If the deadline expired. The client keeps trying.
@@ -375,7 +375,7 @@ class Declared:
 
     async def withdraw(self, farewell: bytes | None = None) -> None:
         """See `coord._core.backend.Declared.withdraw`."""
-        self._declaration.withdraw(farewell)  # before anything can interrupt; the rest only waits for the keeper
+        self._declaration.withdraw(farewell)  # before any interrupt can occur; the rest only waits
         try:
             await self._backend._wait(
                 lambda: True if self._declaration.stage is Stage.ENDED else None,
@@ -383,11 +383,11 @@ class Declared:
                 until=self._backend.now() + CLEANUP_SECONDS,
             )
         except ClosedError:
-            return  # closing revokes the lease, and the key goes with it
+            return  # closing revokes the lease, which deletes the key
 
 
 def _timed_out(text: str, trouble: CoordError | None) -> CallTimeout:
-    """The error of a wait that was too long, with the reason if the server could not be asked."""
+    """Return the error for a timed-out wait, including the cause if the server was unreachable."""
     error = CallTimeout(text if trouble is None else f"{text}: {trouble}")
     error.__cause__ = trouble
     return error

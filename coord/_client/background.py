@@ -1,4 +1,4 @@
-"""Background tasks of a client, such as following a configuration or campaigning in an election.
+"""Background tasks of a client, such as watching a configuration or campaigning in an election.
 
 A task is a coroutine function that takes a backend. A blocking client runs each one in a thread, an asyncio client in
 an `asyncio.Task`. Closing the client stops them. A failure is logged and stored on the task.
@@ -33,7 +33,7 @@ logger = logging.getLogger("coord.background")
 
 
 STOP_SECONDS: Final = 2.0
-"""Time that tasks have for their cleanup when they are stopped or the client is closed."""
+"""How long tasks get to clean up when they are stopped or the client is closed."""
 
 TaskFunction = Callable[[Backend], Coroutine[Any, Any, None]]
 
@@ -43,12 +43,12 @@ class BackgroundTask:
 
     Args:
         backend: The backend of the client.
-        task: The task.
-        name: For the log and the name of the thread.
+        task: The coroutine function to run.
+        name: Used in log messages and as the thread name.
 
     Attributes:
-        outlasts_close: Closing the client and exiting wait for the task without a limit. It owns something while
-            it runs a user's function, and revoking the leases earlier would admit a second owner.
+        outlasts_close: Whether client shutdown and process exit wait for the task indefinitely. Such a task holds
+            ownership while it runs a user function, so revoking its leases early would allow a second owner.
     """
 
     outlasts_close = False
@@ -72,7 +72,7 @@ class BackgroundTask:
 
     @property
     def error(self) -> BaseException | None:
-        """The error that ended the task; None while it runs, and if it returned or was stopped."""
+        """The exception the task failed with, or None if it is running, returned or was stopped."""
         return self._error
 
     def end(self) -> None:
@@ -80,14 +80,14 @@ class BackgroundTask:
         self._stop.fire()
 
     def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
-        """Stop the task: what it waits for raises `ClosedError`. True if it ended within `timeout` seconds."""
+        """Stop the task by raising `ClosedError` in its current wait. Return whether it exited within `timeout`."""
         self.end()
         if self._thread is not threading.current_thread():
             join(self._thread, timeout_seconds(timeout, None))
         return not self._thread.is_alive()
 
     def abandon(self) -> None:
-        """Like `end`. May be called from a finalizer."""
+        """Like `end`, but safe to call from a finalizer."""
         self.end()
 
     def wait(self, *, timeout: Duration | None = None) -> None:
@@ -96,7 +96,7 @@ class BackgroundTask:
         Raises:
             WaitTimeout: If it is still running after `timeout` seconds.
             ForkedError: If it runs in the parent process.
-            BaseException: The error that ended it.
+            BaseException: The exception the task failed with.
         """
         _check_process(self._generation)
         if not join(self._thread, timeout_seconds(timeout, None)):
@@ -131,7 +131,7 @@ class BackgroundTasks:
         _groups.add(self)
 
     def start(self, function: TaskFunction, *, name: str) -> BackgroundTask:
-        """Run `function` in a thread until it ends, is stopped, or the client is closed.
+        """Run `function` in a thread until it returns, is stopped, or the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
@@ -148,10 +148,10 @@ class BackgroundTasks:
                 self._handles.pop(each, None)
         self._handles[handle] = None
         if self._closed:
-            handle.end()  # `close` was called in the meantime and may have missed it
+            handle.end()  # a concurrent `close` may have missed this task
 
     def close(self) -> None:
-        """Stop all tasks and wait for a limited time. The backend is closed later, so that they can clean up."""
+        """Stop all tasks and wait a bounded time. The backend stays open so that they can clean up."""
         self._closed = True
         handles = tuple(self._handles)
         for handle in handles:
@@ -164,7 +164,7 @@ class BackgroundTasks:
         self._finish_work(deadline)
 
     def _finish_work(self, deadline: float | None = None) -> None:
-        """Wait for the tasks that outlast the close. At `deadline`, end the waits that they may be blocked in."""
+        """Wait for the tasks that outlast `close`. At `deadline`, interrupt any waits they are blocked in."""
         deadline = deadline or time.monotonic() + STOP_SECONDS
         handles = [each for each in tuple(self._handles) if each.outlasts_close]
         for handle in handles:
@@ -193,8 +193,8 @@ class AsyncBackgroundTask:
 
     Args:
         backend: The backend of the client.
-        task: The task.
-        name: For the log and the name of the task.
+        task: The coroutine function to run.
+        name: Used in log messages and as the task name.
 
     Attributes:
         outlasts_close: As in `BackgroundTask`.
@@ -220,11 +220,11 @@ class AsyncBackgroundTask:
 
     @property
     def error(self) -> BaseException | None:
-        """The error that ended the task; None while it runs, and if it returned or was stopped."""
+        """The exception the task failed with, or None if it is running, returned or was stopped."""
         return self._error
 
     async def stop(self, *, timeout: Duration | None = STOP_SECONDS) -> bool:
-        """Cancel the task. True if it has finished within `timeout` seconds."""
+        """Cancel the task. Return whether it finished within `timeout` seconds."""
         if self._generation != fork.generation:
             return True  # it runs in the event loop of the parent process
         self.end()
@@ -233,7 +233,7 @@ class AsyncBackgroundTask:
         return self._task.done()
 
     def abandon(self) -> None:
-        """Stop the task without waiting. May be called from a finalizer, in any thread."""
+        """Stop the task without waiting. Safe to call from a finalizer in any thread."""
         if self._generation == fork.generation:
             with contextlib.suppress(RuntimeError):  # the loop was closed
                 self._task.get_loop().call_soon_threadsafe(self.end)
@@ -244,7 +244,7 @@ class AsyncBackgroundTask:
         Raises:
             WaitTimeout: If it is still running after `timeout` seconds.
             ForkedError: If it runs in the parent process.
-            BaseException: The error that ended it.
+            BaseException: The exception the task failed with.
         """
         _check_process(self._generation)
         await asyncio.wait([self._task], timeout=timeout_seconds(timeout, None))
@@ -285,7 +285,7 @@ class AsyncBackgroundTasks:
         self._closed = False
 
     def start(self, function: TaskFunction, *, name: str) -> AsyncBackgroundTask:
-        """Run `function` in a task until it ends, is stopped, or the client is closed.
+        """Run `function` in a task until it returns, is stopped, or the client is closed.
 
         Raises:
             ClosedError: If the client was closed.
@@ -298,7 +298,7 @@ class AsyncBackgroundTasks:
         return handle
 
     async def close(self) -> None:
-        """Cancel all tasks and wait for a limited time. The backend is closed later, so that they can clean up."""
+        """Cancel all tasks and wait a bounded time. The backend stays open so that they can clean up."""
         self._closed = True
         # A task that closes its own client is not cancelled, since that would interrupt the close. The next time it
         # waits, it gets ClosedError.
@@ -323,7 +323,7 @@ def _log_overdue(handle: BackgroundTask | AsyncBackgroundTask) -> None:
 
 
 def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]) -> TaskFunction:
-    """A task that calls `callback` with each new state of the connection, in order."""
+    """Return a task that calls `callback` on each connection state change, in order."""
     events: deque[Health] = deque()
     remove = monitor.listen(lambda: events.append(monitor.health))
 
@@ -345,7 +345,7 @@ def health_listener(monitor: HealthMonitor, callback: Callable[[Health], object]
 
 
 def _is_closed(backend: Backend) -> bool:
-    """Whether the client was closed. Then a task ends with ClosedError, and that is not a failure."""
+    """Return whether the client was closed, in which case a task's ClosedError is not a failure."""
     return isinstance(backend, BackendBase) and backend.closed
 
 

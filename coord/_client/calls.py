@@ -1,4 +1,4 @@
-"""Descriptions of all calls: the method, the request message, how to read the response, and whether to repeat it.
+"""Call descriptions: the method, the request message, how to parse the response, and whether to retry.
 
 Each function returns a `Call`, which `coord._client.connection.connection` sends. This module does no I/O.
 """
@@ -42,13 +42,12 @@ class Call(NamedTuple, Generic[T]):
     """A call that can be sent.
 
     Attributes:
-        method: Its row in the table of methods.
+        method: The entry in the method table.
         request: The request message.
         read: Converts the response message to the result.
-        write: The call must not be repeated if it may have been applied, since applying it twice could have
-            another effect.
-        linearizable: The revision of the response is not older than that of any write acknowledged before.
-        done_error: If a repeated call fails with this error, an earlier attempt was applied.
+        write: Whether the call is non-idempotent, and so must not be retried if it may have been applied.
+        linearizable: Whether the response reflects every previously acknowledged write.
+        done_error: If a retry fails with this error, an earlier attempt was applied.
         metadata: Sent in addition to the token.
     """
 
@@ -61,16 +60,16 @@ class Call(NamedTuple, Generic[T]):
     metadata: tuple[tuple[str, str], ...] = ()
 
     def raise_unless_done(self, error: CoordError) -> None:
-        """Raise the error of the call, unless it proves that an earlier attempt was applied.
+        """Raise the call's error, unless it proves that an earlier attempt was applied.
 
         Raises:
-            OutcomeUnknown: If an earlier attempt may have been applied and no server answers now.
+            OutcomeUnknown: If an earlier attempt may have been applied and no server is responding.
             CoordError: `error` in all other cases.
         """
         if self.done_error is None or not error.facts.get("unanswered"):
             raise error
         if isinstance(error, (CallTimeout, Unavailable)):
-            raise OutcomeUnknown(f"it may or may not have been done: {error}", **error.facts) from error
+            raise OutcomeUnknown(f"it may or may not have been applied: {error}", **error.facts) from error
         if not isinstance(error, self.done_error):
             raise error
 
@@ -112,7 +111,7 @@ def delete(op: Delete, namespace: bytes = b"") -> Call[DeleteResult]:
 
 
 def delete_each(keys: Sequence[bytes], namespace: bytes = b"") -> Call[int]:
-    """Delete these keys in one transaction; the result is how many of them existed."""
+    """Delete these keys in one transaction. The result is the number of keys that existed."""
     if len(keys) == 1:
         request: Any = pb.DeleteRangeRequest(key=namespace + keys[0])
         return Call(methods.KV_DELETE_RANGE, request, _DELETED, write=True, linearizable=True)
@@ -129,7 +128,7 @@ def txn(op: Join, namespace: bytes = b"") -> Call[Joined]: ...
 
 
 def txn(op: Txn | Join, namespace: bytes = b"") -> Call[Any]:
-    """Commit a transaction. If it has no writes, it may be repeated like a read."""
+    """Commit a transaction. A read-only transaction is retried like a read."""
     if isinstance(op, Join):
         return Call(methods.KV_TXN, convert.join_request(op, namespace), convert.joined, write=True, linearizable=True)
     writes = op.writes
@@ -143,15 +142,15 @@ def txn(op: Txn | Join, namespace: bytes = b"") -> Call[Any]:
 
 
 def _linearizable(op: Op) -> bool:
-    """Whether etcd asks its leader before it answers a read-only transaction with this operation.
+    """Return whether this operation makes etcd consult the leader for a read-only transaction.
 
-    If all reads are serializable, or there are none, the member answers from its own state.
+    If all reads are serializable, or there are none, the member responds from its local state.
     """
     return not isinstance(op, Get) or not op.serializable
 
 
 def compact(revision: int, *, physical: bool) -> Call[None]:
-    """Discard history. It may be repeated, since the server then only says that the revision is compacted already.
+    """Compact the history. Safe to retry: the server just reports that the revision is already compacted.
 
     Raises:
         UsageError: If the revision is not positive.
@@ -163,12 +162,12 @@ def compact(revision: int, *, physical: bool) -> Call[None]:
 
 
 def grant(ttl: int, lease: int) -> Call[LeaseGrant]:
-    """Grant a lease; id 0 lets the server choose one. Then it may be repeated: an unused lease expires."""
+    """Grant a lease. With ID 0 the server picks the ID, and retrying is safe because an unused lease expires."""
     return Call(methods.LEASE_GRANT, pb.LeaseGrantRequest(TTL=ttl, ID=lease), convert.lease_grant, write=lease != 0)
 
 
 def revoke(lease: int) -> Call[None]:
-    """Revoke a lease. It may be repeated."""
+    """Revoke a lease. Safe to retry."""
     return Call(methods.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease), no_result, done_error=LeaseNotFound)
 
 
@@ -178,23 +177,23 @@ def keep_alive(lease: int) -> Call[LeaseGrant]:
 
 
 def time_to_live(lease: int, *, keys: bool, namespace: bytes = b"") -> Call[LeaseInfo]:
-    """How long a lease has left."""
+    """Get the remaining TTL of a lease."""
     read = partial(convert.lease_info, namespace=namespace)
     return Call(methods.LEASE_TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(ID=lease, keys=keys), read)
 
 
 def leases() -> Call[tuple[int, ...]]:
-    """All lease ids."""
+    """List all lease IDs."""
     return Call(methods.LEASE_LEASES, pb.LeaseLeasesRequest(), convert.lease_ids)
 
 
 def status(endpoint: str) -> Call[ServerStatus]:
-    """The status of one endpoint."""
+    """Get the status of one endpoint."""
     return Call(methods.STATUS, pb.StatusRequest(), partial(convert.server_status, endpoint=endpoint))
 
 
 def members(*, linearizable: bool) -> Call[tuple[ClusterMember, ...]]:
-    """The members of the cluster."""
+    """List the cluster members."""
     return Call(methods.MEMBER_LIST, pb.MemberListRequest(linearizable=linearizable), convert.members)
 
 
@@ -209,33 +208,33 @@ def remove_member(member_id: int) -> Call[tuple[ClusterMember, ...]]:
 
 
 def promote_member(member_id: int) -> Call[tuple[ClusterMember, ...]]:
-    """Make a learner a voting member."""
+    """Promote a learner to a voting member."""
     return Call(methods.MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=member_id), convert.members, write=True)
 
 
 def alarms() -> Call[tuple[Alarm, ...]]:
-    """The active alarms."""
+    """List the active alarms."""
     return Call(methods.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET), convert.alarms)
 
 
 def disarm(alarm: Alarm) -> Call[tuple[Alarm, ...]]:
-    """Disarm an alarm. It may be repeated."""
+    """Disarm an alarm. Safe to retry."""
     request = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, memberID=alarm.member_id, alarm=alarm.kind)
     return Call(methods.ALARM, request, convert.alarms)
 
 
 def defragment() -> Call[None]:
-    """Defragment the database of one member. It is not repeated, since it blocks that member for a while."""
+    """Defragment one member's database. Never retried, since it blocks that member for a while."""
     return Call(methods.DEFRAGMENT, pb.DefragmentRequest(), no_result, write=True)
 
 
 def hash_kv(revision: int) -> Call[KeyspaceHash]:
-    """The hash of one member's key space at a revision; 0 for the current one."""
+    """Hash one member's key space at a revision (0 for the current one)."""
     return Call(methods.HASH_KV, pb.HashKVRequest(revision=revision), convert.keyspace_hash)
 
 
 def move_leader(member_id: int) -> Call[None]:
-    """Transfer the leadership to a member. Only the leader accepts this call."""
+    """Transfer leadership to a member. Only the leader accepts this call."""
     return Call(methods.MOVE_LEADER, pb.MoveLeaderRequest(targetID=member_id), no_result, write=True)
 
 

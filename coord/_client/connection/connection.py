@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 
 class _AsyncOwner:
-    """Sockets belong to the event loop that uses them first, and so does a connection."""
+    """A connection is bound to the event loop that first uses it, because its sockets are."""
 
     core: Core
     _loop: asyncio.AbstractEventLoop | None = None
@@ -56,7 +56,7 @@ class _AsyncOwner:
             return
         if self._loop is not None:
             raise UsageError(
-                "this client was first used in another event loop and belongs to it; make one client for each"
+                "this client is bound to another event loop; create one client for each"
                 " asyncio.run()"
             )
         if self.core.generation != fork.generation:  # created by the parent process and never used there
@@ -69,7 +69,7 @@ class _Owner:
 
     core: Core
     _pools: dict[Endpoint, Pool]
-    _new_lock = staticmethod(threading.RLock)  # a signal handler may make a call while its thread logs in
+    _new_lock = staticmethod(threading.RLock)  # a signal handler may make a call during its thread's login
     _owner_ended = False
 
     def _reset(self) -> None:
@@ -84,17 +84,17 @@ class _Owner:
             for pool in tuple(self._pools.values()):
                 pool.close()
             self._reset()
-            self.core.reset_after_fork()  # last: from then on other threads use what they find
+            self.core.reset_after_fork()  # set last: this publishes the state to other threads
 
 
 class AsyncConnection(_AsyncOwner):
-    """Calls and streams to a cluster, for any number of tasks. It connects when it is first used.
+    """Calls and streams to a cluster, shared by any number of tasks. Connects on first use.
 
     Args:
         settings: Endpoints, TLS and user.
         history: Shared with the client's other connections; a new one if None.
-        unreachable: Called when no connection can be made, by one caller at a time, before the next attempt. It gets
-            the seconds left, None for no limit, and may start the server.
+        unreachable: Called before the next attempt when connecting fails, by one caller at a time. It receives the
+            seconds remaining (None for no limit) and may start the server.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class AsyncConnection(_AsyncOwner):
 
     @property
     def history(self) -> History:
-        """What was seen of the cluster."""
+        """The cluster state observed so far."""
         return self.core.history
 
     async def unary(
@@ -129,24 +129,24 @@ class AsyncConnection(_AsyncOwner):
 
         Args:
             call: What to send, and how to read the response.
-            deadline: Time of `coord._core.clock.now` at which all attempts end; None for no limit.
+            deadline: Deadline for all attempts, on the `coord._core.clock.now` clock. None for no limit.
             once: Make a single attempt.
-            endpoint: Ask only this endpoint.
+            endpoint: Use only this endpoint.
 
         Raises:
             OutcomeUnknown: If a write was sent but no response arrived.
             CallTimeout: If the deadline expired.
             Unavailable: If no endpoint could be reached before the deadline.
-            RequestRefused: If the server refused the request.
-            HistoryLost: If the cluster was replaced or went back in time.
+            RequestRefused: If the server rejected the request.
+            HistoryLost: If the cluster was replaced or rolled back.
             ClosedError: If the connection was closed.
-            UsageError: If it belongs to another event loop.
+            UsageError: If the connection is bound to another event loop.
         """
         self._check_owner()
         pending = self.core.begin(call, deadline, once=once, pinned=endpoint)
         try:
             try:
-                # Most calls need one attempt, and tenacity's loop takes a fifth as long as the call itself.
+                # Most calls succeed on the first attempt, and tenacity's loop would add 20% overhead.
                 result = call.read(await self._attempt(pending))
             except TryAgain as failed:
                 result = await self._try_again(pending, failed.delay)
@@ -169,19 +169,19 @@ class AsyncConnection(_AsyncOwner):
         endpoint: Endpoint | None = None,
         waker: AsyncWaker | None = None,
     ) -> AsyncStream:
-        """Open a stream in one attempt. It is not opened again when it breaks.
+        """Open a stream in a single attempt. It is not reopened if it breaks.
 
         Args:
-            method: Row of the method table.
-            request: The message of a server stream; None for a stream with any number of requests.
-            deadline: Time by which it must be connected and logged in.
-            until: Time at which the stream ends; None for no limit.
-            metadata: Sent besides the token.
-            endpoint: Open it only there.
-            waker: A post to it ends `AsyncStream.receive` too.
+            method: The entry in the method table.
+            request: The request of a server stream, or None for a bidirectional stream.
+            deadline: Deadline for connecting and logging in.
+            until: Deadline for the whole stream, or None for no limit.
+            metadata: Sent in addition to the token.
+            endpoint: Use only this endpoint.
+            waker: Posting to it interrupts `AsyncStream.receive`.
 
         Raises:
-            CoordError: If there was no connection or no token in time.
+            CoordError: If connecting or logging in timed out.
         """
         self._check_owner()
         call: Call[Any] = Call(method, request, no_result)
@@ -209,10 +209,10 @@ class AsyncConnection(_AsyncOwner):
         return AsyncStream(self, method, opened, pool, pending.login_generation)
 
     async def close(self) -> None:
-        """End all calls and streams with `ClosedError`. Idempotent.
+        """Fail all calls and streams with `ClosedError`. Idempotent.
 
         Raises:
-            UsageError: If it was used in another event loop, which still runs.
+            UsageError: If the connection is bound to another event loop that is still running.
         """
         if self._pools and not self._owner_ended:
             self._check_owner()
@@ -223,8 +223,8 @@ class AsyncConnection(_AsyncOwner):
             pool.close()
 
     async def _try_again(self, pending: Pending, delay: float) -> Any:
-        """Make further attempts, the first one after `delay` seconds, and return the result of the call."""
-        import tenacity  # on first use: it imports Tornado if that is installed
+        """Retry the call, starting after `delay` seconds, and return its result."""
+        import tenacity  # deferred: it imports Tornado if that is installed
 
         await self._pause(delay)
         async for attempt in tenacity.AsyncRetrying(
@@ -280,10 +280,10 @@ class AsyncConnection(_AsyncOwner):
         return pool
 
     async def _connect(self, pool: AsyncPool, pending: Pending) -> None:
-        """Connect before anything is sent, with less time than the call has: other endpoints may answer.
+        """Connect before sending anything, with a shorter timeout that leaves time to try other endpoints.
 
         Raises:
-            Failed: If there is no connection.
+            Failed: If connecting fails.
             ClientClosed: If the client was closed.
         """
         try:
@@ -310,7 +310,7 @@ class AsyncConnection(_AsyncOwner):
             self.core.worked(pool.endpoint)
 
     def _distrust(self, pool: AsyncPool, broken: Broken) -> None:
-        """A connection of the pool broke: check the others before they are used again."""
+        """A pooled connection broke, so check the others before reusing them."""
         pool.ready = False
         if broken.status is not TIMED_OUT:
             pool.drop_idle()
@@ -323,7 +323,7 @@ class AsyncConnection(_AsyncOwner):
         return login.metadata
 
     async def _login(self, pool: AsyncPool, pending: Pending) -> None:
-        """Fetch a token; one caller does it for all."""
+        """Fetch a token. Concurrent callers share one login."""
         login = self.core.login
         left = None if pending.deadline is None else max(pending.deadline - now(), 0.0)
         if not await async_acquire_lock(self._login_lock, left):
@@ -331,7 +331,7 @@ class AsyncConnection(_AsyncOwner):
         try:
             if not login.needed(now()):
                 return
-            until = self.core.connect_until(pending, pool.endpoint)  # nothing of the call itself is sent yet
+            until = self.core.connect_until(pending, pool.endpoint)  # the call itself has not been sent yet
             is_fixed = isinstance(login.password, str | None)
             passwords = login.read_passwords() if is_fixed else await async_in_thread(login.read_passwords)
             for password in passwords:
@@ -349,7 +349,7 @@ class AsyncConnection(_AsyncOwner):
             self._login_lock.release()
 
     async def revive(self, deadline: float | None) -> bool:
-        """Have an unreachable server started, if this connection was told how; returns whether it was.
+        """Start an unreachable server if a callback is configured. Return whether it was started.
 
         Raises:
             CoordError: If it could not be started.
@@ -363,7 +363,7 @@ class AsyncConnection(_AsyncOwner):
             self._revive_lock.release()
 
     async def _pause(self, seconds: float) -> None:
-        # A mailbox, which has no lock: a signal handler may close the client while its thread waits here.
+        # A mailbox is lock-free, which matters because a signal handler may close the client during this wait.
         pause = AsyncMailbox()
         self._pauses.add(pause)
         try:
@@ -379,7 +379,7 @@ class AsyncStream:
     """An open stream.
 
     Attributes:
-        endpoint: The endpoint it goes to.
+        endpoint: The endpoint it is connected to.
         login_generation: Identifies the token with which it was opened.
     """
 
@@ -394,7 +394,7 @@ class AsyncStream:
         self._pool = pool
 
     def send(self, message: Any) -> None:
-        """Send one more request.
+        """Send another request.
 
         Raises:
             CoordError: If the stream broke.
@@ -405,10 +405,10 @@ class AsyncStream:
             raise self._broke(broken) from broken
 
     async def receive(self, until: float | None = None) -> Any:
-        """Return the next response, None if none came before `until` or the waker was posted.
+        """Return the next response, or None if `until` passes or the waker is posted first.
 
         Raises:
-            StreamEnded: If there are no more.
+            StreamEnded: If there are no more responses.
             CoordError: If the stream broke.
         """
         try:
@@ -439,7 +439,7 @@ class AsyncStream:
             return
 
     def cancel(self) -> None:
-        """End the stream. Idempotent."""
+        """Close the stream. Idempotent."""
         self._raw.cancel()
 
     def _broke(self, broken: Broken) -> CoordError:

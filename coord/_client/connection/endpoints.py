@@ -11,15 +11,15 @@ from coord._client.address import Endpoint
 from coord.errors import UsageError
 
 REST_FIRST: Final = 0.5
-"""Seconds that an endpoint is avoided after its first failure. A member restarts in about that time."""
+"""Seconds to avoid an endpoint after its first failure, roughly the time a member takes to restart."""
 
 REST_LIMIT: Final = 30.0
-"""Seconds that an endpoint is avoided at most."""
+"""Maximum number of seconds to avoid an endpoint."""
 
 
 @dataclass(slots=True)
 class _Rest:
-    """How often in a row an endpoint failed, and the time until which it is avoided."""
+    """An endpoint's consecutive failure count, and the time until which it is avoided."""
 
     failures: int = 0
     until: float = 0.0
@@ -28,9 +28,9 @@ class _Rest:
 class Endpoints:
     """The known endpoints, and which one to use. The caller holds a lock, and a signal handler may interrupt it.
 
-    The first choice is random, so that clients spread over the members. A client then stays with its endpoint while it
-    answers: connections are expensive, and a member that responded knows the newest revision. An endpoint that failed
-    is avoided for a time that doubles with each further failure, unless there is no other.
+    The first choice is random, to spread clients across the members. A client then sticks to its endpoint as long as it
+    responds, because connections are expensive and a member that just responded knows the latest revision. A failed
+    endpoint is avoided with exponential backoff, unless it is the only one.
 
     Attributes:
         current: The endpoint in use; None before the first choice and after a failure.
@@ -48,10 +48,10 @@ class Endpoints:
         return tuple(self._rests)
 
     def replace(self, endpoints: Sequence[Endpoint]) -> None:
-        """Use these endpoints from now on.
+        """Replace the list of endpoints.
 
         Raises:
-            UsageError: If there is none.
+            UsageError: If the list is empty.
         """
         if not endpoints:
             raise UsageError("at least one endpoint is needed")
@@ -63,7 +63,7 @@ class Endpoints:
         """Choose the endpoint for the next attempt.
 
         Args:
-            now: The current instant.
+            now: The current time.
             avoid: Endpoints that failed in this call, used only if there is no other.
         """
         current, rests = self.current, self._rests
@@ -76,14 +76,14 @@ class Endpoints:
         return chosen
 
     def worked(self, endpoint: Endpoint) -> None:
-        """The endpoint responded."""
+        """Record that the endpoint responded."""
         rest = self._rests.get(endpoint)
         if rest is not None:
             rest.failures = 0
             rest.until = 0.0
 
     def failed(self, endpoint: Endpoint, now: float) -> None:
-        """The endpoint did not respond."""
+        """Record that the endpoint did not respond."""
         rest = self._rests.get(endpoint)
         if rest is None:
             return
@@ -96,7 +96,7 @@ class Endpoints:
             self.current = None
 
     def others(self, endpoint: Endpoint, now: float, avoid: Collection[Endpoint] = ()) -> bool:
-        """Whether another endpoint is worth a try."""
-        # A copy, because this is called without the lock. A stale response only shifts a deadline.
+        """Return whether another endpoint is worth trying."""
+        # Copy, because this runs without the lock. A stale result only shifts a deadline.
         rests = tuple(self._rests.items())
         return any(rest.until <= now and e != endpoint and e not in avoid for e, rest in rests)

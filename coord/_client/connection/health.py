@@ -26,7 +26,7 @@ class HealthMonitor:
 
     Attributes:
         health: The current state.
-        steady: The last report was a response, so the next response need not be reported.
+        steady: Whether the last report was a success, so that further successes need not be reported.
     """
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class HealthMonitor:
         fork.reset_in_child(self)
 
     def after_fork(self) -> None:
-        """Start in the state NEW: a forked child has neither the connections nor the listeners of its parent."""
+        """Reset to the NEW state: a forked child inherits neither connections nor listeners."""
         self.health = Health(ConnectionState.NEW, time.time())
         self.steady = False
         self._failing_since: float | None = None
@@ -50,7 +50,7 @@ class HealthMonitor:
             if self._failing_since is None:
                 self._failing_since, self._reason = now, error
             if not isinstance(error, TRANSIENT):
-                # For example "cannot create the directory", which says more than "connection refused".
+                # For example "cannot create the directory", which is more informative than "connection refused".
                 self._reason = error
             seconds = now - self._failing_since
             if seconds < SUSPENDED_SECONDS or self._logged:
@@ -59,8 +59,8 @@ class HealthMonitor:
             if self.health.ok:
                 self._become(ConnectionState.SUSPENDED, self._reason)
             reason = self._reason
-        # Without the lock, because a log handler may be slow.
-        logger.warning("no answer from %s for %.0f s: %s", servers, seconds, reason)
+        # Log outside the lock, because a log handler may be slow.
+        logger.warning("no response from %s for %.0f s: %s", servers, seconds, reason)
 
     def answered(self, now: float, servers: str) -> None:
         """Report a response or a watch event."""
@@ -73,7 +73,7 @@ class HealthMonitor:
             elif not self.health.ok:
                 self._become(ConnectionState.RECONNECTED)
         if was_logged and since is not None:
-            logger.warning("%s answers again after %.0f s", servers, now - since)
+            logger.warning("%s is responding again after %.0f s", servers, now - since)
 
     def lease_lost(self, error: CoordError) -> None:
         """Report that a lease of this client has expired, or may have expired."""
@@ -81,7 +81,7 @@ class HealthMonitor:
             if self.health.state is not ConnectionState.LOST:
                 self._become(ConnectionState.LOST, error)
             if self._failing_since is None:
-                # The servers do answer. Otherwise a program that makes no more requests would stay LOST.
+                # The servers are reachable. Without this, an application that sends no more requests would stay LOST.
                 self._become(ConnectionState.RECONNECTED)
 
     def _become(self, state: ConnectionState, error: CoordError | None = None) -> None:

@@ -19,7 +19,7 @@ from coord.errors import HistoryLost
 
 
 class Mark(NamedTuple):
-    """What is known about the cluster at one moment. `epoch` counts how often the history was lost."""
+    """A snapshot of what is known about the cluster. `epoch` counts how many times the history was lost."""
 
     epoch: int
     cluster_id: int
@@ -29,7 +29,7 @@ class Mark(NamedTuple):
 
 @dataclass(slots=True)
 class _Epoch:
-    """One unbroken history.
+    """A period of continuous history.
 
     `revision` and `term` are one-element lists, because `heappushpop` atomically keeps the larger value. `successor` is
     a dict, because `setdefault` is an atomic compare-and-set.
@@ -95,7 +95,7 @@ class History:
         elif linearizable and revision < sent.revision:
             text = f"the cluster went back in time: revision {revision} after {sent.revision} had been seen"
         elif linearizable and 0 < term < sent.term:
-            text = f"the cluster went back in time: term {term} after {sent.term} had been seen"
+            text = f"the cluster went back in time: got term {term} after {sent.term}"
         else:
             epoch.cluster_id = epoch.cluster_id or cluster_id
             if linearizable:

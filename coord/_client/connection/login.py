@@ -13,10 +13,10 @@ from coord._wire import statuses
 from coord.errors import AuthenticationFailed
 
 TOKEN_IDLE_LIMIT: Final = 240.0
-"""Seconds after which an unused token is replaced. etcd forgets a simple token 300 s after its last use."""
+"""Seconds after which an unused token is replaced. etcd expires a simple token 300 s after its last use."""
 
 TOKEN_RENEWAL_SHARE: Final = 0.1
-"""Share of a JWT's life that is left when it is replaced."""
+"""Fraction of a JWT's lifetime remaining when it is replaced."""
 
 Metadata = tuple[tuple[str, str], ...]
 
@@ -24,16 +24,16 @@ Metadata = tuple[tuple[str, str], ...]
 class Login:
     """User, password and token. Changed only under the connection's login lock.
 
-    Servers forget a simple token some minutes after its last use and a JWT at a fixed time, and both when users change.
-    A refusal that names the token leads to one login for all calls that need it. The age is watched as well, so that an
-    idle client does not waste a request first.
+    A simple token expires a few minutes after its last use and a JWT at a fixed time; both are invalidated when users
+    change. An invalid-token error triggers a single login shared by all affected calls. The token's age is also
+    tracked, so that an idle client does not waste a request on an expired one.
 
     Attributes:
         user: User name; None for no authentication.
-        password: Password of the user, or where it is read.
-        last_password: The last one that was accepted.
+        password: The user's password, or its source.
+        last_password: The most recently accepted password.
         metadata: What to send with each request; None if there is no token.
-        generation: Number of logins so far. A refused call names the one whose token it used.
+        generation: Number of logins so far. A rejected call reports the generation of the token it used.
     """
 
     __slots__ = ("_disabled", "_expires", "_used", "generation", "last_password", "metadata", "password", "user")
@@ -57,9 +57,9 @@ class Login:
         return self.user is not None
 
     def read_passwords(self) -> list[str]:
-        """The passwords to try, in this order. This may read a file or call a function of the user.
+        """Return the passwords to try, in order. This may read a file or call a user function.
 
-        The last accepted one is still tried after a new one, which may not have reached the server yet.
+        The last accepted password is kept as a fallback, because a new one may not have reached the server yet.
 
         Raises:
             AuthenticationFailed: If the password cannot be read.
@@ -75,7 +75,7 @@ class Login:
         return [present] if self.last_password in (None, present) else [present, str(self.last_password)]
 
     def needed(self, now: float) -> bool:
-        """Whether a token must be fetched before the next request. If not, the current one counts as used."""
+        """Return whether a token must be fetched before the next request. If not, mark the current one as used."""
         if self.user is None or self._disabled:
             return False
         if self.metadata is None or now >= self._expires or now - self._used >= TOKEN_IDLE_LIMIT:
@@ -84,31 +84,31 @@ class Login:
         return False
 
     def accepted(self, token: str, now: float, wall: float) -> None:
-        """The server issued a token; `wall` is the current time in seconds since the epoch."""
+        """Store a newly issued token. `wall` is the current time in seconds since the epoch."""
         self.metadata = (("token", token),)
         self.generation += 1
         self._disabled = False
         self._used = now
         expires = jwt_expiry(token)
         life = float("inf") if expires is None else expires - wall
-        # Tokens of a server whose clock is behind seem to have expired. Then only a refusal tells.
+        # If the server's clock is behind, its tokens look expired. Rely on the server to reject them instead.
         self._expires = now + life * (1 - TOKEN_RENEWAL_SHARE) if life > 0 else float("inf")
 
     def not_enabled(self) -> None:
-        """The server has authentication disabled: send no token until it asks for one."""
+        """Record that authentication is disabled, and send no token until the server requires one."""
         self.metadata = None
         self.generation += 1
         self._disabled = True
 
     def refused(self, generation: int) -> None:
-        """The token of `generation` was refused. A newer one stays."""
+        """Discard the rejected token of `generation`, unless it has already been replaced."""
         if generation == self.generation:
             self.metadata = None
             self._disabled = False
 
 
 def jwt_expiry(token: str) -> float | None:
-    """When a JWT expires, in seconds since the epoch; None if the token is not a JWT or has no expiry."""
+    """Return a JWT's expiry as a Unix timestamp, or None if the token is not a JWT or never expires."""
     parts = token.split(".")
     if len(parts) != 3:
         return None

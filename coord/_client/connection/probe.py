@@ -1,4 +1,4 @@
-"""Finds out whether unreachable servers are back, for a client that makes no other requests.
+"""Detects when unreachable servers recover, for an otherwise idle client.
 
 A load balancer sends no traffic to a process that is not ready. If only traffic could clear the state, the process
 would never become ready again.

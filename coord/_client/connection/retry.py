@@ -1,7 +1,7 @@
-"""The retry policy of calls: after each failure, `Attempts` decides whether and when to try again. No I/O.
+"""The retry policy: after each failure, `Attempts` decides whether and when to try again. No I/O.
 
-Reads are retried until the deadline. A write is retried only if it certainly was not executed (see
-`coord._wire.status`), or if it is idempotent. Otherwise it ends with `OutcomeUnknown`.
+Reads are retried until the deadline. A write is retried only if it definitely was not executed (see
+`coord._wire.status`) or is idempotent. Otherwise it fails with `OutcomeUnknown`.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from coord._wire.statuses import Status
 from coord.errors import CallTimeout, RequestError
 
 DELAY_FIRST: Final = 0.025  # seconds before an endpoint is tried again
-DELAY_LIMIT: Final = 1.0  # maximum seconds between attempts: a restarted server is found this quickly
-ATTEMPT_MINIMUM: Final = 0.25  # minimum seconds of an attempt while there are other endpoints to try
-TIME_LEFT_MINIMUM: Final = 0.02  # no further attempt if fewer seconds are left
-MAX_LOGINS: Final = 2  # for one call; a concurrent change of users can invalidate the first new token immediately
+DELAY_LIMIT: Final = 1.0  # maximum seconds between attempts; bounds the time to reconnect after a restart
+ATTEMPT_MINIMUM: Final = 0.25  # minimum seconds per attempt while there are other endpoints to try
+TIME_LEFT_MINIMUM: Final = 0.02  # do not start an attempt with fewer seconds left
+MAX_LOGINS: Final = 2  # per call; a concurrent user change can immediately invalidate the first new token
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Failure:
     Attributes:
         status: Its gRPC status.
         endpoint: The endpoint that was tried.
-        sent: False if the request certainly was not sent.
+        sent: False if the request definitely was not sent.
         cause: The original exception.
     """
 
@@ -48,7 +48,7 @@ class Failure:
 
     @property
     def reached(self) -> bool:
-        """False if no connection to the endpoint could be made."""
+        """False if connecting to the endpoint failed."""
         return self.sent and wire_status.row(self.status).reached
 
 
@@ -61,7 +61,7 @@ class Retry:
 
 
 def limits(timeout: Timeout, default: float | None, now: float) -> tuple[float | None, bool]:
-    """The deadline of a call (None for no limit), and whether it has only one attempt.
+    """Return a call's deadline (None for no limit) and whether it is limited to one attempt.
 
     Raises:
         UsageError: If the timeout is negative or not a number.
@@ -97,10 +97,10 @@ class Attempts:
         self.avoid: set[Endpoint] = set()
 
     def until(self, now: float, *, others: bool) -> float | None:
-        """The deadline of the next attempt. A read leaves half of its time for other endpoints.
+        """Return the deadline for the next attempt. A read reserves half of its time for other endpoints.
 
-        Otherwise one server that hangs would use up the whole timeout. A write waits until its own deadline, because
-        giving up earlier would make its outcome unknown without need.
+        Otherwise one hung server would consume the whole timeout. A write waits for its full deadline, because giving
+        up earlier would needlessly leave its outcome unknown.
         """
         if self._deadline is None or self.write or not others:
             return self._deadline
@@ -108,7 +108,7 @@ class Attempts:
         return now + min(left, max(left / 2, ATTEMPT_MINIMUM))
 
     def connect_until(self, now: float, *, others: bool) -> float | None:
-        """The deadline for connecting. Nothing has been sent yet, so writes too can try another endpoint."""
+        """Return the deadline for connecting. Nothing has been sent yet, so even writes can fail over."""
         if self._deadline is None or not others:
             return self._deadline
         left = self._deadline - now
@@ -120,9 +120,9 @@ class Attempts:
         Args:
             failure: The failed attempt.
             now: The current time.
-            rng: Random numbers for jitter.
-            fresh: There is a usable endpoint that this call has not tried yet.
-            can_login: User and password are known.
+            rng: Random number generator for jitter.
+            fresh: Whether there is a usable endpoint that this call has not tried yet.
+            can_login: Whether credentials are available.
 
         Raises:
             CoordError: If the call is not retried. Its cause is the original exception.
@@ -153,7 +153,7 @@ class Attempts:
         return delay
 
     def error(self, failure: Failure, now: float) -> RequestError:
-        """The error of a call that ends with this failure."""
+        """Return the error to raise for this failure."""
         elapsed = round(now - self._started, 3)
         made = wire_status.error(
             failure.status,
@@ -171,7 +171,7 @@ class Attempts:
 
 
 def too_late() -> CallTimeout:
-    """The error of a call whose deadline passed before anything was sent."""
+    """Return the error for a call whose deadline passed before anything was sent."""
     return CallTimeout(
         "the deadline passed before the request was sent",
         code=statuses.DEADLINE_EXCEEDED,

@@ -41,12 +41,12 @@ class Pending:
     """A call and its attempts so far.
 
     Attributes:
-        call: What is sent.
-        deadline: Time at which the call ends; None for no limit.
+        call: The call to send.
+        deadline: The call's deadline, or None for no limit.
         once: Whether only one attempt may be made.
-        pinned: The only endpoint that may be asked; None for any.
-        history: What was known of the cluster before the first attempt.
-        started: Time at which the call began.
+        pinned: The only endpoint that may be used, or None for any.
+        history: The known cluster state before the first attempt.
+        started: The call's start time.
         endpoint: The endpoint of the latest attempt; None before the first one.
         tried: The failed attempts; None before the first failure.
         login_generation: Identifies the token that the current attempt uses.
@@ -64,13 +64,13 @@ class Pending:
 
     @property
     def attempts(self) -> Attempts:
-        """The attempts, to be asked about the next one."""
+        """The retry state of this call."""
         if self.tried is None:
             self.tried = Attempts(deadline=self.deadline, write=self.call.write, once=self.once, started=self.started)
         return self.tried
 
     def emit_end(self, error: BaseException | None) -> None:
-        """Tell the listeners of `coord.events` that the call has ended."""
+        """Notify `coord.events` listeners that the call has finished."""
         endpoint = "" if self.endpoint is None else self.endpoint.address
         events.emit(events.CallEnded(self.call.method.name, endpoint, now() - self.started, error))
 
@@ -84,7 +84,7 @@ class TryAgain(Exception):
 
 
 def requested_delay(state: tenacity.RetryCallState) -> float:
-    """The delay of the last `TryAgain`, for tenacity."""
+    """Return the delay of the last `TryAgain`, for tenacity."""
     error = None if state.outcome is None else state.outcome.exception()
     return error.delay if isinstance(error, TryAgain) else 0.0
 
@@ -98,14 +98,14 @@ class Failed(Exception):
 
 
 class StreamEnded(Exception):
-    """The server has sent all responses of a stream."""
+    """The server has finished sending responses on a stream."""
 
 
 def read_response(method: Method, answer: bytes | Status, endpoint: Endpoint) -> Any:
-    """Parse the response message of a server.
+    """Parse a response message.
 
     Raises:
-        Failed: If it answered with a status, or with something that cannot be parsed.
+        Failed: If the server returned an error status or an unparsable message.
     """
     if isinstance(answer, Status):
         raise Failed(Failure(answer, endpoint))
@@ -117,7 +117,7 @@ def read_response(method: Method, answer: bytes | Status, endpoint: Endpoint) ->
 
 
 def no_answer(broken: Broken, endpoint: Endpoint) -> Failed:
-    """The failure of an attempt whose connection broke before the response."""
+    """Return the failure for an attempt whose connection broke before the response arrived."""
     return Failed(Failure(broken.status, endpoint, broken.sent, broken))
 
 
@@ -125,12 +125,12 @@ class Core:
     """Endpoints, history and login of one connection.
 
     Attributes:
-        settings: As given.
+        settings: The connection settings.
         history: Shared with the other connections of the client.
         login: User and token.
         anonymous: Whether no user was given, so that requests need no token.
-        closed: Set by `close` of the connection.
-        generation: The process that uses it, see `coord._core.fork`.
+        closed: Set when the connection is closed.
+        generation: Identifies the owning process; see `coord._core.fork`.
     """
 
     def __init__(self, settings: Settings, history: History | None, rng: random.Random | None = None) -> None:
@@ -149,11 +149,11 @@ class Core:
         self._lock = threading.RLock()  # reentrant: a signal handler may make a call while its thread holds it
 
     def reset_after_fork(self) -> None:
-        """Start again in a forked child: another thread of the parent may have held the lock."""
+        """Reset in a forked child, since another thread of the parent may have held the lock."""
         self._start(self._endpoints.all, random.Random())
 
     def describe(self) -> str:
-        """The state in a few words, for ``repr``."""
+        """Summarize the state for ``repr``."""
         if self.closed:
             return "closed"
         current = self.current
@@ -182,11 +182,11 @@ class Core:
 
     @property
     def current(self) -> Endpoint | None:
-        """The endpoint that calls go to; None before the first call and after a failure."""
+        """The endpoint in use, or None before the first call and after a failure."""
         return self._endpoints.current
 
     def replace_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
-        """Use these endpoints from now on."""
+        """Replace the list of endpoints."""
         with self._lock:
             self._endpoints.replace(endpoints)
 
@@ -196,7 +196,7 @@ class Core:
             self._endpoints.failed(endpoint, now())
 
     def worked(self, endpoint: Endpoint) -> None:
-        """A connection was made to the endpoint, or it responded after a failure."""
+        """Record that the endpoint accepted a connection or recovered from a failure."""
         with self._lock:
             self._endpoints.worked(endpoint)
 
@@ -220,7 +220,7 @@ class Core:
         return Pending(call, deadline, once, pinned, self.history.mark, started)
 
     def choose(self, pending: Pending | None = None) -> Endpoint:
-        """The endpoint for the next attempt."""
+        """Return the endpoint for the next attempt."""
         avoid: Collection[Endpoint] = ()
         if pending is not None:
             if pending.pinned is not None:
@@ -229,17 +229,17 @@ class Core:
                 avoid = pending.tried.avoid
         current = self._endpoints.current
         if current is not None and not avoid:
-            return current  # most calls end here, without the lock
+            return current  # fast path, without the lock
         with self._lock:
             return self._endpoints.choose(now(), avoid)
 
     def connect_until(self, pending: Pending, endpoint: Endpoint) -> float | None:
-        """The deadline for connecting to the endpoint."""
+        """Return the deadline for connecting to the endpoint."""
         instant = now()
         return pending.attempts.connect_until(instant, others=self._others(pending, endpoint, instant))
 
     def answer_until(self, pending: Pending, endpoint: Endpoint) -> float | None:
-        """The deadline for the response to the next attempt."""
+        """Return the response deadline for the next attempt."""
         instant = now()
         return pending.attempts.until(instant, others=self._others(pending, endpoint, instant))
 
@@ -257,7 +257,7 @@ class Core:
             HistoryLost: If it comes from another cluster, or from an older state than one seen before.
         """
         if pending.pinned is not None and pending.pinned not in self._endpoints.all:
-            return  # Asking a server of another cluster for its status once ended every lock of this one.
+            return  # Otherwise a status request to a server of another cluster would invalidate every lock in this one.
         if not self._monitor.steady and pending.pinned is None:
             self.heard()
         header = response.header
@@ -267,7 +267,7 @@ class Core:
             )
         except HistoryLost as lost:
             if pending.call.write:
-                lost.add_note("the write that noticed it was carried out, in the new history")
+                lost.add_note("the write that detected this was applied to the new history")
             raise
 
     def failed(self, pending: Pending, failure: Failure) -> Retry:
@@ -276,7 +276,7 @@ class Core:
         Raises:
             ClosedError: If the connection was closed and the request was not applied.
             OutcomeUnknown: If the connection was closed and the request may have been applied.
-            CoordError: If the call ends with this failure.
+            CoordError: If the failure is final.
         """
         instant = now()
         row = wire_status.row(failure.status)
@@ -299,7 +299,7 @@ class Core:
         return verdict
 
     def ended(self, pending: Pending, failure: Failure) -> CoordError:
-        """The error of a call that is not tried again."""
+        """Return the error for a call that will not be retried."""
         if self.closed:
             return ClosedError("the client was closed during the call")
         self._report(failure, pending)
@@ -308,7 +308,7 @@ class Core:
         return pending.attempts.error(failure, now())
 
     def stream_failed(self, failure: Failure, login_generation: int) -> CoordError:
-        """The error of a stream that broke. Avoids its endpoint or drops its token if one of them is the reason."""
+        """Return the error for a broken stream, and avoid its endpoint or drop its token if either was at fault."""
         if self.closed:
             return ClosedError("the client was closed")
         self._report(failure, None)
@@ -324,18 +324,18 @@ class Core:
     # --- health
 
     def heard(self) -> None:
-        """A server answered a call or sent a message on a stream."""
+        """Record that a server responded to a call or sent a stream message."""
         if not self._monitor.steady:
             self._monitor.answered(now(), self._addresses(", "))
 
     def silent(self, error: CoordError) -> None:
-        """A call or stream got no response."""
+        """Record that a call or stream got no response."""
         if not self.closed:
             self._monitor.failed(error, now(), self._addresses(", "))
 
     def _report(self, failure: Failure, pending: Pending | None) -> None:
         if pending is not None and pending.pinned is not None:
-            return  # This is about one member, not about the cluster.
+            return  # This concerns one member, not the whole cluster.
         if failure.answered:
             self.heard()
         else:
@@ -344,16 +344,16 @@ class Core:
     # --- login
 
     def logged_in(self, token: str, password: str) -> None:
-        """The server accepted the password and issued a token."""
+        """Store the token from a successful login."""
         self.login.last_password = password
         self.login.accepted(token, now(), time.time())
 
     def login_failed(self, failure: Failure) -> None:
-        """A login was refused or not answered. Returns if the server has authentication disabled.
+        """Handle a rejected or unanswered login. Return normally if authentication is disabled.
 
         Raises:
             Failed: If another attempt may succeed. The call itself was not sent.
-            CoordError: If user or password are wrong.
+            CoordError: If the credentials are wrong.
         """
         if failure.status.text == statuses.AUTH_NOT_ENABLED.text:
             self.login.not_enabled()

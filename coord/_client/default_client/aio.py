@@ -35,15 +35,15 @@ def _running_loop() -> asyncio.AbstractEventLoop:
 def default_client() -> AsyncClient:
     """Return the client that the functions of `coord.aio` use in the running event loop.
 
-    This is the client given to `use_as_default`. If there is none for this loop, a client is created at the first use.
-    It has the settings of the newest client given to any `use_as_default`, else those of `coord.configure`, else those
-    of the environment.
+    This is the client passed to `use_as_default`. If there is none for this loop, one is created on first use. Its
+    settings come from the client most recently passed to any `use_as_default`, then from `coord.configure`, then from
+    the environment.
 
-    Close the client at the end of the loop to release its locks and leases immediately. Otherwise they are released
-    when the interpreter exits, or when the default client of another loop is created later.
+    Close the client before the loop exits to release its locks and leases immediately. Otherwise they are released at
+    interpreter exit, or when another loop's default client is created.
 
     Raises:
-        RuntimeError: If no event loop runs.
+        RuntimeError: If no event loop is running.
         NotConfigured: If no endpoint is given and a local server is not allowed here.
         ForkedError: If the client would connect to a server that is embedded in the parent process.
     """
@@ -68,22 +68,22 @@ def discard_ended_loops() -> None:
         loop = reference()
         if loop is not None and loop.is_closed():
             for left in loop_clients.pop(loop, {}).values():  # another thread may have done so at the same time
-                left._core.closed = True  # prevents the warning about a client that was not closed
+                left._core.closed = True  # suppresses the unclosed-client warning
 
 
 def use_as_default(client: AsyncClient) -> AbstractContextManager[AsyncClient]:
-    """Make `client` the one that the functions of `coord.aio` use in the running event loop.
+    """Make `client` the default for the `coord.aio` functions in the running event loop.
 
-    See `coord.use_as_default`. Blocking code, other event loops and child processes get clients of their own with the
-    same settings.
+    See `coord.use_as_default`. Blocking code, other event loops and child processes get separate clients with the same
+    settings.
 
     Raises:
-        RuntimeError: If no event loop runs.
+        RuntimeError: If no event loop is running.
     """
     choice = DefaultClientChoice(client, _running_loop(), blocking.publish)
     for older in client_choices.copy():
         if older.loop is not None and older.loop.is_closed() and older.companion is None:
-            older.__exit__()  # otherwise a program that creates many loops would keep all their clients
+            older.__exit__()  # otherwise an application that creates many loops would leak their clients
     return choice
 
 
@@ -104,7 +104,7 @@ async def connect_as_default(url: str | None = None, *, namespace: str | None = 
 
 
 class AsyncDefaultClient(AsyncRecipes):
-    """The recipes, on the client that is the default at the time of each call."""
+    """The recipes, bound to whichever client is the default at call time."""
 
     def __repr__(self) -> str:
         return "<the default client>"
@@ -131,7 +131,7 @@ default = AsyncDefaultClient()
 
 
 class _BoundOnFirstUse(AsyncDefaultClient):
-    """Like `coord._client.default_client.blocking._BoundOnFirstUse`, but bound again in each event loop."""
+    """Like `coord._client.default_client.blocking._BoundOnFirstUse`, but rebound in each event loop."""
 
     _bound: tuple[asyncio.AbstractEventLoop, AsyncClient] | None = None
 
@@ -145,7 +145,7 @@ class _BoundOnFirstUse(AsyncDefaultClient):
 
 
 def default_or_later() -> AsyncClient | AsyncDefaultClient:
-    """The default client; if there is none yet, a stand-in that finds it on first use."""
+    """Return the default client or, if there is none yet, a proxy that resolves it on first use."""
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:

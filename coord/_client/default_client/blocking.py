@@ -1,4 +1,4 @@
-"""The default client of blocking code, which the functions of `coord` use."""
+"""The default blocking client, used by the top-level `coord` functions."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ from coord.errors import UsageError
 from coord.recipes._blocking._methods import Recipes
 
 connect = Client
-"""Creates a client: ``with coord.connect() as client``."""
+"""Create a client: ``with coord.connect() as client``."""
 
-_lock = threading.RLock()  # reentrant, since a signal handler may call `default_client` while its thread does
+_lock = threading.RLock()  # reentrant, since a signal handler may interrupt `default_client` and call it again
 _default: Client | None = None
-_in_use = False  # whether the program has `_default`; until then, `configure` may replace it
+_in_use = False  # whether `_default` was handed out; until then, `configure` may replace it
 
 
 def configure(
@@ -52,8 +52,8 @@ def configure(
 ) -> None:
     """Configure the default clients of `coord` and `coord.aio`, in this process and its children.
 
-    Call it at startup, before the first operation. The arguments are those of `Client`. Omitted ones keep the values of
-    earlier calls or of the environment, except that credentials are dropped if the server changes::
+    Call it at startup, before the first operation. It takes the same arguments as `Client`. Omitted arguments keep
+    their values from earlier calls or the environment, except that credentials are dropped if the server changes::
 
         coord.configure("http://10.0.0.1:2379", namespace="/shop/")
 
@@ -77,7 +77,7 @@ def configure(
             raise UsageError("the namespace of the default client must not contain a null byte")
         if _default is not None:
             _default.close()
-        # Without a URL nothing is checked yet: `manage.py collectstatic` runs where no server is configured.
+        # Without a URL, defer validation: `manage.py collectstatic` runs with no server configured.
         _default, _in_use = Client(**settings) if "url" in settings else None, False
         configured.clear()
         configured.update(settings)
@@ -91,7 +91,7 @@ def clients_in_use() -> list[Any]:
 
 
 def already_in_use(client: object) -> UsageError:
-    """The error for new settings that come too late: the client's locks would not exclude those of the new one."""
+    """Return the error for reconfiguring too late: the old and new clients' locks would not exclude each other."""
     return UsageError(
         f"the default client is open already with other settings: {client!r}; call coord.configure() before the first"
         " operation, or close that client first"
@@ -124,11 +124,11 @@ def _own_client() -> Client:
         return current
     created = Client(**configured)
     if _default is not None and _default is not current:
-        created.close()  # a signal handler has created one in the meantime and may hold locks with it
+        created.close()  # a signal handler created one concurrently and may hold locks through it
         return _default
     _default = created
     if is_embedded(configured.get("url")):
-        publish()  # the new server has another socket
+        publish()  # the new server has a different socket
     return created
 
 
@@ -144,7 +144,7 @@ def _blocking_client(choice: DefaultClientChoice[Any]) -> Client:
 
 
 def shared_settings() -> dict[str, Any]:
-    """Return the arguments for a further client of this program's server and namespace.
+    """Return the arguments for another client with this application's server and namespace.
 
     Raises:
         ForkedError: If the server is embedded in the parent process.
@@ -161,11 +161,11 @@ def shared_settings() -> dict[str, Any]:
 
 
 def use_as_default(client: Client) -> AbstractContextManager[Client]:
-    """Make `client` the one that the functions of `coord` use.
+    """Make `client` the default for the top-level `coord` functions.
 
-    This is useful in tests, and in programs that create their client themselves. The result can be used as a context
-    manager, which restores the previous default client at its end. `coord.aio` and child processes use the same
-    settings, as after `configure`.
+    This is useful in tests and in applications that create their own client. The result can be used as a context
+    manager, which restores the previous default on exit. As with `configure`, `coord.aio` and child processes use the
+    same settings.
 
     Example:
         >>> import coord
@@ -193,14 +193,14 @@ def connect_as_default(url: str | None = None, *, namespace: str | None = None) 
 
 
 def check_replaceable(client: object) -> None:
-    """Raise `UsageError` if an implicit default client is in use whose locks would not exclude those of `client`."""
+    """Raise `UsageError` if an implicit default client is in use and does not share locks with `client`."""
     for other in () if client_choices else clients_in_use():
         if not same_keys(client, other):
             raise already_in_use(other)
 
 
 def publish() -> None:
-    """Make the current settings those of future child processes."""
+    """Pass the current settings on to future child processes."""
     with _lock:
         if choice := newest_choice():
             inheritance.export(settings_of(choice.client)["url"], choice.client.namespace)
@@ -234,10 +234,10 @@ _handover = inheritance.Handover(_settings_for_children, _adopt)
 
 
 class DefaultClient(Recipes):
-    """The recipes, on the client that is the default at the time of each call.
+    """The recipes, bound to whichever client is the default at call time.
 
-    A decorator such as ``@coord.once("migrate")`` is applied when its module is imported, usually before the program
-    has configured a client.
+    A decorator such as ``@coord.once("migrate")`` is applied at import time, usually before the application has
+    configured a client.
     """
 
     def __repr__(self) -> str:
@@ -265,19 +265,19 @@ default = DefaultClient()
 
 
 class _BoundOnFirstUse(DefaultClient):
-    """For an object that is created before there is a default client, usually when its module is imported."""
+    """Binds an object that is created before the default client exists, usually at import time."""
 
     _bound: Client | None = None
 
     def _client(self) -> Client:
-        if client_choices:  # the object outlives the client of a test or of a lifespan
+        if client_choices:  # the object can outlive a test's or a lifespan's client
             return default_client()
         self._bound = self._bound or default_client()
         return self._bound
 
 
 def default_or_later() -> Client | DefaultClient:
-    """The default client; if there is none yet, a stand-in that finds it on first use."""
+    """Return the default client or, if there is none yet, a proxy that resolves it on first use."""
     return default_client() if client_choices or (_in_use and _default and not _default.closed) else _BoundOnFirstUse()
 
 
@@ -288,7 +288,7 @@ def _close_default() -> None:
 
 
 def _after_fork() -> None:
-    # Another thread of the parent process may have held the lock. It does not exist in the child.
+    # The lock may have been held by a parent thread that does not exist in the child.
     global _lock
     _lock = threading.RLock()
 

@@ -22,14 +22,14 @@ def export(url: str | None, namespace: bytes | None) -> None:
     """Set the variables. None restores the original value. The URL must not contain a password."""
     _set("COORD_NAMESPACE", None if namespace is None else os.fsdecode(namespace))
     _set("COORD_ENDPOINTS", None)
-    # The original spelling may contain credentials, or select those of etcdctl.
+    # The original value may contain credentials, or select etcdctl's.
     if url is not None and not same_server(url, endpoints_from_environment()):
         _set("COORD_ENDPOINTS", url)
 
 
 def _set(name: str, value: str | None) -> None:
     original, ours = _exported.pop(name, (None, None))
-    if ours is not None and os.environ.get(name) == ours:  # otherwise the program has changed it since
+    if ours is not None and os.environ.get(name) == ours:  # otherwise the application has since changed it
         if original is None:
             del os.environ[name]
         else:
@@ -49,7 +49,7 @@ class Handover:
         """Attach this object to the current process."""
         import multiprocessing
 
-        # Private, but the only data that is copied to every child. It is how children get their `authkey`.
+        # Private, but the only state that is copied to every child. This is how children get their `authkey`.
         multiprocessing.current_process()._config["coord"] = self  # type: ignore[attr-defined]  # see above
 
     def __reduce__(self) -> tuple[Any, ...]:

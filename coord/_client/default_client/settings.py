@@ -12,25 +12,25 @@ from coord._core.keys import to_bytes
 C = TypeVar("C")
 
 configured: Final[dict[str, Any]] = {}
-"""The arguments of `coord.configure`, with which default clients are created. Empty if it was not called."""
+"""The arguments passed to `coord.configure`, used to create default clients. Empty if it was never called."""
 
 loop_clients: Final[weakref.WeakKeyDictionary[Any, dict[object, Any]]] = weakref.WeakKeyDictionary()
-"""The default clients that `coord.aio` created, by event loop and by the choice whose settings they have, if any."""
+"""The default clients created by `coord.aio`, keyed by event loop and by the choice (if any) they were derived from."""
 
 client_choices: Final[list[DefaultClientChoice[Any]]] = []
-"""The clients that were given to `use_as_default`, blocking and asyncio, the newest last."""
+"""The blocking and asyncio clients passed to `use_as_default`, newest last."""
 
 
 class DefaultClientChoice(Generic[C]):
     """The result of `use_as_default`: makes a client the default until the ``with`` block ends.
 
-    Without a ``with`` block the client stays the default. So this cannot be a generator: if its result is not used, a
-    generator is closed immediately, and the program would silently connect to the server of the environment.
+    Without a ``with`` block, the client remains the default. This rules out a generator, which would be closed as soon
+    as the result is discarded, silently reverting to the server configured in the environment.
 
     Attributes:
         client: The client.
         loop: The event loop for which an asyncio client is the default; None for a blocking client.
-        companion: The blocking client that was created with the settings of an asyncio client. Closed at the end.
+        companion: The blocking client created with an asyncio client's settings. Closed on exit.
     """
 
     def __init__(self, client: C, loop: Any, changed: Callable[[], None]) -> None:
@@ -57,17 +57,17 @@ class DefaultClientChoice(Generic[C]):
 
 
 def newest_choice() -> DefaultClientChoice[Any] | None:
-    """Return the choice that determines the program's server and namespace, if there is one."""
+    """Return the choice that determines the application's server and namespace, if any."""
     return next(reversed(client_choices), None)
 
 
 def chosen_client(loop: Any = None) -> Any:
-    """Return the newest client given to `use_as_default` for this loop, or for blocking use. None if there is none."""
+    """Return the client most recently passed to `use_as_default` for this loop or for blocking use, or None."""
     return next((choice.client for choice in reversed(client_choices) if choice.loop is loop), None)
 
 
 def url_of(client: Any) -> str:
-    """Return the URL of a client's server, without credentials. For an embedded server it is that of its socket."""
+    """Return a client's server URL without credentials. For an embedded server, return the URL of its socket."""
     return ",".join(endpoint.url for endpoint in client._core.settings.endpoints)
 
 
@@ -85,12 +85,12 @@ def settings_of(client: Any) -> dict[str, Any]:
 
 
 def same_keys(one: Any, other: Any) -> bool:
-    """Whether two clients have the same server and namespace, so that their locks exclude each other."""
+    """Return whether two clients share a server and namespace, so that their locks exclude each other."""
     return one.namespace == other.namespace and same_server(url_of(one), url_of(other))
 
 
 def merged(known: dict[str, Any], **given: Any) -> dict[str, Any]:
-    """Return the known settings, updated with those that are not None. Credentials do not move to another server."""
+    """Return the current settings merged with the non-None arguments. Drop credentials if the server changes."""
     if given.get("url") is not None and not same_server(given["url"], known.get("url") or endpoints_from_environment()):
         known = {name: known[name] for name in ("namespace", "timeout") if name in known}
     settings = {"namespace": namespace_from_environment(), **known}

@@ -3,8 +3,8 @@
 A `Dialer` has the settings for one endpoint. `Address` looks up the host name, `connect` opens a socket, and
 `SecureExchange` speaks HTTP/2 over TLS.
 
-TLS is encrypted in memory, so that the same socket code works with and without TLS. An `ssl.SSLSocket` could hold
-decrypted data that ``poll()`` does not report, and could raise SIGPIPE when sending.
+TLS runs on memory buffers, so that the same socket code works with and without it. An `ssl.SSLSocket` can buffer
+decrypted data that ``poll()`` does not report, and can raise SIGPIPE when sending.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from coord._wire.status import NOT_ACCEPTED, NOT_TRUSTED
 _READ_BYTES: Final = 1 << 16
 
 _CERTIFICATE_ALERTS: Final = ("CERTIFICATE", "UNKNOWN_CA")
-"""In the TLS alerts of servers that require a client certificate, or reject it."""
+"""Substrings of the TLS alerts sent when a client certificate is missing or rejected."""
 
 
 _ADVICE: Final = {
     # The X509_V_ERR codes for an unknown issuer.
-    **dict.fromkeys((2, 18, 19, 20, 21), "if the authority is your own, set coord.Tls(ca=…)"),
+    **dict.fromkeys((2, 18, 19, 20, 21), "for a private CA, set coord.Tls(ca=…)"),
     9: "check the clocks",  # X509_V_ERR_CERT_NOT_YET_VALID
     10: "renew it",  # X509_V_ERR_CERT_HAS_EXPIRED
     62: "connect by another name, or set coord.Tls(server_name=…)",  # X509_V_ERR_HOSTNAME_MISMATCH
@@ -72,7 +72,7 @@ class SecureExchange(Exchange[C]):
         return self._to_server.read()
 
     def ping(self) -> bytes:
-        """Return a ping, which the server has to respond."""
+        """Return a PING frame, which the server must acknowledge."""
         return self._encrypt(super().ping())
 
     def receive(self, data: bytes) -> bytes:
@@ -96,7 +96,7 @@ class SecureExchange(Exchange[C]):
         return self._encrypt(super()._flush())
 
     def _shake_hands(self) -> bool:
-        """Continue the handshake; True once it is complete."""
+        """Continue the handshake and return whether it is complete."""
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
@@ -132,9 +132,9 @@ class SecureExchange(Exchange[C]):
 
 
 def _explained(error: ssl.SSLError) -> Exception:
-    """An error that says how to fix the usual mistakes."""
+    """Return an error with a hint for common misconfigurations."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        advice = _ADVICE.get(error.verify_code, "the server needs another certificate")
+        advice = _ADVICE.get(error.verify_code, "the server needs a different certificate")
         return Untrusted(f"{NOT_TRUSTED}{error.verify_message.rstrip('.')}; {advice}")
     reason = error.reason or str(error)
     if any(each in reason for each in _CERTIFICATE_ALERTS):
@@ -151,7 +151,7 @@ def _words(reason: str) -> str:
 NO_ADDRESS: Final = "the host name has no address"
 
 _UNIX: Final = "unix:"
-_LOOKUP_VALID_SECONDS: Final = 1.0  # long enough for the connections that waited for the result
+_LOOKUP_VALID_SECONDS: Final = 1.0  # long enough for the connections waiting on the result
 
 SocketAddress = tuple[int, Any]
 """The address family, and the argument of `socket.connect` for that family."""
@@ -173,7 +173,7 @@ class Dialer:
         self._context: tuple[tuple[int, ...], ssl.SSLContext] | None = None
 
     def exchange(self) -> Exchange[Any]:
-        """The protocol of a new connection, with or without TLS.
+        """Create the protocol state for a new connection, with or without TLS.
 
         Raises:
             UsageError: If a certificate cannot be read.
@@ -203,7 +203,7 @@ class Address:
             return  # a host name
 
     def look(self, box: Postbox) -> list[SocketAddress] | None:
-        """The socket addresses; None if the lookup is not finished. Then `box` is posted when it is.
+        """Return the socket addresses, or None if the lookup is pending. `box` is posted when it completes.
 
         Raises:
             OSError: If there is no such host.
@@ -240,11 +240,11 @@ class Postbox(Protocol):
 
 
 class _Lookup:
-    """A name lookup in a thread of its own, because it may take long and cannot be interrupted.
+    """A name lookup. It runs in a separate thread because it can be slow and cannot be interrupted.
 
     Attributes:
-        answer: The socket addresses or the error; None until it is finished.
-        waiting: Mailboxes to post when it is finished.
+        answer: The socket addresses or the error, or None while pending.
+        waiting: Mailboxes to post on completion.
     """
 
     def __init__(self, name: tuple[str, str]) -> None:
@@ -255,11 +255,11 @@ class _Lookup:
         try:
             threading.Thread(target=self._ask, name="coord-names", daemon=True).start()
         except RuntimeError:
-            self._ask()  # too many threads, or the process is ending
+            self._ask()  # too many threads, or the process is exiting
 
     @property
     def stale(self) -> bool:
-        """True if the response is too old for a new connection."""
+        """Whether the result is too stale for a new connection."""
         return self.answer is not None and now() - self._ended > _LOOKUP_VALID_SECONDS
 
     def _ask(self) -> None:
@@ -278,7 +278,7 @@ async def connect(addresses: Sequence[SocketAddress], seconds: float) -> socket.
     """Connect to the first address that accepts the connection, in asyncio.
 
     Raises:
-        OSError: If none did within `seconds`.
+        OSError: If no address accepted within `seconds`.
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + seconds
@@ -302,17 +302,17 @@ async def connect(addresses: Sequence[SocketAddress], seconds: float) -> socket.
 
 
 def no_host(why: str) -> OSError:
-    """The error for a host name that cannot be used."""
+    """Return the error for an invalid host name."""
     return socket.gaierror(socket.EAI_NONAME, why)
 
 
 def not_made(error: OSError) -> OSError:
-    """The error of a failed connection. Our timeout, which is shorter than the system's, becomes ETIMEDOUT too."""
+    """Return the error for a failed connect. Our timeout, shorter than the system's, also maps to ETIMEDOUT."""
     return error if error.errno else TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
 
 
 def new_socket(family: int) -> socket.socket:
-    """A socket with the options that connections need."""
+    """Create a socket with the required options."""
     made = local_sockets.new_socket(family)
     fork.close_in_child(made)
     if family != local_sockets.FAMILY:
@@ -327,7 +327,7 @@ def _split(address: str) -> tuple[str, str]:
 
 
 def _look_up(host: str, port: str, flags: int = 0) -> list[SocketAddress]:
-    fork.enter_resolver()  # no fork meanwhile: the child would inherit locks of the resolver and of the import system
+    fork.enter_resolver()  # block forks: the child would inherit resolver and import locks
     try:
         found: Sequence[tuple[Any, ...]] = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
     except UnicodeError as error:

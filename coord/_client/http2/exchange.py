@@ -1,7 +1,7 @@
-"""The client's side of an HTTP/2 connection that carries gRPC calls, without sockets.
+"""The client side of an HTTP/2 connection that carries gRPC calls. No I/O.
 
-`Exchange` turns calls into bytes to send, and received bytes into responses. `coord._client.http2.dialing` has the
-same inside TLS, and the two transports, for threads and for asyncio, move the bytes.
+`Exchange` turns calls into bytes to send, and received bytes into responses. `coord._client.http2.dialing` wraps it in
+TLS, and the threaded and asyncio transports move the bytes.
 
 Sources: RFC 9113; gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md.
 """
@@ -36,35 +36,35 @@ from coord._wire.hpack import LIST_BYTES, BadHeaders, Decoder, Header
 from coord._wire.statuses import Status
 
 CONNECT_SECONDS: Final = 2.0
-"""Time for connecting, up to the server's SETTINGS frame. A frozen server accepts connections and never sends it."""
+"""Timeout for connecting, up to the server's SETTINGS frame. A frozen server accepts connections but never sends it."""
 
 KEEPALIVE_SECONDS: Final = 10.0
-"""Silence during a call after which the server is sent a PING. etcd refuses clients that do so every 5 s."""
+"""Idle time during a call before a PING is sent. etcd disconnects clients that ping every 5 s."""
 
 KEEPALIVE_TIMEOUT_SECONDS: Final = 5.0
-"""Time for the response to that PING."""
+"""Timeout for the PING acknowledgement."""
 
 IDLE_SECONDS: Final = 10.0
-"""A connection that was unused for longer is not used again: a firewall may have forgotten it silently."""
+"""Connections idle for longer than this are not reused, since a firewall may have silently dropped them."""
 
 RECEIVE_BYTES: Final = 1 << 16
-"""Size of a read. Python allocates this much each time; from 128 KiB on, the C library maps new pages for it, which
-made a call a third slower."""
+"""Read size. Python allocates this much per read. At 128 KiB and above, the C library maps new pages each time, which
+slows calls down by a third."""
 
 
 HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
-"""Called to see whether a server is there. Any answer will do, even "no such method". Not a PING, because Go's servers
-end the connections of clients that send several without a call in between."""
+"""Called to check that a server is alive. Any response counts, even "no such method". PING is unsuitable because Go
+servers disconnect clients that send several without a call in between."""
 
 SILENT_SERVER: Final = "the server accepts connections and says nothing"
 DEAD_SERVER: Final = "the server gives no sign of life"
 TIMED_OUT: Final = Status(statuses.DEADLINE_EXCEEDED, "Deadline Exceeded")
 
 STREAM_WINDOW: Final = 8 << 20
-"""Bytes that the server may send on one stream before its reader has taken them."""
+"""Bytes the server may send on one stream before the reader consumes them."""
 
 _CONNECTION_CREDIT: Final = 1 << 30
-"""Bytes after which the server may send as many again, on all streams together."""
+"""Bytes received across all streams before the connection window is replenished."""
 
 _REMEMBERED_HEADERS: Final = 100
 
@@ -113,7 +113,7 @@ class Broken(Exception):
 
     Attributes:
         status: Why.
-        sent: False if it is certain that the server did not get the whole request.
+        sent: False if the server definitely did not receive the whole request.
     """
 
     def __init__(self, why: Status, *, sent: bool) -> None:
@@ -123,15 +123,15 @@ class Broken(Exception):
 
 
 class ConnectionEnded(Exception):
-    """A connection ended. Not an `OSError`, which a signal handler may raise and which is then not ours to catch."""
+    """The connection ended. Distinct from `OSError`, which a signal handler may raise and which must propagate."""
 
 
 class TimedOut(ConnectionEnded):
-    """The time for a step was over."""
+    """An operation timed out."""
 
 
 class ProtocolError(Exception):
-    """The other side violates the rules of HTTP/2, or speaks another protocol."""
+    """The peer violated HTTP/2 or speaks a different protocol."""
 
 
 class ClientClosed(Exception):
@@ -139,12 +139,12 @@ class ClientClosed(Exception):
 
 
 def is_network_error(error: BaseException) -> bool:
-    """Whether the operating system reported the error. One raised by a signal handler has no error number."""
+    """Return whether the error came from the operating system. One raised by a signal handler has no errno."""
     return not isinstance(error, OSError) or error.errno is not None
 
 
 def reason(error: Exception) -> str:
-    """Why a connection ended or was not made, in the words of the operating system."""
+    """Return the operating system's description of a connection failure."""
     return sockets.describe(error) if isinstance(error, OSError) else str(error)
 
 
@@ -152,20 +152,20 @@ def reason(error: Exception) -> str:
 
 
 def connect_deadline(until: float | None) -> float:
-    """The time by which the server must have answered the first bytes, for a call that ends at `until`."""
+    """Return the deadline for the server's first response, given a call deadline of `until`."""
     limit = now() + CONNECT_SECONDS
     return limit if until is None else min(limit, until)
 
 
 def not_connected(why: str, until: float | None, *, timed_out: bool) -> Broken:
-    """The error of a call that ends at `until` and could not be sent."""
+    """Return the error for a call with deadline `until` that could not be sent."""
     if timed_out and until is not None and now() >= until:
         return Broken(status.CONNECT_TIMED_OUT, sent=False)
     return Broken(status.unreached(why), sent=False)
 
 
 def check_health(answer: bytes | Status) -> None:
-    """Check the response to `HEALTH_CHECK`, which a proxy may give for a server that it cannot reach.
+    """Check the response to `HEALTH_CHECK`, which may come from a proxy that cannot reach the server.
 
     Raises:
         Broken: If there is no server behind the connection.
@@ -175,22 +175,22 @@ def check_health(answer: bytes | Status) -> None:
 
 
 def health_check_failed(broken: Broken, until: float | None) -> Broken:
-    """The error of a call that ends at `until`, whose `HEALTH_CHECK` got no response."""
+    """Return the error for a call with deadline `until` whose `HEALTH_CHECK` got no response."""
     timed_out = broken.status is TIMED_OUT
     return not_connected(DEAD_SERVER if timed_out else broken.status.text, until, timed_out=timed_out)
 
 
 class Headers:
-    """Encodes the headers of requests to one endpoint, and keeps them: most calls have the same."""
+    """Encodes and caches the request headers for one endpoint. Most calls share the same headers."""
 
     def __init__(self, endpoint: Endpoint) -> None:
-        # Go's HTTP/2 refuses the path of a Unix socket as a malformed host.
+        # Go's HTTP/2 server rejects a Unix socket path as a malformed host.
         self._authority = "localhost" if endpoint.address.startswith("unix:") else endpoint.address
         self._secure = endpoint.secure
         self._known: dict[tuple[str, Metadata | None, int | None], bytes] = {}
 
     def of(self, path: str, until: float | None, metadata: Metadata | None) -> bytes:
-        """The headers of a call to the method at `path` that ends at `until`."""
+        """Return the headers for a call to `path` with deadline `until`."""
         seconds = None if until is None else max(1, math.ceil(until - now()))
         found = self._known.get((path, metadata, seconds))
         if found is None:
@@ -209,14 +209,14 @@ class UnaryCall:
     """A call with one request and one response.
 
     Attributes:
-        answer: The response message, or the status that came instead; None until then.
-        sent: Whether the whole request was handed out to be sent. Before that the server cannot apply it.
+        answer: The response message or error status, or None while pending.
+        sent: Whether the whole request was passed to the transport. Until then, the server cannot apply it.
         stream_id: 0 before the call begins.
         open_ended: Whether more requests may follow.
-        unsent: The part of the request that the server's windows have no room for.
-        window: What the stream's own window has room for; only kept while something is unsent.
-        parts: What was received of the response.
-        received: Bytes received since the window was last extended for the server.
+        unsent: The part of the request that is blocked by flow control.
+        window: The stream's remaining send window. Tracked only while there is unsent data.
+        parts: The response data received so far.
+        received: Bytes received since the last window update.
     """
 
     answer: bytes | Status | None = None
@@ -232,15 +232,15 @@ class UnaryCall:
         """Called once `answer` is set."""
 
     def take(self, data: bytes) -> None:
-        """Take a part of the response.
+        """Process a chunk of the response.
 
         Raises:
-            ProtocolError: If it cannot be read.
+            ProtocolError: If it is malformed.
         """
         self.parts.append(data)
 
     def result(self, status: Status) -> bytes | Status:
-        """The response of a call that ended with `status`."""
+        """Return the result of a call that ended with `status`."""
         if status.code:
             return status
         whole = b"".join(self.parts)
@@ -259,21 +259,21 @@ class UnaryCall:
 
 @dataclass(slots=True, eq=False)
 class StreamCall(UnaryCall):
-    """A call with any number of messages in both directions. Its `answer` is the status with which it ended.
+    """A bidirectional streaming call. Its `answer` is the final status.
 
     Attributes:
-        messages: Received and not yet read.
+        messages: Messages received but not yet read.
     """
 
     messages: deque[bytes] = field(default_factory=deque)
     _size: int = 0  # of all parts
-    _needed: int = PREFIX_BYTES  # size at which there is something to do
+    _needed: int = PREFIX_BYTES  # bytes needed before parsing can continue
 
     def take(self, data: bytes) -> None:
-        """Take a part of the responses.
+        """Process a chunk of the response stream.
 
         Raises:
-            ProtocolError: If a message is compressed, which was not offered.
+            ProtocolError: If a message is compressed, which was not negotiated.
         """
         self.parts.append(data)
         self._size += len(data)
@@ -294,12 +294,12 @@ class StreamCall(UnaryCall):
         self._size -= position
 
     def result(self, status: Status) -> Status:
-        """The status itself: the messages are read one by one."""
+        """Return the status. Messages are read individually."""
         return status
 
     @property
     def reader_is_behind(self) -> bool:
-        """Whether complete messages wait for the reader."""
+        """Whether complete messages are waiting to be read."""
         return bool(self.messages)
 
 
@@ -307,12 +307,12 @@ C = TypeVar("C", bound=UnaryCall)
 
 
 class Exchange(Generic[C]):
-    """The client's side of one connection. Every method returns the bytes to be sent next, which may be none.
+    """The client side of one connection. Every method returns the bytes to send next, which may be empty.
 
     Attributes:
         established: Whether the server has sent its settings.
         calls: The calls in progress, by stream.
-        exhausted: Whether no further call can begin on this connection.
+        exhausted: Whether the connection can no longer start new calls.
     """
 
     __slots__ = (
@@ -326,22 +326,22 @@ class Exchange(Generic[C]):
         self.calls: dict[int, C] = {}
         self.exhausted = False
         self._next_id = 1
-        self._max_streams = frames.ID_MASK  # until the server names a limit
-        self._queue: dict[C, tuple[bytes, bytes | None]] = {}  # calls that wait for a free stream
+        self._max_streams = frames.ID_MASK  # until the server advertises a limit
+        self._queue: dict[C, tuple[bytes, bytes | None]] = {}  # calls waiting for a free stream
         self._outgoing: list[bytes] = []
-        self._unsent: dict[int, C] = {}  # calls with a request that was not sent completely
+        self._unsent: dict[int, C] = {}  # calls with a partially sent request
         self._window = self._window_of_stream = frames.DEFAULT_WINDOW
         self._window_grew = False
-        self._received = 0  # bytes of data since the connection's window was last extended for the server
-        self._rest = b""  # the beginning of a frame
+        self._received = 0  # data bytes received since the last connection window update
+        self._rest = b""  # an incomplete frame
         self._decoder: Decoder[Status | None] = Decoder(_read_headers)
-        self._header_block = b""  # of headers that continue in the next frame
+        self._header_block = b""  # header block that continues in the next frame
         self._headers_end_stream = False
 
     # --- what the transport does
 
     def preface(self) -> bytes:
-        """The first bytes of a connection."""
+        """Return the connection preface."""
         return _PREFACE
 
     def start(self, call: C, headers: bytes, message: bytes | None) -> bytes:
@@ -360,7 +360,7 @@ class Exchange(Generic[C]):
         return self._flush()
 
     def send(self, stream: C, message: bytes) -> bytes:
-        """Send one more message on an open-ended stream."""
+        """Send another message on an open-ended stream."""
         if stream.answer is None:
             stream.unsent = memoryview(b"".join((stream.unsent, PREFIX.pack(0, len(message)), message)))
             if stream.stream_id:
@@ -368,23 +368,23 @@ class Exchange(Generic[C]):
         return self._flush()
 
     def consumed(self, stream: C) -> bytes:
-        """The reader has taken a message of this stream."""
+        """Record that the reader consumed a message from this stream."""
         if stream.answer is None:
             self._extend_window(stream)
         return self._flush()
 
     def cancel(self, call: C) -> bytes:
-        """End a call whose response nobody waits for."""
+        """Cancel a call whose response is no longer needed."""
         if call.answer is None:
             self._end(call, Status(statuses.CANCELLED, "the call was cancelled"), reset=True)
         return self._flush()
 
     def ping(self) -> bytes:
-        """Ask the server for a response."""
+        """Return a PING frame."""
         return _PING
 
     def receive(self, data: bytes) -> bytes:
-        """Take what was received.
+        """Process received data.
 
         Raises:
             ProtocolError: If the server does not speak HTTP/2.
@@ -393,7 +393,7 @@ class Exchange(Generic[C]):
             data = self._rest + data
         if not self.established and (
             data.startswith(b"\x15\x03") or b"HTTPS server" in data
-        ):  # a TLS alert; Go's words
+        ):  # a TLS alert, or Go's error message
             raise ProtocolError("the server expects TLS; use https:// instead of http://")
         position, size = 0, len(data)
         while size - position >= FRAME_BYTES:
@@ -416,12 +416,12 @@ class Exchange(Generic[C]):
 
     @property
     def waiting(self) -> list[C]:
-        """All calls without a response."""
+        """Return all calls that are still awaiting a response."""
         return [*self.calls.values(), *self._queue]
 
     @property
     def closed(self) -> str:
-        """The message for a connection that the server has closed."""
+        """Return the error message for a connection closed by the server."""
         return "the connection was closed" + ("" if self.established else f" at once; {self._likely_mistake}")
 
     _likely_mistake = "does the server expect https://?"
@@ -453,7 +453,7 @@ class Exchange(Generic[C]):
         self._send_unsent(call)
 
     def _send_unsent(self, call: C) -> None:
-        """Send as much of a long request as the windows have room for."""
+        """Send as much of a large request as flow control allows."""
         while call.unsent and (room := min(self._window, call.window, PAYLOAD_MAX)) > 0:
             part, call.unsent = call.unsent[:room], call.unsent[room:]
             self._window -= len(part)
@@ -465,7 +465,7 @@ class Exchange(Generic[C]):
             self._unsent.pop(call.stream_id, None)
 
     def _flush(self) -> bytes:
-        """Everything that can be sent now, including parts of waiting requests."""
+        """Return all data that can be sent now, including parts of blocked requests."""
         if self._window_grew:
             self._window_grew = False
             for call in tuple(self._unsent.values()):
@@ -480,7 +480,7 @@ class Exchange(Generic[C]):
         return outgoing
 
     def _end(self, call: C, answer: bytes | Status, *, reset: bool = False) -> None:
-        """Finish a call; with `reset` the server is told that nothing more is sent or read."""
+        """Finish a call. With `reset`, also send RST_STREAM."""
         if self._queue.pop(call, None) is None:
             del self.calls[call.stream_id]
             self._unsent.pop(call.stream_id, None)
@@ -507,7 +507,7 @@ class Exchange(Generic[C]):
                 self._extend_window(call)
 
     def _extend_window(self, call: C) -> None:
-        """Let the server send more on this stream, unless its reader is behind."""
+        """Replenish the stream's window, unless its reader is behind."""
         if call.received >= STREAM_WINDOW // 2 and not call.reader_is_behind:
             more = frames.NUMBER.pack(call.received)
             self._outgoing.append(frames.frame(frames.WINDOW_UPDATE, 0, call.stream_id, more))
@@ -524,19 +524,19 @@ class Exchange(Generic[C]):
             block = self._header_block + block
         if not flags & END_HEADERS:
             if len(block) > LIST_BYTES:
-                raise ProtocolError("the headers of an answer are too long")
+                raise ProtocolError("the response headers are too long")
             self._header_block = block
             return
         try:
             found = self._decoder.decode(block)
         except BadHeaders as error:
-            raise ProtocolError(f"the headers of an answer cannot be read: {error}") from error
+            raise ProtocolError(f"the response headers cannot be read: {error}") from error
         call = self.calls.get(stream_id)
         if call is None or (found is None and not self._headers_end_stream):
             return
         if found is None:
             found = _NO_STATUS
-        # A server may refuse before it has read the request, and a proxy's error page follows its status.
+        # A server may reject a request before reading it, and a proxy sends its error page after the status.
         self._end(call, call.result(found), reset=not (call.sent and self._headers_end_stream))
 
     def _receive_control(self, stream_id: int, kind: int, flags: int, payload: bytes) -> None:
@@ -552,7 +552,7 @@ class Exchange(Generic[C]):
             elif kind == frames.RST_STREAM and stream_id in self.calls:
                 self._end(self.calls[stream_id], _reset_status(frames.NUMBER.unpack(payload)[0]))
             elif kind == frames.PUSH_PROMISE:
-                raise ProtocolError("the server pushes a response, which was disabled")
+                raise ProtocolError("the server pushes a response although push is disabled")
             elif kind == frames.GOAWAY:
                 self.exhausted = True
                 last = frames.NUMBER.unpack_from(payload)[0] & frames.ID_MASK
@@ -592,7 +592,7 @@ def _without_padding(payload: bytes) -> bytes:
 
 
 def _read_headers(headers: Sequence[Header]) -> Status | None:
-    """The status in these headers; None for those at the beginning of a response."""
+    """Return the status in these headers, or None for initial response headers."""
     given = dict(headers)
     code = given.get(b"grpc-status")
     if code is not None:

@@ -1,8 +1,8 @@
 """HTTP/2 for asyncio: all calls and streams of an event loop share one connection to each endpoint.
 
-The socket is read by callbacks of the loop, not by an asyncio transport. That one reports an error if the loop ends
-before the client was closed, as it does with default clients, and after a long pause it reads the responses in parts,
-so that calls time out whose responses have come.
+The socket is read from loop callbacks rather than through an asyncio transport. A transport reports an error if the
+loop closes before the client, which is normal for default clients. After a long pause it also reads responses
+piecemeal, so calls can time out even though their responses have arrived.
 """
 
 from __future__ import annotations
@@ -47,22 +47,22 @@ from coord._wire import status, statuses
 from coord._wire.statuses import Status
 
 _BLOCKED_SECONDS: Final = 0.01
-"""A timer that is later than this says that the loop was blocked."""
+"""A timer that fires later than this indicates that the loop was blocked."""
 
 _GRACE_SECONDS: Final = 1.0
-"""More time for the responses of calls that timed out while the loop was blocked, at most."""
+"""Maximum grace period for calls that timed out while the loop was blocked."""
 
 AsyncWaker = AsyncMailbox
-"""Ends a task's wait for a response; the counterpart of `coord._client.http2.transport_threads.Waker`."""
+"""Wakes a task that is waiting for a response. See `coord._client.http2.transport_threads.Waker`."""
 
 
 class AsyncPool:
     """Makes calls to one endpoint, for the tasks of one event loop.
 
     Attributes:
-        endpoint: Where they go.
+        endpoint: The target endpoint.
         closed: Set by `close`.
-        ready: Whether the last call was answered. If not, the server is checked before the next one.
+        ready: Whether the last call got a response. If not, the server is checked before the next one.
         used: Time of the last response.
     """
 
@@ -72,17 +72,17 @@ class AsyncPool:
         self.used = 0.0
         self._dialer = Dialer(endpoint, tls)
         self._connection: SharedConnection | None = None  # for new calls
-        self._open: set[SharedConnection] = set()  # with those before it, on which calls are in progress
+        self._open: set[SharedConnection] = set()  # includes earlier connections with calls in progress
         self._connecting: asyncio.Task[SharedConnection] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._generation = fork.generation
 
     def __del__(self) -> None:
-        # The loop refers to open connections. If nobody closed the client, they would stay open.
+        # The loop references open connections, so they would leak if the client is never closed.
         if self._open and self._loop is not None and self._generation == fork.generation:
             try:
                 self._loop.call_soon_threadsafe(_close_all, self._open)
-            except RuntimeError:  # the loop has ended
+            except RuntimeError:  # the loop is closed
                 _close_all(self._open)
 
     async def call(self, path: str, message: bytes, until: float | None, metadata: Metadata | None) -> bytes | Status:
@@ -98,11 +98,11 @@ class AsyncPool:
             connection = self._usable() or await self._connect(until)
             answer = await connection.call(headers, message, until)
             if answer != status.NOT_TAKEN:
-                break  # else the server ended the connection before it read the request, as some do after many
+                break  # otherwise the server closed the connection without reading the request, e.g. at a request limit
         return answer
 
     async def connect(self, until: float | None) -> None:
-        """Make sure that the server responds, on the current or a new connection.
+        """Check that the server responds, on the current or a new connection.
 
         Raises:
             Broken: If it does not.
@@ -123,7 +123,7 @@ class AsyncPool:
     async def call_on_stream(
         self, path: str, message: bytes, until: float | None, metadata: Metadata | None
     ) -> bytes | Status:
-        """Like `call`, for a method with a stream of requests.
+        """Like `call`, but for a method with streaming requests.
 
         Raises:
             Broken: If no response arrived.
@@ -149,10 +149,10 @@ class AsyncPool:
         metadata: Metadata | None,
         waker: AsyncWaker | None = None,
     ) -> AsyncRawStream:
-        """Open a stream, see `AsyncRawStream`; `deadline` is for connecting.
+        """Open an `AsyncRawStream`. `deadline` applies to connecting.
 
         Raises:
-            Broken: If there is no connection.
+            Broken: If connecting fails.
             ClientClosed: If the pool was closed.
         """
         connection = self._usable() or await self._connect(deadline)
@@ -161,12 +161,12 @@ class AsyncPool:
         )
 
     def drop_idle(self) -> None:
-        """A connection broke: make new calls on another one. Those in progress may end."""
+        """Use a new connection for future calls after a failure. Calls in progress may finish."""
         if self._connection is not None:
             self._retire(self._connection)
 
     def close(self) -> None:
-        """End every call and stream, and accept no more."""
+        """Abort all calls and streams, and reject new ones."""
         self.closed = True
         if self._connecting is not None:
             self._connecting.cancel()
@@ -186,7 +186,7 @@ class AsyncPool:
         connection.retire()
 
     async def _connect(self, until: float | None) -> SharedConnection:
-        """Wait for a new connection. One task makes it for all callers."""
+        """Wait for a new connection. Concurrent callers share one attempt."""
         if self.closed:
             raise ClientClosed
         if self._connecting is None:
@@ -200,7 +200,7 @@ class AsyncPool:
             raise Broken(status.CONNECT_TIMED_OUT, sent=False)
         error = connecting.exception()
         if isinstance(error, Broken):
-            raise Broken(error.status, sent=False) from error  # a new one for each caller
+            raise Broken(error.status, sent=False) from error  # a fresh exception for each caller
         return connecting.result()
 
     def _connected(self, connecting: asyncio.Task[SharedConnection]) -> None:
@@ -225,7 +225,7 @@ class AsyncPool:
                 raise Broken(status.unreached("the server accepts no more requests"), sent=False)
         except BaseException as error:
             if made is not None:
-                made.close("the connection is not needed any more")
+                made.close("the connection is no longer needed")
                 self._open.discard(made)  # it may have ended before it was added
             if isinstance(error, OSError):
                 why = SILENT_SERVER if made is not None and error.errno is None else reason(not_made(error))
@@ -235,7 +235,7 @@ class AsyncPool:
 
 
 class SharedConnection:
-    """An HTTP/2 connection, used by any number of tasks at a time.
+    """An HTTP/2 connection shared by any number of tasks.
 
     Attributes:
         established: Done when the server has sent its settings.
@@ -248,7 +248,7 @@ class SharedConnection:
         exchange: Exchange[_TaskCall | _TaskStream],
         on_end: Callable[[SharedConnection], object],
     ) -> None:
-        """Send the first bytes on a connected socket; `on_end` is called when the connection ends."""
+        """Send the preface on a connected socket. `on_end` is called when the connection closes."""
         self.established: asyncio.Future[None] = loop.create_future()
         self._loop = loop
         self._socket = connected
@@ -257,28 +257,28 @@ class SharedConnection:
         self._closed_by_server = hangup_check(connected)
         self._readiness = event_loops.readiness(loop)
         self._ended = self._retired = False
-        self._heard = 0.0  # by the loop's clock
+        self._heard = 0.0  # on the loop's clock
         self._pinged = False  # since then
         self._keepalive: asyncio.TimerHandle | None = None
         self._outgoing: list[bytes] = []
         self._sent_this_turn = False  # of the loop
-        self._blocked = False  # until the network accepts more
+        self._blocked = False  # buffered until the socket is writable
         self._readiness.add_reader(connected, self._read)
         self._write(self._exchange.preface())
 
     @property
     def is_open(self) -> bool:
-        """Whether it accepts calls. Also notices that the server closed it before the loop does."""
+        """Return whether new calls are accepted. Detects a server-side close before the loop does."""
         if self._ended or self._retired or self._exchange.exhausted or self._closed_by_server():
             return False
-        # A firewall may have forgotten an idle connection silently.
+        # A firewall may have silently dropped an idle connection.
         return bool(self._exchange.calls) or self._loop.time() - self._heard < IDLE_SECONDS
 
     async def call(self, headers: bytes, message: bytes, until: float | None) -> bytes | Status:
         """Send a request and return the response message, or the status that the server sent instead.
 
         Raises:
-            Broken: If no response arrived. Other calls go on if it was only late.
+            Broken: If no response arrived. A timeout does not affect other calls.
         """
         call = _TaskCall(self._loop)
         self.start(call, headers, message)
@@ -293,7 +293,7 @@ class SharedConnection:
             self.cancel(call)
 
     def start(self, call: _TaskCall | _TaskStream, headers: bytes, message: bytes | None) -> None:
-        """Begin a call or a stream.
+        """Start a call or stream.
 
         Raises:
             Broken: If the connection ended after it was chosen.
@@ -306,37 +306,37 @@ class SharedConnection:
             self._keepalive = self._loop.call_later(KEEPALIVE_SECONDS, self._keep_alive)
 
     def send(self, stream: _TaskStream, message: bytes) -> None:
-        """Send one more request of a stream."""
+        """Send another request on a stream."""
         self._write(self._exchange.send(stream, message))
 
     def consumed(self, stream: _TaskStream) -> None:
-        """The reader has taken a message of a stream."""
+        """Record that the reader consumed a stream message."""
         self._write(self._exchange.consumed(stream))
 
     def cancel(self, call: _TaskCall | _TaskStream) -> None:
-        """End a call or a stream. Harmless if it has ended."""
+        """Cancel a call or stream. Does nothing if it has already finished."""
         self._write(self._exchange.cancel(call))
         if self._retired:
             self.retire()
 
     def retire(self) -> None:
-        """Accept no more calls, and close when the last one has ended."""
+        """Stop accepting calls, and close when the last one finishes."""
         self._retired = True
         if not self._exchange.waiting:
-            self.close("the connection is not needed any more")
+            self.close("the connection is no longer needed")
 
     def close(self, why: str, code: int = statuses.UNAVAILABLE) -> None:
-        """End every call and stream now, with this status."""
+        """Immediately fail all calls and streams with this status."""
         if self._ended:
             return
         self._ended = True
-        if self._loop.is_closed():  # and with it everything that waited
+        if self._loop.is_closed():  # along with all buffered data
             self._socket.close()
             self._on_end(self)
             return
         self._readiness.remove_reader(self._socket)
         self._readiness.remove_writer(self._socket)
-        with contextlib.suppress(OSError):  # a forked child may have the socket too; closing would not tell the server
+        with contextlib.suppress(OSError):  # a forked child may share the socket, so close() is not enough
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
         if self._keepalive is not None:
@@ -344,7 +344,7 @@ class SharedConnection:
         if not self.established.done():
             unreached = status.unreached(why) if code == statuses.UNAVAILABLE else Status(code, why)
             self.established.set_exception(Broken(unreached, sent=False))
-            self.established.exception()  # retrieved, in case nobody waits for it
+            self.established.exception()  # mark as retrieved in case it is never awaited
         for call in self._exchange.waiting:
             call.fail(Status(code, why))
         self._on_end(self)
@@ -375,7 +375,7 @@ class SharedConnection:
             self.retire()
 
     def _expire(self, call: _TaskCall, due: float) -> None:
-        """The time of a call is over. If the loop was blocked, its response may have come and not been read."""
+        """Handle a call timeout. If the loop was blocked, the response may have arrived but not been read yet."""
         late = self._loop.time() - due
         if late < _BLOCKED_SECONDS:
             call.fail(TIMED_OUT)
@@ -383,7 +383,7 @@ class SharedConnection:
             call.timer = self._loop.call_later(min(late, _GRACE_SECONDS), call.fail, TIMED_OUT)
 
     def _keep_alive(self) -> None:
-        """Send a PING after a long silence, and close if the last one was not answered."""
+        """Send a PING after a long idle period, and close if the previous one was not acknowledged."""
         self._keepalive = None
         if not self._exchange.calls:
             return
@@ -397,7 +397,7 @@ class SharedConnection:
         self._keepalive = self._loop.call_later(wait, self._keep_alive)
 
     def _write(self, data: bytes) -> None:
-        """Send the first data of a turn of the loop immediately, and the rest of that turn together."""
+        """Send the first write of a loop iteration immediately, and batch the rest."""
         if not data or self._ended:
             return
         self._outgoing.append(data)
@@ -420,7 +420,7 @@ class SharedConnection:
         except BlockingIOError:
             size = 0
         except OSError:
-            # Answers may have come before the connection broke. _read finds the end after them.
+            # Responses may have arrived before the connection broke. _read processes them, then sees the EOF.
             self._blocked = True
             return
         if size < len(data):
@@ -435,7 +435,7 @@ class SharedConnection:
 
 
 class AsyncRawStream:
-    """A stream, for one task of the loop."""
+    """A stream used by a single task."""
 
     def __init__(
         self,
@@ -445,7 +445,7 @@ class AsyncRawStream:
         until: float | None,
         waker: AsyncWaker,
     ) -> None:
-        """Open it, see `coord._client.http2.transport_threads.RawStream`.
+        """Open the stream. See `coord._client.http2.transport_threads.RawStream`.
 
         Raises:
             Broken: If the connection ended.
@@ -456,14 +456,14 @@ class AsyncRawStream:
         connection.start(self._stream, headers, message)
 
     def send(self, message: bytes) -> None:
-        """Send one more request."""
+        """Send another request."""
         self._connection.send(self._stream, message)
 
     async def receive(self, until: float | None = None) -> bytes | Status | None:
         """See `coord._client.http2.transport_threads.RawStream.receive`.
 
         Raises:
-            Broken: If the connection ended, or the time of the stream is over.
+            Broken: If the connection ended or the stream's deadline passed.
         """
         stream = self._stream
         if not stream.messages and stream.answer is None and stream.failure is None:
@@ -482,14 +482,14 @@ class AsyncRawStream:
         return None
 
     def cancel(self) -> None:
-        """End the stream. Idempotent."""
+        """Close the stream. Idempotent."""
         self._connection.cancel(self._stream)
         if self._stream.failure is None:
             self._stream.fail(Status(statuses.CANCELLED, "the stream was cancelled"))
 
 
 class _TaskCall(UnaryCall):
-    """A call whose response a task waits for."""
+    """A call awaited by a task."""
 
     __slots__ = ("future", "timer")
 
@@ -504,13 +504,13 @@ class _TaskCall(UnaryCall):
             self.future.set_result(self.answer or b"")
 
     def fail(self, why: Status) -> None:
-        """End the call without a response."""
+        """Fail the call without a response."""
         if not self.future.done():
             self.future.set_exception(Broken(why, sent=self.sent))
 
 
 class _TaskStream(StreamCall):
-    """A stream that a task reads."""
+    """A stream read by a task."""
 
     __slots__ = ("failure", "waker")
 
@@ -526,11 +526,11 @@ class _TaskStream(StreamCall):
             self.waker.post()
 
     def answered(self) -> None:
-        """Wake the task for the end."""
+        """Wake the task when the stream ends."""
         self.waker.post()
 
     def fail(self, why: Status) -> None:
-        """End the stream without a status of the server."""
+        """Abort the stream without a status from the server."""
         self.failure = why
         self.waker.post()
 

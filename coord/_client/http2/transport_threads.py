@@ -1,8 +1,8 @@
-"""HTTP/2 for threads: each call runs in the thread that makes it, on a connection of its own for that time.
+"""HTTP/2 for threads: each call runs in the calling thread and has exclusive use of a connection.
 
-So no thread depends on another one, a signal handler may make a call while its thread is in the middle of one, and a
-call that is abandoned ends with its connection. `Pool` keeps the connections for the next calls. There are no locks:
-each step that two threads could take concurrently is one atomic operation.
+As a result, no thread depends on another, a signal handler can make a call while its thread is in the middle of one,
+and an abandoned call is cleaned up with its connection. `Pool` keeps connections for reuse. There are no locks: every
+step that two threads could take concurrently is a single atomic operation.
 """
 
 from __future__ import annotations
@@ -61,21 +61,21 @@ from coord._system.sockets import READABLE, SEND_FLAGS, WRITABLE, new_poll
 from coord._wire import status, statuses
 from coord._wire.statuses import Status
 
-_FORKED: Final = "a signal handler forked the process during a call of its parent"
+_FORKED: Final = "a signal handler forked the process during a call"
 
-_SHORTEST_TIMEOUT: Final = 0.001  # of a socket; 0 would make it non-blocking
+_SHORTEST_TIMEOUT: Final = 0.001  # for sockets; 0 would mean non-blocking
 
 _READS_OF_IDLE: Final = 100
-"""Reads on an idle connection before it is closed, because the server keeps sending."""
+"""Maximum reads on an idle connection. If the server keeps sending beyond that, the connection is closed."""
 
 
 class Pool:
     """Makes calls to one endpoint, for any number of threads.
 
     Attributes:
-        endpoint: Where they go.
+        endpoint: The target endpoint.
         closed: Set by `close`.
-        ready: Whether the last call was answered. If not, the server is checked before the next one.
+        ready: Whether the last call got a response. If not, the server is checked before the next one.
         used: Time of the last response.
     """
 
@@ -84,20 +84,20 @@ class Pool:
         self.closed = self.ready = False
         self.used = 0.0
         self._dialer = Dialer(endpoint, tls)
-        # Weak, because an interrupt may come before anything else refers to a connection.
+        # Weak, because an interrupt may occur before anything else references a connection.
         self._connectors: set[weakref.ref[Connector]] = set()
-        self._idle: deque[PooledConnection] = deque()  # the one used last is taken first
-        # Open streams that are not in use, with the time of their last use and the metadata they were opened with.
+        self._idle: deque[PooledConnection] = deque()  # most recently used first
+        # Idle open streams, with their last-use time and the metadata they were opened with.
         self._idle_streams: deque[tuple[float, Metadata | None, RawStream]] = deque()
 
     def call(self, path: str, message: bytes, until: float | None, metadata: Metadata | None) -> bytes | Status:
         """Send a request and return the response message, or the status that the server sent instead.
 
         Args:
-            path: Of the method.
+            path: The method path.
             message: The request.
-            until: Time at which to give up; None for no limit.
-            metadata: Headers of the caller.
+            until: The deadline, or None for no limit.
+            metadata: Additional request headers.
 
         Raises:
             Broken: If no response arrived.
@@ -112,11 +112,11 @@ class Pool:
             finally:
                 self._give_back(connection)
             if answer != status.NOT_TAKEN:
-                break  # else the server ended the connection before it read the request, as some do after many
+                break  # otherwise the server closed the connection without reading the request, e.g. at a request limit
         return answer
 
     def connect(self, until: float | None) -> None:
-        """Make sure that the server responds, on a new or an idle connection.
+        """Check that the server responds, on a new or an idle connection.
 
         Raises:
             Broken: If it does not.
@@ -139,9 +139,9 @@ class Pool:
     def call_on_stream(
         self, path: str, message: bytes, until: float | None, metadata: Metadata | None
     ) -> bytes | Status:
-        """Like `call`, for a method with a stream of requests. The stream stays open for the next call.
+        """Like `call`, but for a method with streaming requests. The stream stays open for the next call.
 
-        ``etcd grpc-proxy`` ignores a lease renewal if the stream ends with it.
+        ``etcd grpc-proxy`` ignores a lease renewal if the stream is closed right after it.
 
         Raises:
             Broken: If no response arrived.
@@ -160,7 +160,7 @@ class Pool:
                         raise
                 else:
                     if isinstance(answer, bytes):
-                        return answer  # a status may have come earlier, when the server was stopped
+                        return answer  # a status may already have arrived if the server was stopped
             stream.cancel()
         stream = self.stream(path, None, deadline=until, until=None, metadata=metadata)
         return self._ask(stream, message, until, metadata)
@@ -170,7 +170,7 @@ class Pool:
         stream.send(message)
         answer = stream.receive(until)
         if answer is None:
-            stream.cancel()  # a late response would be taken for that of the next request
+            stream.cancel()  # a late response would be mistaken for the next request's
             self.drop_idle()
             raise Broken(TIMED_OUT, sent=True)
         if isinstance(answer, bytes):
@@ -191,17 +191,17 @@ class Pool:
         metadata: Metadata | None,
         waker: Waker | None = None,
     ) -> RawStream:
-        """Open a stream, see `RawStream`; `deadline` is for connecting.
+        """Open a `RawStream`. `deadline` applies to connecting.
 
         Raises:
-            Broken: If there is no connection.
+            Broken: If connecting fails.
             ClientClosed: If the pool was closed.
         """
         connection = self._take() or self._connect(deadline)
         return RawStream(connection, self._dialer.headers.of(path, until, metadata), message, until, waker)
 
     def drop_idle(self) -> None:
-        """Close what is idle: a connection broke, and the others may be broken too."""
+        """Close idle connections after a failure, since they may be broken too."""
         with contextlib.suppress(IndexError):  # another thread may take the last one
             while self._idle_streams:
                 self._idle_streams.pop()[-1].cancel()
@@ -210,18 +210,18 @@ class Pool:
                 self._idle.pop().connector.close()
 
     def close(self) -> None:
-        """End every call and stream, and accept no more. In a forked child the server and the parent notice nothing."""
+        """Abort all calls and streams, and reject new ones. In a forked child, the parent is not affected."""
         self.closed = True
         self.drop_idle()
         for connector in self._open_connectors():
             connector.abort()
 
     def _open_connectors(self) -> list[Connector]:
-        # A copy of the set, not a tuple: creating a tuple may start a garbage collection, which changes the set.
+        # Copy to a set, not a tuple: allocating a tuple can trigger garbage collection, which mutates the set.
         return [found for each in self._connectors.copy() if (found := each()) is not None and not found.closed]
 
     def _take(self) -> PooledConnection | None:
-        """An idle connection that the server has not closed, if there is one."""
+        """Return an idle connection that is still open, if any."""
         while self._idle:
             try:
                 connection = self._idle.pop()
@@ -235,7 +235,7 @@ class Pool:
     def _connect(self, until: float | None) -> PooledConnection:
         connector = Connector()
         self._connectors.add(weakref.ref(connector, self._connectors.discard))
-        if self.closed:  # checked after close() can find the connector
+        if self.closed:  # checked once close() can see the connector
             raise ClientClosed
         return PooledConnection(connector, self._dialer, until)
 
@@ -257,12 +257,12 @@ class PooledConnection:
     """An HTTP/2 connection, used by one thread at a time.
 
     Attributes:
-        connector: Has the socket. Aborting it ends the call in progress.
-        exchange: The protocol.
+        connector: Owns the socket. Aborting it interrupts the current call.
+        exchange: The protocol state.
         readable: Polls the socket for input.
-        used: Time at which the last call ended.
-        heard: Time from which the server's silence counts.
-        exhausted: Whether no further call can be made.
+        used: When the last call finished.
+        heard: Start of the current idle period, for keepalive.
+        exhausted: Whether the connection can no longer be used for calls.
     """
 
     __slots__ = ("_pinged", "_socket", "connector", "exchange", "exhausted", "heard", "readable", "used")
@@ -271,7 +271,7 @@ class PooledConnection:
         """Connect, and wait for the server's settings.
 
         Raises:
-            Broken: If that was not possible until then, or within `CONNECT_SECONDS` after the name was looked up.
+            Broken: If connecting did not succeed by the deadline, or within `CONNECT_SECONDS` of the name lookup.
             UsageError: If a certificate cannot be read.
         """
         check_poll()
@@ -307,7 +307,7 @@ class PooledConnection:
         """Send a request and return the response message, or the status that the server sent instead.
 
         Raises:
-            Broken: If no response arrived. The connection is exhausted then, as after any other exception.
+            Broken: If no response arrived. Like any other exception, this leaves the connection exhausted.
         """
         self.exhausted = True
         self.heard = now()
@@ -336,7 +336,7 @@ class PooledConnection:
         return call.answer
 
     def is_open(self) -> bool:
-        """Whether the connection is still open, though something came since it was last used."""
+        """Process data that arrived while idle, and return whether the connection is still open."""
         try:
             for _ in range(_READS_OF_IDLE):
                 if not self.readable.poll(0):
@@ -351,7 +351,7 @@ class PooledConnection:
         """Send all of `data`.
 
         Raises:
-            TimedOut: If the network did not accept it in time.
+            TimedOut: If the data could not be sent in time.
             ConnectionEnded, OSError: If the connection ended.
         """
         if not data:
@@ -384,11 +384,11 @@ class PooledConnection:
         """Wait for data and return it.
 
         Raises:
-            TimedOut: If there was none in time.
+            TimedOut: If no data arrived in time.
             ConnectionEnded, OSError: If the connection ended.
         """
         instant = now()
-        # The time is read before each poll: a process that was suspended still finds the data that came meanwhile.
+        # Read the clock before each poll, so that a suspended process still sees data that has since arrived.
         while not self.readable.poll(1000 * next_sleep(None if until is None else until - instant)):
             if until is not None and instant >= until:
                 raise TimedOut
@@ -396,15 +396,15 @@ class PooledConnection:
             instant = now()
         try:
             return self._read()
-        except BlockingIOError:  # Only a stream's waker is readable. The server may be silent all the same.
+        except BlockingIOError:  # Only the stream's waker is readable, so the server may still be unresponsive.
             self._keep_alive(instant)
             raise
 
     def _keep_alive(self, instant: float) -> None:
-        """Send a PING after a long silence.
+        """Send a PING after a long idle period.
 
         Raises:
-            ConnectionEnded, OSError: If the server did not answer the last one.
+            ConnectionEnded, OSError: If the server did not acknowledge the previous PING.
         """
         if self._pinged > self.heard:
             if instant - self._pinged >= KEEPALIVE_TIMEOUT_SECONDS:
@@ -413,7 +413,7 @@ class PooledConnection:
             self._pinged = instant
             try:
                 self.send(self.exchange.ping(), instant + KEEPALIVE_TIMEOUT_SECONDS)
-            except TimedOut as error:  # a part of it was sent, and nothing can follow
+            except TimedOut as error:  # partially sent, so the connection is unusable
                 raise ConnectionEnded(DEAD_SERVER) from error
 
     def _read(self) -> bytes:
@@ -427,7 +427,7 @@ class PooledConnection:
 
 
 class RawStream:
-    """A stream on a connection of its own, for one thread. `Pool.close` ends it from any thread."""
+    """A stream on a dedicated connection, used by one thread. `Pool.close` can abort it from any thread."""
 
     def __init__(
         self,
@@ -440,11 +440,11 @@ class RawStream:
         """Open it.
 
         Args:
-            connection: Not used by anything else.
-            headers: Of the request.
-            message: The only request of a server stream; None if any number may be sent.
-            until: Time at which the stream ends; None for no limit.
-            waker: A post to it ends `receive`.
+            connection: The dedicated connection.
+            headers: The request headers.
+            message: The request of a server stream, or None for a bidirectional stream.
+            until: The stream's deadline, or None for no limit.
+            waker: Posting to it interrupts `receive`.
 
         Raises:
             Broken: If the connection ended.
@@ -460,11 +460,11 @@ class RawStream:
         self._send(self._exchange.start(self._stream, headers, message))
 
     def resume(self) -> None:
-        """Read again after a pause, in which the server's silence meant nothing."""
+        """Resume reading after a pause, which does not count as server idle time."""
         self._connection.heard = now()
 
     def send(self, message: bytes) -> None:
-        """Send one more request.
+        """Send another request.
 
         Raises:
             Broken: If the connection ended.
@@ -474,10 +474,10 @@ class RawStream:
     def receive(self, until: float | None = None) -> bytes | Status | None:
         """Return the next response, or the status after the last one.
 
-        Returns None if nothing came before `until`, or if the waker was posted.
+        Returns None if `until` passes or the waker is posted first.
 
         Raises:
-            Broken: If the connection ended, or the time of the stream is over.
+            Broken: If the connection ended or the stream's deadline passed.
         """
         stream = self._stream
         while not stream.messages:
@@ -490,7 +490,7 @@ class RawStream:
         return message
 
     def cancel(self) -> None:
-        """End the stream. Idempotent."""
+        """Close the stream. Idempotent."""
         self._connection.connector.close()
 
     def _send(self, data: bytes) -> None:
@@ -500,7 +500,7 @@ class RawStream:
             raise self._broken(error) from error
 
     def _wait(self, until: float | None) -> bool:
-        """Wait for data of any kind; returns False if there was none in time, or if the waker was posted."""
+        """Wait for any data. Return False on timeout or if the waker was posted."""
         limits = [each for each in (until, self._until) if each is not None]
         try:
             data = self._connection.receive(min(limits, default=None))
@@ -529,7 +529,7 @@ class Connector:
 
     Attributes:
         closed: Whether the socket was closed.
-        generation: The process that made it, see `coord._core.fork`.
+        generation: Identifies the process that created it; see `coord._core.fork`.
     """
 
     __slots__ = ("__weakref__", "_aborted", "_closing", "_mailbox", "_socket", "closed", "generation")
@@ -538,17 +538,17 @@ class Connector:
         self._socket: socket.socket | None = None
         self._aborted = False
         self._mailbox = Mailbox()
-        # The number of a closed descriptor is reused for the next file that is opened. abort() must not hit that one.
+        # Descriptor numbers are reused after close, and abort() must not hit an unrelated file.
         self._closing = threading.RLock()
         self.generation = fork.generation
         self.closed = False
 
     def __del__(self) -> None:
-        if not getattr(self, "closed", True):  # an interrupt came before anything else referred to it
+        if not getattr(self, "closed", True):  # interrupted before anything else referenced it
             self.close()
 
     def find(self, address: Address, until: float | None) -> list[SocketAddress]:
-        """Wait until the address was looked up.
+        """Wait for the address lookup to finish.
 
         Raises:
             TimedOut: If the resolver did not respond in time.
@@ -564,7 +564,7 @@ class Connector:
         """Connect to the first address that accepts.
 
         Raises:
-            OSError: If none did before `until`.
+            OSError: If no address accepted before `until`.
         """
         for left in range(len(places), 0, -1):
             family, place = places[-left]
@@ -586,7 +586,7 @@ class Connector:
         raise no_host(NO_ADDRESS)
 
     def abort(self) -> None:
-        """End what is in progress, in whatever thread."""
+        """Abort the current operation. Safe to call from any thread."""
         if self.generation != fork.generation:
             self.close()
             return
@@ -601,13 +601,13 @@ class Connector:
         if self.generation != fork.generation:
             return  # the fork hook has closed it, and a thread of the parent may have held the lock
         with self._closing:
-            self._shut_down()  # A forked child may have the socket too. Closing alone would not tell the server.
+            self._shut_down()  # A forked child may share the socket, so close() alone would not notify the server.
             if self._socket is not None:
                 self._socket.close()
 
     def _shut_down(self) -> None:
         if self._socket is not None:
-            with contextlib.suppress(OSError):  # the connection may have ended by itself
+            with contextlib.suppress(OSError):  # the connection may already be closed
                 self._socket.shutdown(socket.SHUT_RDWR)
 
     def _check_aborted(self) -> None:

@@ -10,7 +10,7 @@ from coord.errors import UsageError
 
 
 class Waker:
-    """Ends a thread's wait for a socket. `post` may be called from any thread, signal handler or garbage collection.
+    """Interrupts a thread's wait on a socket. `post` is safe in any thread, signal handler or finalizer.
 
     The descriptor is opened on first use. It starts out posted, so that no earlier post is lost.
     """
@@ -39,12 +39,12 @@ class Waker:
             self._events[0].post()
 
     def clear(self) -> None:
-        """Forget earlier posts."""
+        """Clear pending posts."""
         self.fileno()
         self._events[0].clear()
 
     def wait(self, seconds: float | None) -> None:
-        """Return after a post, or after at most `seconds`."""
+        """Wait for a post, for at most `seconds`."""
         waiting = sockets.new_poll()
         waiting.register(self, sockets.READABLE)
         waiting.poll(1000 * next_sleep(seconds))
