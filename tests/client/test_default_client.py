@@ -75,12 +75,12 @@ def test_configure_never_leaves_something_on_another_server(monkeypatch: pytest.
 
     async def late() -> None:
         async with coord.aio.default_client():
-            with pytest.raises(UsageError, match="open already"):
+            with pytest.raises(UsageError, match="already open"):
                 coord.configure("http://127.0.0.1:2")
 
     asyncio.run(late())
     client = coord.default_client()
-    with pytest.raises(UsageError, match="open already"):
+    with pytest.raises(UsageError, match="already open"):
         coord.configure("http://127.0.0.1:2")
     client.close()
     coord.configure("http://127.0.0.1:2")

@@ -93,7 +93,7 @@ def clients_in_use() -> list[Any]:
 def already_in_use(client: object) -> UsageError:
     """Return the error for reconfiguring too late: the old and new clients' locks would not exclude each other."""
     return UsageError(
-        f"the default client is open already with other settings: {client!r}; call coord.configure() before the first"
+        f"the default client is already open with other settings: {client!r}; call coord.configure() before the first"
         " operation, or close that client first"
     )
 

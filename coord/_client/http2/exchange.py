@@ -56,8 +56,8 @@ HEALTH_CHECK: Final = "/grpc.health.v1.Health/Check"
 """Called to check that a server is alive. Any response counts, even "no such method". PING is unsuitable because Go
 servers disconnect clients that send several without a call in between."""
 
-SILENT_SERVER: Final = "the server accepts connections and says nothing"
-DEAD_SERVER: Final = "the server gives no sign of life"
+SILENT_SERVER: Final = "the server accepts connections but does not respond"
+DEAD_SERVER: Final = "the server stopped responding"
 TIMED_OUT: Final = Status(statuses.DEADLINE_EXCEEDED, "Deadline Exceeded")
 
 STREAM_WINDOW: Final = 8 << 20
@@ -85,7 +85,7 @@ _EMPTY_TABLE: Final = b"\x20"
 """Begins the first headers: we keep no HPACK table. Servers that offer a smaller one than usual expect to be told."""
 
 _EMPTY: Final = memoryview(b"")
-_NO_STATUS: Final = Status(statuses.INTERNAL, "the answer ended without a status")
+_NO_STATUS: Final = Status(statuses.INTERNAL, "the response ended without a status")
 
 _CODE_OF_HTTP_STATUS: Final = {
     b"400": statuses.INTERNAL,

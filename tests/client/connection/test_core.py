@@ -109,13 +109,13 @@ def test_an_outage_is_logged_once_and_its_end_once(asking: Asking) -> None:
     asking.fail_for(3)
     assert not asking.said, "a server that restarts is there again sooner"
     asking.fail_for(60)
-    assert asking.said == ["no answer from a:1, b:1 for 3 s: cannot connect: Connection refused"]
+    assert asking.said == ["no response from a:1, b:1 for 3 s: cannot connect: Connection refused"]
     asking.clock.advance(3600)  # nobody asks
     asking.fail_for(60)
     assert len(asking.said) == 1, "it is the same outage"
     for _ in range(2):
         answered(asking.core, 1, None)
-    assert asking.said[1:] == ["a:1, b:1 answers again after 3723 s"]
+    assert asking.said[1:] == ["a:1, b:1 is responding again after 3723 s"]
     asking.fail_for(60)
     assert len(asking.said) == 3, "the next one is logged again"
     asking.core.heard()  # a message of a watch

@@ -172,7 +172,7 @@ def test_a_long_answer_and_room_for_the_next(monkeypatch: pytest.MonkeyPatch) ->
         (b"", WELL, Status(statuses.INTERNAL, "the response has no message")),
         (framed(b"x") + EMPTY, WELL, Status(statuses.INTERNAL, "the response is compressed, or has several messages")),
         (b"\1\0\0\0\0", WELL, Status(statuses.INTERNAL, "the response is compressed, or has several messages")),
-        (framed(b"x"), [("other", "x")], Status(statuses.INTERNAL, "the answer ended without a status")),
+        (framed(b"x"), [("other", "x")], Status(statuses.INTERNAL, "the response ended without a status")),
     ],
 )
 def test_answers_that_are_none(body: bytes, last: list[tuple[str, str]], answer: Status) -> None:

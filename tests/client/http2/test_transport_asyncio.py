@@ -77,7 +77,7 @@ def test_a_server_that_takes_connections_and_says_nothing(server: Answering, mon
             await call(calls, seconds=0.05)
         assert not caught.value.sent
         for each in await asyncio.gather(call(calls, seconds=None), call(calls), return_exceptions=True):
-            assert "says nothing" in str(each)
+            assert "does not respond" in str(each)
 
     run(server, main)
 
@@ -266,7 +266,7 @@ def test_a_server_that_is_gone_without_a_word(server: Answering, monkeypatch: py
     async def main(calls: AsyncPool) -> None:
         await call(calls)
         server.deaf = True
-        with pytest.raises(Broken, match="no sign of life") as caught:
+        with pytest.raises(Broken, match="stopped responding") as caught:
             await call(calls, seconds=None)
         assert caught.value.status.code == statuses.UNAVAILABLE
 

@@ -117,7 +117,7 @@ def test_a_server_that_takes_connections_and_says_nothing(
 ) -> None:
     monkeypatch.setattr(exchange, "CONNECT_SECONDS", 0.05)
     server.greets = False
-    with pytest.raises(Broken, match="says nothing") as caught:
+    with pytest.raises(Broken, match="does not respond") as caught:
         call(calls, seconds=None)
     assert not caught.value.sent
     assert not calls._open_connectors()
@@ -159,7 +159,7 @@ def test_a_stream_whose_reader_is_woken_all_the_time(
             waker.post()
             stream.receive()
 
-    with pytest.raises(Broken, match="no sign of life"):
+    with pytest.raises(Broken, match="stopped responding"):
         read()
 
 
@@ -298,7 +298,7 @@ def test_a_server_that_is_gone_without_a_word(server: Answering, calls: Pool, mo
     monkeypatch.setattr(waiting, "MAX_SLEEP", 0.01)
     call(calls)
     server.deaf = True
-    with pytest.raises(Broken, match="no sign of life") as caught:
+    with pytest.raises(Broken, match="stopped responding") as caught:
         call(calls, seconds=None)
     assert caught.value.status.code == statuses.UNAVAILABLE
 
