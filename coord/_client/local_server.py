@@ -1,6 +1,7 @@
-"""The local server: one durable server that all processes of a user share.
+"""The local server: a durable server shared by all of a user's processes.
 
-The first process that needs it starts it. All its files are in one directory, which only the user can enter::
+It is started on demand by the first process that needs it. Its files live in one directory, accessible only to the
+user::
 
     start.lock    locked while a process starts the server, and while the server stops because it is idle
     data.lock     locked by the server as long as it runs
@@ -9,12 +10,13 @@ The first process that needs it starts it. All its files are in one directory, w
     server.log    its log
     data/         its data directory
 
-A client first tries to connect. If that is refused, it takes start.lock and tries again. If there is still no server,
-it starts one and waits until it accepts connections. An idle server takes start.lock without waiting, checks once more
-that no client has connected, removes its socket and ends. A client that arrives meanwhile waits for start.lock and then
-starts a new server. So there is never more than one server, and no client finds the socket of a server that ends.
+A client first tries to connect. If the connection is refused, it acquires start.lock and tries again. If there is still
+no server, it starts one and waits until it accepts connections. An idle server acquires start.lock without blocking,
+rechecks that no client has connected, removes its socket and exits. A client that arrives in the meantime waits for
+start.lock and then starts a new server. This guarantees that there is at most one server and that no client connects to
+one that is exiting.
 
-This module starts the server as a separate program and imports nothing of it.
+This module runs the server as a subprocess and does not import it.
 """
 
 from __future__ import annotations
@@ -48,10 +50,10 @@ class LocalStatus:
     """The state of the local server.
 
     Attributes:
-        directory: The directory of the server.
+        directory: The server's directory.
         running: Whether it accepts connections.
-        pid: Its process id, 0 if unknown.
-        version: Its version of coord.
+        pid: Its process ID, or 0 if unknown.
+        version: Its coord version.
         started: When it was started, in seconds since the epoch; 0 if unknown.
     """
 
@@ -84,7 +86,7 @@ def check_allowed() -> None:
             "no endpoint is configured and COORD_LOCAL=0 forbids the local server; set COORD_ENDPOINTS "
             "(for example http://127.0.0.1:2379) or pass a URL to coord.connect()"
         )
-    if allowed:  # such as "false", which must not be taken for a yes
+    if allowed:  # such as "false", which must not be treated as true
         raise NotConfigured(
             f"no endpoint is configured, and COORD_LOCAL must be 1 or 0, not {allowed!r}; or set COORD_ENDPOINTS"
         )
@@ -97,7 +99,7 @@ def check_allowed() -> None:
 
 
 def _container() -> str:
-    """Return the kind of container that this process runs in, empty if it runs in none."""
+    """Return the kind of container this process runs in, or an empty string."""
     if os.environ.get("KUBERNETES_SERVICE_HOST"):
         return "Kubernetes"
     if os.path.exists("/.dockerenv") or os.path.exists("/run/.containerenv"):
@@ -110,7 +112,7 @@ _warned = False
 
 
 def warn_local_server(directory: Path) -> None:
-    """Warn once per process that the local server is used."""
+    """Warn once per process that the local server is being used."""
     global _warned
     if not _warned:
         _warned = True
@@ -122,7 +124,7 @@ def warn_local_server(directory: Path) -> None:
 
 
 class LocalServer:
-    """Starts and stops the local server, and finds out whether it runs. Holds no resources."""
+    """Starts, stops and inspects the local server. Holds no resources."""
 
     def __init__(self, directory: Path | str | None = None) -> None:
         self.directory = Path(directory).expanduser().absolute() if directory else default_directory()
@@ -139,13 +141,13 @@ class LocalServer:
         return f"unix://{self.socket_path}"
 
     def ensure(self, timeout: float = START_TIMEOUT) -> None:
-        """Start the server unless it runs, and wait until it accepts connections.
+        """Start the server if it is not running, and wait until it accepts connections.
 
         Raises:
-            CallTimeout: If that took longer than `timeout`, and `timeout` is shorter than `START_TIMEOUT`. The server
-                continues to start.
-            LocalServerError: If the directory belongs to another user, or the server could not start. The message ends
-                with the log of the server.
+            CallTimeout: If that takes longer than `timeout`, and `timeout` is shorter than `START_TIMEOUT`. Startup
+                continues in the background.
+            LocalServerError: If the directory belongs to another user, or the server failed to start. The message
+                includes the server's log.
         """
         deadline = time.monotonic() + timeout
         timeout_error = LocalServerError if timeout >= START_TIMEOUT else CallTimeout
@@ -158,8 +160,7 @@ class LocalServer:
         except CoordError:
             raise  # CallTimeout is an OSError too
         except OSError as error:
-            # The system has no file descriptor, process or disk space left, perhaps only for a moment. The caller may
-            # retry.
+            # Out of file descriptors, processes or disk space, possibly temporarily. The caller may retry.
             raise LocalServerError(f"cannot start the local server in {self.directory}: {error}") from error
 
     def status(self) -> LocalStatus:
@@ -174,13 +175,13 @@ class LocalServer:
         )
 
     def stop(self, timeout: float = 10.0) -> bool:
-        """Stop the server and wait for its end.
+        """Stop the server and wait for it to exit.
 
         Returns:
             False if it was not running.
 
         Raises:
-            LocalServerError: If it did not stop in time, runs on another host, or its process id is unknown.
+            LocalServerError: If it did not stop in time, runs on another host, or its process ID is unknown.
         """
         if not self.directory.exists():
             return False
@@ -190,7 +191,7 @@ class LocalServer:
                 return False
             pid = self._listener()
             if pid <= 1:
-                self._check_host()  # the process id in server.json belongs to the host of the server
+                self._check_host()  # the PID in server.json is only valid on the server's host
                 pid = int(self._server_info().get("pid", 0))
             if pid <= 1:
                 raise LocalServerError(
@@ -209,7 +210,7 @@ class LocalServer:
             try:
                 probe.connect(str(self.socket_path))
             except TimeoutError:
-                # The backlog is full, so there is a server. Whether it responds is checked by the caller's own timeout.
+                # The backlog is full, so a server exists. The caller's timeout catches an unresponsive one.
                 return True
             except (FileNotFoundError, NotADirectoryError, ConnectionError):
                 return False
@@ -263,19 +264,18 @@ class LocalServer:
     def _start(self, deadline: float, timeout_error: type[CoordError]) -> None:
         """Start a server and wait until it accepts connections.
 
-        If an earlier call has started one that is not ready yet, wait for that. A call with a short timeout must not
-        kill
-        it: otherwise a series of such calls would kill each other's servers forever.
+        If an earlier call started a server that is not ready yet, wait for that one. A call with a short timeout must
+        not kill it, or a series of such calls would keep killing each other's servers.
         """
         log = _Log(self.directory / "server.log")
         child = _children.get(self.directory)
         if child is not None and child.poll() is not None:
-            child = None  # an earlier server that has ended since
+            child = None  # an earlier server that has since exited
         while not self._connects():
             if child is not None and child.poll() is not None:
                 if not self._data_locked():
                     raise LocalServerError(f"the local server ended with status {child.returncode}{log.excerpt()}")
-                child = None  # another process has started one at the same time
+                child = None  # another process started one concurrently
             if child is None and self._data_locked():
                 self._check_host()
             elif child is None:
@@ -290,7 +290,8 @@ class LocalServer:
     def _check_host(self) -> None:
         """Check that the server runs on this host.
 
-        Hosts may share a home directory, and so the server's, but its socket works only on the host where it runs.
+        Hosts may share a home directory, and with it the server's directory, but the socket only works on the host
+        running the server.
         """
         here, there = socket.gethostname(), self._server_info().get("host", "")
         if there and there != here:
@@ -305,7 +306,7 @@ class LocalServer:
                 "a frozen program cannot start the local server, because sys.executable is not a Python interpreter; "
                 "set COORD_ENDPOINTS, or use coord.configure('embedded://PATH') if it has only one process"
             )
-        # The server must not report its state to systemd in the name of this process.
+        # The server must not notify systemd on behalf of this process.
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "NOTIFY_SOCKET"))
         }
@@ -325,9 +326,9 @@ class LocalServer:
 
 
 _children: dict[Path, subprocess.Popen[bytes]] = {}
-"""The server that this process started last, by directory. It may not be ready yet.
+"""The server most recently started by this process, per directory. It may not be ready yet.
 
-The reference also prevents the warning of a garbage-collected Popen whose process still runs.
+Keeping the reference also avoids the ResourceWarning for a Popen whose process is still running.
 """
 
 
@@ -341,14 +342,14 @@ def _python_path() -> list[str]:
 
 
 class _Log:
-    """The log of the server from now on, so that an old traceback is not reported as the reason of a new failure."""
+    """New output in the server's log, so that an old traceback is not blamed for a new failure."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._start_offset = path.stat().st_size if path.exists() else 0
 
     def excerpt(self, size: int = 2000) -> str:
-        """Return the end of the log, to be appended to an error message."""
+        """Return the tail of the log, for appending to an error message."""
         try:
             new = self.path.read_bytes()[self._start_offset :][-size:].decode("utf-8", "replace")
         except OSError as error:

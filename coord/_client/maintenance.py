@@ -1,4 +1,4 @@
-"""Maintenance of a cluster: ``client.maintenance``."""
+"""Cluster maintenance: ``client.maintenance``."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from coord._wire import methods
 
 
 class _PartialFile:
-    """A file that gets its final name only when it is complete."""
+    """A file that is renamed into place once it is complete."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self._path = Path(path)
         self._temporary = Path(f"{os.fspath(path)}.part")
-        self._temporary.unlink(missing_ok=True)  # an existing file would keep its mode, or be a link to another one
+        self._temporary.unlink(missing_ok=True)  # an existing file would keep its mode, or could be a symlink
         self._file = os.fdopen(files.open_private(self._temporary, os.O_CREAT | os.O_EXCL), "wb")
         self.size = 0
 
@@ -65,7 +65,7 @@ class AsyncMaintenance:
         return found
 
     async def defragment(self, endpoint: str, *, timeout: Timeout = None) -> None:
-        """Defragment the database of one member, which shrinks its file. The member answers no requests meanwhile.
+        """Defragment one member's database to shrink its file. The member is unavailable while this runs.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -84,7 +84,7 @@ class AsyncMaintenance:
         return await self._caller.run(calls.hash_kv(revision), timeout, endpoint=self._caller.endpoint(endpoint))
 
     async def move_leader(self, member_id: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Transfer the leadership to another member.
+        """Transfer leadership to another member.
 
         Raises:
             RequestRefused: If it is not a voting member of the cluster.
@@ -99,8 +99,9 @@ class AsyncMaintenance:
     ) -> ClusterMember:
         """Add a member. Start it afterwards with ``--initial-cluster-state existing``.
 
-        A learner does not vote until `promote_member`. A voting member counts for the quorum at once, even if it does
-        not run: if you add one with a wrong address to a cluster of one member, the cluster accepts no more writes.
+        A learner does not vote until it is promoted with `promote_member`. A voting member counts toward the quorum
+        immediately, even if it is not running, so adding one with a wrong address to a single-member cluster blocks all
+        writes.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -116,11 +117,11 @@ class AsyncMaintenance:
         return await self._caller.run(calls.remove_member(member_id), timeout)
 
     async def promote_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
-        """Make a learner a voting member, and return all members.
+        """Promote a learner to a voting member, and return all members.
 
         Raises:
-            RequestRefused: If it is not a learner, or is not up to date yet.
-            OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
+            RequestRefused: If it is not a learner, or has not caught up yet. OutcomeUnknown, CallTimeout, Unavailable,
+            ClosedError.
         """
         return await self._caller.run(calls.promote_member(member_id), timeout)
 
@@ -129,7 +130,7 @@ class AsyncMaintenance:
     ) -> int:
         """Save a snapshot of one member's database, and return its size in bytes.
 
-        ``etcdctl snapshot restore`` can read the file. It gets its final name only when it is complete.
+        ``etcdctl snapshot restore`` can read the file. It is renamed into place only once it is complete.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError, OSError.

@@ -1,4 +1,4 @@
-"""The backends of the blocking and the asyncio client, which send requests over a connection.
+"""The blocking and asyncio backends, which send requests over a connection.
 
 `BlockingBackend` never suspends, so `run_blocking` can run a recipe's coroutine in the calling thread. `AsyncBackend`
 waits on the event loop.

@@ -1,4 +1,4 @@
-"""Which server a client connects to: one given by URL or environment, or the local server.
+"""Resolves which server a client connects to: from a URL, the environment, or the local server.
 
 ============================  ==========================================================================
 URL                           server
@@ -35,10 +35,10 @@ class ServerAddress:
 
     Attributes:
         url: One URL or several.
-        local: The local server, which is started again whenever it cannot be reached; None for other addresses.
+        local: The local server, which is restarted whenever it is unreachable. None for other addresses.
         embedded: A server in this process, which the client stops when it is closed; None for other addresses.
         pid: The process that started the embedded server.
-        use_variables: True if etcdctl's variables for the user and for TLS are meant for this server.
+        use_variables: Whether etcdctl's credential and TLS variables apply to this server.
     """
 
     url: str | Sequence[str]
@@ -48,7 +48,7 @@ class ServerAddress:
     use_variables: bool = False
 
     def revive(self, left: float | None) -> None:
-        """Start the local server again. Blocking connections call this when they cannot connect."""
+        """Restart the local server. Blocking connections call this when they cannot connect."""
         if self.local is not None:
             self.local.ensure(START_TIMEOUT if left is None else min(left, START_TIMEOUT))
 
@@ -76,7 +76,7 @@ class ServerAddress:
 
 
 def endpoints_from_environment() -> str | None:
-    """Return the URL in the environment, if there is one."""
+    """Return the URL from the environment, if any."""
     return next((os.environ[name] for name in _VARIABLES if os.environ.get(name)), None)
 
 
@@ -104,7 +104,7 @@ def same_server(*urls: str | Sequence[str] | None) -> bool:
 def find(url: str | Sequence[str] | None = None) -> ServerAddress:
     """Find the server for `url`, or for the environment if `url` is None.
 
-    An embedded server is started here, the local server only when a connection is made.
+    An embedded server is started here; the local server is started on first connection.
 
     Raises:
         UsageError: If the URL is malformed.
@@ -114,7 +114,7 @@ def find(url: str | Sequence[str] | None = None) -> ServerAddress:
     use_variables = False
     if url is None:
         url = endpoints_from_environment()
-        # If the two variables name different clusters, the password of etcdctl's must not go to ours.
+        # If the two variables point to different clusters, etcdctl's password must not be sent to ours.
         use_variables = {os.environ.get(name) or url for name in _VARIABLES} == {url}
     if url is None:
         check_allowed()

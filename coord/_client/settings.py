@@ -18,7 +18,7 @@ Password = str | Path | Callable[[], str]
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """The options of etcdctl for the user and for TLS, with its names. `user` is NAME or NAME:PASSWORD."""
+    """etcdctl's credential and TLS options, under the same names. `user` is NAME or NAME:PASSWORD."""
 
     user: str | None = field(default=None, repr=False)
     password: str | None = field(default=None, repr=False)
@@ -37,15 +37,15 @@ class Credentials:
 
     @property
     def login(self) -> tuple[str | None, str | None]:
-        """The name of the user, and the password."""
+        """Return the user name and password."""
         name, _, password = (self.user or "").partition(":")
         return name or None, self.password if self.password is not None else password or None
 
     def secure(self, endpoints: str) -> tuple[str, Tls | None]:
         """Return the endpoints and their TLS settings.
 
-        As in etcdctl, endpoints without a scheme use TLS if there are TLS options. Endpoints with ``http://`` ignore
-        these options, since they are often set in the environment of a shell.
+        As in etcdctl, endpoints without a scheme use TLS if any TLS option is set. ``http://`` endpoints ignore these
+        options, since they are often set in the shell environment.
 
         Raises:
             UsageError: If only one of `cert` and `key` is set.
@@ -61,13 +61,13 @@ class Credentials:
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Where to connect, and as whom.
+    """Endpoints and credentials.
 
     Attributes:
         endpoints: At least one.
-        tls: Certificates for https endpoints; None trusts those of the system.
+        tls: Certificates for https endpoints. None uses the system trust store.
         user: User name; None for no authentication.
-        password: Password of the user, or where it is read before each login.
+        password: The user's password, or a source that is read before each login.
     """
 
     endpoints: tuple[Endpoint, ...]
@@ -91,7 +91,7 @@ class Settings:
 def connection_settings(
     urls: str | Sequence[str], user: str | None, password: Password | None, tls: Tls | None, variables: bool = False
 ) -> Settings:
-    """The settings of a connection. Arguments override the URL. With `variables`, those of etcdctl fill the rest.
+    """Build connection settings. Arguments override the URL. With `variables`, etcdctl's fill in the rest.
 
     Raises:
         UsageError: If the endpoints are malformed, or contradict the other arguments.

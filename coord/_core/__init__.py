@@ -1,1 +1,1 @@
-"""What recipes are written against: the backend interface, values, durations and validation."""
+"""The foundation for recipes: the backend interface, value types, durations and validation."""

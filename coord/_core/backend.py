@@ -1,18 +1,19 @@
 """The interface between recipes and clients.
 
-The algorithm of a recipe is a coroutine: an ``async def`` that awaits only the methods of a `Backend`. There are three
-backends: of the blocking client (its methods never suspend), of the asyncio client, and of the simulator, which has a
-virtual clock. All pass the same tests, see tests/support/backend_contract.py.
+A recipe's algorithm is a coroutine that awaits only `Backend` methods. There are three backends: the blocking client's
+(whose methods never suspend), the asyncio client's, and the simulator's, which has a virtual clock. All pass the same
+tests; see tests/support/backend_contract.py.
 
-**Waiting.** Each waiting method ends as soon as one of these happens: its event; its deadline (`CallTimeout`); the loss
-of the given session (`LeaseLost`); closing of the client (`ClosedError`); an interrupt or a cancellation. So a
-coroutine never has to wait for two things and needs no concurrency.
+**Waiting.** Every waiting method returns when its event occurs, or raises when the deadline expires (`CallTimeout`),
+the given session is lost (`LeaseLost`), the client is closed (`ClosedError`), or the call is interrupted or cancelled.
+A coroutine therefore never has to wait for two things and needs no concurrency.
 
-**Deadlines** are instants of `Backend.now`. None means no limit. If the deadline has passed, no request is sent.
+**Deadlines** are absolute times on the `Backend.now` clock. None means no limit. If the deadline has passed, no request
+is sent.
 
-**Cleaning up.** A coroutine that created a `Ticket` must call `Backend.withdraw` in ``except BaseException``, unless it
-has passed the ticket to a guard with `Backend.hold`. `withdraw` cannot be interrupted and takes a limited time. If the
-server does not respond, the keeper continues until the key is deleted.
+**Cleanup.** A coroutine that creates a `Ticket` must call `Backend.withdraw` in ``except BaseException``, unless it has
+transferred the ticket to a guard with `Backend.hold`. `withdraw` is uninterruptible and takes bounded time. If the
+server does not respond, the keeper retries until the key is deleted.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ class WatchTarget:
     Attributes:
         key: The key, or the start of the range.
         range_end: End of the range, empty for a single key.
-        puts: Whether to receive puts. The server filters events that are not requested.
+        puts: Whether to receive puts. Unwanted events are filtered on the server.
         deletes: Whether to receive deletions.
-        newest: The key that was changed last in the read that the watch continues. With it the client notices a store
+        newest: The most recently modified key in the read that the watch follows. The client uses it to detect a store
             that was restored from a backup.
     """
 
@@ -46,10 +47,9 @@ class WatchTarget:
 
 
 class Session(Protocol):
-    """A lease that the keeper of the client renews.
+    """A lease renewed by the client's keeper.
 
-    All methods may be called from any thread. Once the session is LOST, it stays LOST; the next call of
-    `Backend.session` creates another one.
+    All methods are thread-safe. A LOST session stays LOST; the next call to `Backend.session` creates a new one.
     """
 
     @property
@@ -64,16 +64,16 @@ class Session(Protocol):
 
     @property
     def state(self) -> LeaseState:
-        """HELD, UNSURE or LOST at this moment, according to the local clock."""
+        """HELD, UNSURE or LOST, according to the local clock."""
         ...
 
     @property
     def cause(self) -> str:
-        """Why the lease was lost, see `LeaseLost`. Empty as long as it is not lost."""
+        """Why the lease was lost (see `LeaseLost`), or an empty string."""
         ...
 
     def remaining(self) -> float:
-        """Seconds for which the lease is certainly valid, counted from the sending of the last acknowledged renewal."""
+        """Return the seconds of guaranteed validity, counted from when the last acknowledged renewal was sent."""
         ...
 
     def check(self) -> None:
@@ -85,7 +85,7 @@ class Session(Protocol):
         ...
 
     def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` once, on the thread of the keeper, when the session is lost; at once if it is lost already.
+        """Call `callback` once on the keeper's thread when the session is lost, or immediately if it already is.
 
         The callback must not block.
 
@@ -96,15 +96,15 @@ class Session(Protocol):
 
 
 class Ticket(Protocol):
-    """A unique key that a recipe creates for the time of its operation.
+    """A unique key that a recipe creates for the duration of an operation.
 
-    It is recorded in the ledger of the session before it is created, and removed from there only when its deletion is
-    confirmed or its lease has ended. So no failure leaves the key behind.
+    It is recorded in the session's ledger before it is created, and removed only once its deletion is confirmed or its
+    lease has ended, so no failure can leak the key.
     """
 
     @property
     def key(self) -> bytes:
-        """``<name>/<lease id in hex>-<number>``. Go's mutex and election recognise such keys."""
+        """``<name>/<lease id in hex>-<number>``. Go's mutex and election recognize such keys."""
         ...
 
     @property
@@ -128,62 +128,62 @@ class Watching(Protocol):
         ...
 
     def close(self) -> None:
-        """Stop watching. Does not wait, and may be called more than once."""
+        """Stop watching. Idempotent, and never blocks."""
         ...
 
     @property
     def silence(self) -> float | None:
-        """Seconds since the last message of the server; None if the server has not confirmed the watch."""
+        """Seconds since the server's last message, or None if the watch is not confirmed yet."""
         ...
 
 
 class Declared(Protocol):
-    """A key that the keeper maintains: if its lease is lost, it is put again with a new lease."""
+    """A key maintained by the keeper, which recreates it under a new lease if its lease is lost."""
 
     @property
     def key(self) -> bytes: ...
 
     async def settled(self, *, deadline: float | None) -> int:
-        """Wait until the latest value is stored with a valid lease, and return the ID of the lease.
+        """Wait until the latest value is stored under a valid lease, and return the lease ID.
 
         Raises:
-            CallTimeout: If the deadline expired. The keeper continues to try.
+            CallTimeout: If the deadline expired. The keeper keeps trying.
             ClosedError: If the client was closed, or `withdraw` was called.
-            CoordError: If the server refuses the key or its lease. The keeper tries again if that may help.
+            CoordError: If the server rejects the key or its lease. The keeper retries if the error may be temporary.
         """
         ...
 
     def update(self, value: bytes) -> None:
-        """Replace the value. The keeper puts it as soon as possible."""
+        """Replace the value. The keeper writes it as soon as possible."""
         ...
 
     def drop(self) -> None:
-        """Have the keeper delete the key, without waiting for that."""
+        """Schedule the key for deletion without waiting."""
         ...
 
     async def withdraw(self, farewell: bytes | None = None) -> None:
         """Delete the key and stop maintaining it. Like `Backend.withdraw` this cannot be interrupted.
 
-        If `farewell` is given, it is put as the last value of the key before the deletion, for watchers to see.
+        If given, `farewell` is written as the key's final value before the deletion, so that watchers see it.
         """
         ...
 
 
 class Backend(Protocol):
-    """All operations that the coroutines of recipes may use. A backend belongs to one client."""
+    """The operations available to recipe coroutines. Each backend belongs to one client."""
 
     @property
     def timeout(self) -> float | None:
-        """The default timeout of the client for requests, in seconds; None for no limit."""
+        """The client's default request timeout in seconds, or None for no limit."""
         ...
 
     def now(self) -> float:
-        """Seconds on the clock that leases are measured with: `coord._core.clock.now`, or a virtual one."""
+        """Return the time in seconds on the lease clock: `coord._core.clock.now`, or a virtual clock."""
         ...
 
     @property
     def healthy(self) -> bool:
-        """False while the servers do not respond, see `coord._core.model.Health`. Reading it makes no request."""
+        """False while the servers are unreachable; see `coord._core.model.Health`. Reading it sends no request."""
         ...
 
     @property
@@ -194,7 +194,7 @@ class Backend(Protocol):
     def on_close(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` when the client is closed, or when the background task that uses this backend is stopped.
 
-        It is called immediately if that has happened already. It must not block.
+        It is called immediately if that has already happened. It must not block.
 
         Returns:
             A function that removes the callback.
@@ -202,19 +202,19 @@ class Backend(Protocol):
         ...
 
     async def range(self, request: Get, *, deadline: float | None) -> RangeResult:
-        """Read keys. Failed attempts are repeated until the deadline.
+        """Read keys, retrying until the deadline.
 
         Raises:
             CallTimeout: If the deadline expired.
             Unavailable: If no endpoint could be reached before the deadline.
-            RequestRefused: If the server refused the request.
-            HistoryLost: If the cluster was replaced or went back in time.
+            RequestRefused: If the server rejected the request.
+            HistoryLost: If the cluster was replaced or rolled back.
             ClosedError: If the client was closed.
         """
         ...
 
     async def txn(self, request: Txn, *, deadline: float | None) -> TxnResult:
-        """Commit a transaction. An attempt is repeated only if it certainly had no effect.
+        """Commit a transaction. An attempt is retried only if it definitely had no effect.
 
         Raises:
             OutcomeUnknown: If it was sent but no response arrived.
@@ -232,7 +232,7 @@ class Backend(Protocol):
         ...
 
     async def session(self, ttl: float, *, deadline: float | None) -> Session:
-        """Return the session of the client with this TTL. It is created if there is none.
+        """Return the client's session with this TTL, creating it if necessary.
 
         Raises:
             CoordError: As in `range`.
@@ -240,7 +240,7 @@ class Backend(Protocol):
         ...
 
     async def grant(self, ttl: float, *, deadline: float | None) -> int:
-        """Grant a lease that is never renewed, for `ttl` seconds or a little longer; returns its id.
+        """Grant a lease for at least `ttl` seconds that is never renewed, and return its ID.
 
         Raises:
             CoordError: As in `range`.
@@ -256,13 +256,13 @@ class Backend(Protocol):
         ...
 
     def ticket(self, session: Session, name: bytes, *, again: bool = False, holder: object = None) -> Ticket:
-        """Create a ticket below `name`.
+        """Create a ticket under `name`.
 
         Args:
             session: The session whose lease the key will be attached to.
             name: Prefix of the key.
-            again: Allow a key that was used before, if no request that contains it can still be on its way. Only for
-                recipes that identify owners by the create revision, never by the key.
+            again: Allow reusing a key if no request for it can still be in flight. Only for recipes that identify
+                owners by create revision rather than by key.
             holder: The guard that owns the ticket, as after `hold`. Otherwise the running call owns it.
         """
         ...
@@ -274,46 +274,46 @@ class Backend(Protocol):
     async def claim(self, ticket: Ticket, request: Join, *, deadline: float | None) -> Joined: ...
 
     async def claim(self, ticket: Ticket, request: Txn | Join, *, deadline: float | None) -> Any:
-        """Commit the transaction that creates the key of the ticket, and record the result in the ledger.
+        """Commit the transaction that creates the ticket's key, and record the result in the ledger.
 
         Raises:
-            LeaseLost: If the session of the ticket is lost.
+            LeaseLost: If the ticket's session is lost.
             CoordError: As in `txn`.
         """
         ...
 
     async def withdraw(self, *tickets: Ticket) -> bool:
-        """Delete the keys of the tickets in one transaction.
+        """Delete the tickets' keys in one transaction.
 
-        If no answer comes in a short time, the keeper continues until the deletion is confirmed or the lease has ended.
-        An interrupt or a cancellation is raised only after the tickets were passed to the keeper. No other error is
+        If there is no prompt response, the keeper retries until the deletion is confirmed or the lease has ended. An
+        interrupt or cancellation is deferred until the tickets have been handed to the keeper. No other error is
         raised.
 
         Returns:
-            False if one of the keys did not exist anymore. True if all existed, or if that is unknown.
+            False if one of the keys no longer existed. True if all existed, or if that is unknown.
         """
         ...
 
     def hold(self, ticket: Ticket, guard: object) -> None:
-        """Pass the ticket from the running call to `guard`. It is withdrawn when the guard is garbage-collected."""
+        """Transfer the ticket from the current call to `guard`. It is released when the guard is garbage-collected."""
         ...
 
     def limit(self, ticket: Ticket, until: float, over: Callable[[], None]) -> bool:
-        """Withdraw the ticket of a guard at `until`, unless the guard does so earlier.
+        """Release a guard's ticket at `until`, unless the guard releases it first.
 
-        The keeper then calls `over` on its thread; it must not block. Another call replaces the limit.
+        The keeper then calls `over` on its thread, so it must not block. Calling this again replaces the limit.
 
         Returns:
-            False if the guard does not own the ticket anymore.
+            False if the guard no longer owns the ticket.
         """
         ...
 
     def spent(self, ticket: Ticket, *, sent: float) -> None:
-        """Record that a transaction of the caller, sent at `sent`, has deleted the key of the ticket."""
+        """Record that the caller's transaction, sent at `sent`, deleted the ticket's key."""
         ...
 
     def watch(self, targets: Sequence[WatchTarget], *, from_revision: int) -> Watching:
-        """Watch `targets` from revision `from_revision` on, or from now on if it is 0."""
+        """Watch `targets` starting at `from_revision`, or from now if it is 0."""
         ...
 
     def declare(
@@ -323,10 +323,10 @@ class Backend(Protocol):
 
         Args:
             key: The key.
-            value: Its first value.
+            value: The initial value.
             ttl: Time to live of the lease in seconds.
-            pace: Shortest time between two puts in seconds. Of the updates in between only the newest is put.
-            owner: The key is deleted when this object is garbage-collected; None for never.
+            pace: Minimum interval between puts, in seconds. Intermediate updates are coalesced.
+            owner: If given, the key is deleted when this object is garbage-collected.
             shared: If this process dies, even the local server keeps the key until its lease expires.
         """
         ...

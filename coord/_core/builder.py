@@ -85,7 +85,7 @@ class TxnBuilder:
 
     @property
     def op(self) -> Txn:
-        """The transaction as a value, which can also be nested in another one."""
+        """Return the transaction as a value, which can also be nested in another one."""
         return Txn(tuple(self._compares), tuple(self._then), tuple(self._otherwise))
 
 

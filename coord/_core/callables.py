@@ -1,8 +1,8 @@
 """Classifies and calls the functions that users pass to recipes, decorators and integrations.
 
-Calling a coroutine function or a generator function does not run its body. Unless that is noticed, work is recorded as
-done although it never ran, or it runs after its lock was released. The `check` functions reject what can be recognized
-in advance; `call` catches the rest, such as a lambda that returns a coroutine.
+Calling a coroutine function or a generator function does not run its body. If that goes undetected, work is recorded as
+done without having run, or runs after its lock was released. The `check` functions reject what can be detected in
+advance; `call` catches the rest, such as a lambda that returns a coroutine.
 
 The ``async_`` functions are for asyncio. The generated blocking classes use their counterparts.
 """

@@ -1,4 +1,4 @@
-"""The clock that leases are measured with."""
+"""The clock used to measure leases."""
 
 from __future__ import annotations
 
@@ -8,4 +8,4 @@ from typing import Final
 from coord._system.clock import continuous_time
 
 now: Final[Callable[[], float]] = continuous_time
-"""Return the seconds of a monotonic clock that includes suspension, so that no expired lease is considered valid."""
+"""Return monotonic seconds, including time spent suspended, so that an expired lease never looks valid."""

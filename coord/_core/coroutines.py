@@ -1,11 +1,11 @@
 """Runs backend coroutines from blocking code and from asyncio.
 
-The algorithm of a recipe is a backend coroutine: an ``async def`` that awaits only the methods of a
-`coord._core.backend.Backend`. Those of the blocking backend never suspend, so a single ``send(None)`` runs the
-coroutine to completion in the calling thread. Tracebacks are normal, and Ctrl-C interrupts it like any other code.
+A recipe's algorithm is a backend coroutine: an ``async def`` that awaits only `coord._core.backend.Backend` methods.
+The blocking backend's methods never suspend, so a single ``send(None)`` runs the coroutine to completion in the calling
+thread. Tracebacks look normal, and Ctrl-C interrupts it like any other code.
 
 Public classes are written for asyncio, and tools/generate derives the blocking ones by removing ``async`` and
-``await``. The two pairs of functions here are how such a class calls a backend coroutine, and how it provides one.
+``await``. They use the two pairs of functions here to call and to provide backend coroutines.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a backend coroutine in the calling thread and return its result.
 
     Raises:
-        RuntimeError: If it awaited anything but the methods of a blocking backend.
+        RuntimeError: If it awaited anything other than a blocking backend's methods.
     """
     try:
         awaited = coroutine.send(None)
@@ -40,7 +40,7 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def run_async(coroutine: Awaitable[T]) -> Awaitable[T]:
-    """Mark the call of a backend coroutine. It becomes `run_blocking` in blocking code."""
+    """Mark a call to a backend coroutine. This becomes `run_blocking` in blocking code."""
     return coroutine
 
 

@@ -1,4 +1,4 @@
-"""Durations and timeouts. Every duration of the API is seconds, a `timedelta`, or a string such as ``"1h30m"``."""
+"""Durations and timeouts. The API accepts seconds, a `timedelta`, or a string such as ``"1h30m"``."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ class Auth:
         self._caller.run(_change(methods.AUTH_ENABLE), timeout)
 
     def disable(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Disable authentication: every client may do everything.
+        """Disable authentication, giving every client full access.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -35,7 +35,7 @@ class Auth:
         self._caller.run(_change(methods.AUTH_DISABLE), timeout)
 
     def status(self, *, timeout: Timeout = DEFAULT) -> AuthStatus:
-        """Whether authentication is enabled.
+        """Return whether authentication is enabled.
 
         Raises:
             Unsupported: If the server is older than etcd 3.5.
@@ -61,7 +61,7 @@ class Auth:
         self._caller.run(_change(methods.USER_DELETE, name=name), timeout)
 
     def change_password(self, name: str, password: str, *, timeout: Timeout = DEFAULT) -> None:
-        """Change the password of a user. Its tokens become invalid.
+        """Change a user's password and invalidate their tokens.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.

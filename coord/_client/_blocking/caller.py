@@ -54,7 +54,7 @@ class Caller:
             opened.cancel()
 
     def shared_timeout(self, timeout: Timeout) -> Callable[[], float | None]:
-        """Return a function that gives the time remaining for a series of calls. None and 0 apply to each call."""
+        """Return a function that computes the time left for a series of calls. None and 0 apply per call."""
         seconds = timeout_seconds(timeout, self._timeout)
         if not seconds:
             return lambda: seconds

@@ -66,11 +66,11 @@ class Client(ClientBase, Recipes):
             ``etcd://a,b``, ``memory://`` or ``embedded://PATH``. Defaults to ``COORD_ENDPOINTS``, then
             ``ETCDCTL_ENDPOINTS``, then the local server. If the endpoints come from the environment, etcdctl's
             variables also provide the defaults for `user`, `password` and `tls`.
-        namespace: A prefix for all keys, including those of recipes. Results have the keys without it. If `url` is
-            None, the default is ``COORD_NAMESPACE``.
-        timeout: The default timeout of all calls.
-        user: The user, if the servers use authentication.
-        password: The password of the user. If it changes from time to time, a `pathlib.Path` of a file with it, or a
+        namespace: A prefix for all keys, including recipe keys. It is stripped from keys in results. If `url` is None,
+            defaults to ``COORD_NAMESPACE``.
+        timeout: The default timeout for all calls.
+        user: The user name, if authentication is enabled.
+        password: The user's password. For a rotating password, pass the `pathlib.Path` of a file that contains it, or a
             function that returns it.
         tls: Certificates for https endpoints.
 
@@ -184,7 +184,7 @@ class Client(ClientBase, Recipes):
         return self.read(request, timeout=timeout)
 
     def read(self, request: ops.Get, *, timeout: Timeout = DEFAULT) -> RangeResult:
-        """Like `range`, for a request that was created with `coord.ops`, which has all filters of etcd.
+        """Like `range`, but for a request built with `coord.ops`, which supports all of etcd's filters.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -245,7 +245,7 @@ class Client(ClientBase, Recipes):
         return self.write(request, timeout=timeout)
 
     def write(self, request: ops.Put, *, timeout: Timeout = DEFAULT) -> PutResult:
-        """Like `put`, for a request that was created with `coord.ops`.
+        """Like `put`, but for a request built with `coord.ops`.
 
         Raises:
             OutcomeUnknown: If it was sent but no response arrived.
@@ -310,17 +310,17 @@ class Client(ClientBase, Recipes):
             range_end: Watch every key from `key` up to, but not including, this one.
             from_revision: The first revision to deliver; 0 for changes from now on. "Now" is when the server has
                 created the watch, which ``with client.watch(…)`` waits for.
-            previous: Also deliver each key as it was before.
+            previous: Also deliver the previous value of each key.
             puts: Deliver puts.
             deletes: Deliver deletions.
-            on_compacted: What to do if the next events were compacted. "resync" delivers the whole range at one
-                revision, in a batch with ``resync=True``, and continues from there. "raise" ends the watch with
+            on_compacted: What to do if the next events have been compacted. "resync" delivers the whole range at one
+                revision, in a batch with ``resync=True``, and continues from there. "raise" fails the watch with
                 `Compacted`.
-            progress: Also deliver batches without events, whose revision says how far the watch has come.
-            timeout: Seconds that each wait may take; None waits forever.
+            progress: Also deliver empty batches, whose revision indicates the progress of the watch.
+            timeout: Timeout in seconds for each wait. None waits forever.
 
         Raises:
-            UsageError: If the range or the revision is invalid, or neither puts nor deletions are request.
+            UsageError: If the range or the revision is invalid, or neither puts nor deletions are requested.
             ClosedError: If the client was closed.
         """
         start, end = span(key, prefix=prefix, range_end=range_end)
@@ -358,9 +358,8 @@ class Client(ClientBase, Recipes):
         created = BlockingBackend(
             self._connection, namespace=self._namespace, timeout=self._timeout, revive=self._place.revive
         )
-        # Two threads may come here at the same time, or a thread and a signal handler that interrupted it and must not
-        # wait for a lock. `setdefault` is atomic. With two backends there would be two keepers, one of them never
-        # closed.
+        # Two threads can race here, as can a thread and a signal handler, which must not block on a lock. `setdefault`
+        # is atomic. A second backend would start a second keeper that is never closed.
         backend: BlockingBackend = vars(self).setdefault("_created_backend", created)
         return backend
 
@@ -370,7 +369,7 @@ class Client(ClientBase, Recipes):
         Raises:
             ClosedError: If the client was closed.
         """
-        backend = self._backend  # each time, since it raises ForkedError in some forked children
+        backend = self._backend  # not cached: it raises ForkedError in some forked children
         tasks = self._tasks or vars(self).setdefault("_tasks", BackgroundTasks(backend))
         return tasks.start(function, name=name)
 
@@ -411,16 +410,16 @@ class Client(ClientBase, Recipes):
         """Return the address of the cluster's leader.
 
         Raises:
-            Unavailable: If there is none, or no member publishes its address.
-            CallTimeout, Unavailable, RequestRefused, ClosedError.
+            Unavailable: If there is no leader, or no member advertises its address. CallTimeout, Unavailable,
+            RequestRefused, ClosedError.
         """
         return (self._caller.leader(timeout)).address
 
     def inventory(self, *, locks: bool = True, timeout: Timeout = DEFAULT) -> Inventory:
-        """List the locks, elections, services, queues, periodic jobs and configurations that exist.
+        """List the existing locks, elections, services, queues, periodic jobs and configurations.
 
-        This does not scan a large store. See `Inventory` for what it cannot find. With ``locks=False`` it skips locks
-        and elections, which take the longest to find.
+        This avoids a full scan of a large store; see `Inventory` for its limitations. Pass ``locks=False`` to skip
+        locks and elections, which take the longest to find.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
@@ -432,7 +431,7 @@ class Client(ClientBase, Recipes):
     def doctor(self, *, lock_graph: LockGraph | None = None, timeout: Duration = 3) -> list[Finding]:
         """Check the cluster and the objects in it, and return the problems, most severe first.
 
-        An unreachable server is a finding, not an exception. Nothing is written.
+        An unreachable server is reported as a finding rather than raised. The check is read-only.
 
         Args:
             lock_graph: The locks to check for deadlocks; by default those that `inventory` finds.
@@ -447,7 +446,7 @@ class Client(ClientBase, Recipes):
 
     @property
     def lease(self) -> Leases:
-        """The calls for leases: grant, renew, revoke and list them."""
+        """Lease operations: grant, renew, revoke and list."""
         return Leases(self._caller)
 
     @property
@@ -462,7 +461,7 @@ class Client(ClientBase, Recipes):
 
 
 class ClientTxn(TxnBuilder):
-    """A transaction of a client: conditions and operations, then `commit`."""
+    """A transaction builder: add conditions and operations, then call `commit`."""
 
     def __init__(self, caller: Caller) -> None:
         super().__init__()

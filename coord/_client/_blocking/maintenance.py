@@ -42,7 +42,7 @@ class Maintenance:
         return found
 
     def defragment(self, endpoint: str, *, timeout: Timeout = None) -> None:
-        """Defragment the database of one member, which shrinks its file. The member answers no requests meanwhile.
+        """Defragment one member's database to shrink its file. The member is unavailable while this runs.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -59,7 +59,7 @@ class Maintenance:
         return self._caller.run(calls.hash_kv(revision), timeout, endpoint=self._caller.endpoint(endpoint))
 
     def move_leader(self, member_id: int, *, timeout: Timeout = DEFAULT) -> None:
-        """Transfer the leadership to another member.
+        """Transfer leadership to another member.
 
         Raises:
             RequestRefused: If it is not a voting member of the cluster.
@@ -74,8 +74,9 @@ class Maintenance:
     ) -> ClusterMember:
         """Add a member. Start it afterwards with ``--initial-cluster-state existing``.
 
-        A learner does not vote until `promote_member`. A voting member counts for the quorum at once, even if it does
-        not run: if you add one with a wrong address to a cluster of one member, the cluster accepts no more writes.
+        A learner does not vote until it is promoted with `promote_member`. A voting member counts toward the quorum
+        immediately, even if it is not running, so adding one with a wrong address to a single-member cluster blocks all
+        writes.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, ClosedError.
@@ -91,18 +92,18 @@ class Maintenance:
         return self._caller.run(calls.remove_member(member_id), timeout)
 
     def promote_member(self, member_id: int, *, timeout: Timeout = DEFAULT) -> tuple[ClusterMember, ...]:
-        """Make a learner a voting member, and return all members.
+        """Promote a learner to a voting member, and return all members.
 
         Raises:
-            RequestRefused: If it is not a learner, or is not up to date yet.
-            OutcomeUnknown, CallTimeout, Unavailable, ClosedError.
+            RequestRefused: If it is not a learner, or has not caught up yet. OutcomeUnknown, CallTimeout, Unavailable,
+            ClosedError.
         """
         return self._caller.run(calls.promote_member(member_id), timeout)
 
     def snapshot(self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: Timeout = None) -> int:
         """Save a snapshot of one member's database, and return its size in bytes.
 
-        ``etcdctl snapshot restore`` can read the file. It gets its final name only when it is complete.
+        ``etcdctl snapshot restore`` can read the file. It is renamed into place only once it is complete.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError, OSError.

@@ -55,10 +55,7 @@ class _AsyncOwner:
         if self._loop is loop:
             return
         if self._loop is not None:
-            raise UsageError(
-                "this client is bound to another event loop; create one client for each"
-                " asyncio.run()"
-            )
+            raise UsageError("this client is bound to another event loop; create one client for each asyncio.run()")
         if self.core.generation != fork.generation:  # created by the parent process and never used there
             self.core.reset_after_fork()
         self._loop = loop
@@ -300,7 +297,7 @@ class AsyncConnection(_AsyncOwner):
             self._distrust(pool, broken)
             raise no_answer(broken, pool.endpoint) from broken
         if isinstance(answer, Status) and answer.code == UNAVAILABLE:
-            pool.ready = False  # A proxy may have said it. The next call first checks whether there is a server.
+            pool.ready = False  # The status may come from a proxy, so check the server before the next call.
         return read_response(method, answer, pool.endpoint)
 
     def _worked(self, pool: AsyncPool) -> None:

@@ -82,7 +82,7 @@ _SETTINGS_ACK: Final = frames.frame(frames.SETTINGS, frames.ACK, 0)
 _PING: Final = frames.frame(frames.PING, 0, 0, b"are you?")
 
 _EMPTY_TABLE: Final = b"\x20"
-"""Begins the first headers: we keep no HPACK table. Servers that offer a smaller one than usual expect to be told."""
+"""Prefix of the first header block. Sets the HPACK table size to 0, as servers with a small table require."""
 
 _EMPTY: Final = memoryview(b"")
 _NO_STATUS: Final = Status(statuses.INTERNAL, "the response ended without a status")

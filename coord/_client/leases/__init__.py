@@ -1,1 +1,1 @@
-"""Leases: the public API, their renewal, and the upkeep of the keys attached to them."""
+"""Leases: the public API, renewal, and maintenance of attached keys."""

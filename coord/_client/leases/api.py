@@ -55,7 +55,7 @@ class AsyncLeases:
         return await self._caller.run(call, timeout)
 
     async def list(self, *, timeout: Timeout = DEFAULT) -> tuple[int, ...]:
-        """Return the IDs of all leases of the cluster.
+        """Return the IDs of all leases in the cluster.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.

@@ -1,11 +1,11 @@
-"""Declared keys: the keeper keeps them in the store, and puts them again under a new lease if the old one was lost.
+"""Declared keys, which the keeper maintains in the store and recreates under a new lease if the old one is lost.
 
 Registrations, group members and configuration recover from a lost lease in this way. Locks and leadership never do.
 
-`Declaration` is the state machine of one key, without I/O. It compares the wanted value with what is known to be in the
-store, and makes one request at a time: puts, at the end perhaps a last put that is called the farewell, and the
-deletion. A put whose response was lost may arrive later and replace a newer value. When it no longer can, the latest
-value is put once more.
+`Declaration` is the I/O-free state machine for one key. It compares the desired value with the last known stored value
+and issues one request at a time: puts, an optional final put (the "farewell"), and the deletion. A put whose response
+was lost may arrive late and overwrite a newer value, so the latest value is written again once that is no longer
+possible.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from coord.ops import Attribute, Compare, Delete, Get, Put, Relation, Txn
 
 logger = logging.getLogger("coord.keeper")
 
-REQUEST_SECONDS = 5.0  # timeout of each put or deletion
+REQUEST_SECONDS = 5.0  # timeout for each put or deletion
 
 _FOREVER: Final = float("inf")
 
@@ -46,7 +46,7 @@ class Stage(enum.Enum):
     """The stages of a declared key, in order."""
 
     KEPT = "kept"
-    WITHDRAWN = "withdrawn"  # its deletion is not acknowledged yet
+    WITHDRAWN = "withdrawn"  # deletion not yet acknowledged
     ENDED = "ended"
 
 
@@ -56,16 +56,16 @@ class Declaration:
     Args:
         context: Shared with the keeper.
         key: The key.
-        value: Its first value.
+        value: The initial value.
         ttl: Time to live of the lease, in seconds.
-        pace: The least number of seconds between two puts of updates.
-        owner: The key is withdrawn when this object is garbage collected; None for never.
+        pace: Minimum interval between updates, in seconds.
+        owner: If given, the key is deleted when this object is garbage-collected.
         shared: The key stays until its lease expires if this process dies, so that another one can take it over.
 
     Attributes:
-        stage: Whether the key is kept, withdrawn or ended.
+        stage: The key's lifecycle stage.
         session: The session whose lease the key is or will be attached to.
-        error: Why the keeper gave up on the key: a permanent refusal, a withdrawal, or closing the client.
+        error: Why the keeper gave up on the key: a permanent error, a call to `withdraw`, or client shutdown.
         last_error: The error of the last request, reported if a caller times out.
     """
 
@@ -87,17 +87,17 @@ class Declaration:
         self._context = context
         self._owner = None if owner is None else weakref.ref(owner, partial(_wake, context))
         self._value = value
-        self._version = 1  # counts the values wanted so far
+        self._version = 1  # incremented on each update
         self._stored = 0  # the version that is known to be in the store under the lease of `session`
         self._pace = pace
         self._last_put = -_FOREVER  # when it was sent
         self._next_request = -_FOREVER
-        self._in_flight: Request | None = None  # only one: if two overtook each other, the older value would stay
-        self._late_until = -_FOREVER  # until then a put without a response may reach the server
-        self._revision = 0  # no answered put of ours made a later revision
-        self._farewell: bytes | None = None  # the last value, to be put before the deletion
+        self._in_flight: Request | None = None  # at most one, since reordering could leave the older value
+        self._late_until = -_FOREVER  # until then, an unanswered put may still reach the server
+        self._revision = 0  # upper bound on the revisions of our acknowledged puts
+        self._farewell: bytes | None = None  # the final value, written before the deletion
         self._farewell_due = False
-        self._successor: Declaration | None = None  # declares the same key and waits for this one to end
+        self._successor: Declaration | None = None  # declares the same key and waits for this one
         self._predecessor: Declaration | None = None  # the declaration that this one waits for
         self.error: CoordError | None = None
         self.last_error: CoordError | None = None
@@ -112,7 +112,7 @@ class Declaration:
 
     @property
     def lease(self) -> int | None:
-        """The lease under which the latest value is known to be stored; None while it is not."""
+        """The lease under which the latest value is known to be stored, or None."""
         session = self.session
         if self._stored != self._version or session is None or session.state is LeaseState.LOST:
             return None
@@ -135,7 +135,7 @@ class Declaration:
             return self._listeners.add(callback)
 
     def update(self, value: bytes) -> None:
-        """Replace the value. The keeper puts it as soon as the server responds and the pace allows.
+        """Replace the value. The keeper writes it as soon as the server is reachable and `pace` allows.
 
         Raises:
             ClosedError: If the client was closed, or the key was withdrawn.
@@ -148,28 +148,29 @@ class Declaration:
             self._version += 1
             self.error = self.last_error = None
             if put_scheduled:
-                return  # that put will have the new value, and many updates in a row do not wake the keeper each time
+                return  # the pending put picks up the new value, so a burst of updates wakes the keeper only once
             self._next_request = self._last_put + self._pace
             self._context.wake()
 
     def withdraw(self, farewell: bytes | None = None) -> None:
-        """Delete the key. The keeper continues until that is acknowledged, and `stage` is ENDED then.
+        """Delete the key. The keeper retries until the deletion is acknowledged, then sets `stage` to ENDED.
 
-        A `farewell` is put as the last value first, unless the lease is gone. Watchers can then tell a withdrawal from
-        a lease that expired.
+        If given, `farewell` is first written as the final value, unless the lease is gone. This lets watchers
+        distinguish a deliberate removal from an expired lease.
         """
         with self._context.lock:
             if self.stage is not Stage.KEPT:
                 return
-            # First, since a signal handler may raise at any point below. The keeper's thread waits for the lock anyway.
+            # Do this first, since a signal handler may raise anywhere below. The keeper's thread waits for the lock
+            # anyway.
             self._context.wake()
             self._farewell = farewell
             self._farewell_due = farewell is not None
             self.stage = Stage.WITHDRAWN
             self.error = ClosedError("the declaration was withdrawn")
             self._next_request = -_FOREVER
-            # Not earlier: if this method is interrupted before, the keeper still finds that the owner was collected.
-            # Not later: an exception of a signal handler would be lost in the callback of the weak reference.
+            # Any earlier, and an interrupt would keep the keeper from noticing that the owner was collected. Any later,
+            # and a signal handler's exception could be swallowed by the weakref callback.
             self._owner = None
             self._notify()
 
@@ -182,14 +183,14 @@ class Declaration:
 
     @property
     def farewell_pending(self) -> bool:
-        """Whether the key was withdrawn and its farewell must still be put."""
+        """Whether the key was withdrawn and its final value has yet to be written."""
         if self.stage is not Stage.WITHDRAWN or not self._farewell_due or self.session is None:
             return False
         return self.session.state is not LeaseState.LOST
 
     @property
     def needs_session(self) -> bool:
-        """Whether it can do nothing until it gets a live session."""
+        """Whether it is blocked waiting for a live session."""
         return (
             self.stage is Stage.KEPT
             and self.error is None
@@ -203,7 +204,7 @@ class Declaration:
         self._next_request = -_FOREVER
 
     def replace_with(self, successor: Declaration) -> None:
-        """The withdrawn key was declared again: end without deleting it as soon as no request is in flight."""
+        """Hand a redeclared key over: finish without deleting it once no request is in flight."""
         self._successor = successor
         successor._predecessor = self
         if self._in_flight is None:
@@ -215,13 +216,13 @@ class Declaration:
         self.end(ClosedError("the declaration was withdrawn"))
 
     def end(self, error: CoordError) -> None:
-        """Stop: the key was deleted, belongs to another declaration, or ends with its lease."""
+        """Finish because the key was deleted, belongs to another declaration, or will expire with its lease."""
         self.stage = Stage.ENDED
         self.error = error
         self._notify()
 
     def wake_at(self) -> float:
-        """When `poll` has something to do; infinity for never."""
+        """When `poll` next has work to do, or infinity."""
         if self._in_flight is not None or self._predecessor is not None:
             return _FOREVER
         if self.stage is Stage.WITHDRAWN:
@@ -231,11 +232,11 @@ class Declaration:
             return _FOREVER
         if self._stored != self._version:
             return self._next_request
-        # The value is stored, but a late put may replace it. It is put once more when no late put can arrive anymore.
+        # The value is stored, but a late put may overwrite it. Write it again once no late put can arrive.
         return max(self._late_until, self._next_request) if self._late_until > -_FOREVER else _FOREVER
 
     def poll(self, now: float, requests: list[Request]) -> None:
-        """Add the put or the deletion that is due."""
+        """Issue the put or deletion that is due."""
         if now < self.wake_at():
             return
         session = self.session
@@ -257,12 +258,12 @@ class Declaration:
         requests.append(self._in_flight)
 
     def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
-        """Take the result of a put or a deletion."""
+        """Handle the result of a put or deletion."""
         self._in_flight = None
         self.last_error = error
         if isinstance(request, _PutRequest):
             if isinstance(error, (OutcomeUnknown, CallTimeout)):
-                # It may arrive after the requests that follow it.
+                # It may still arrive after later requests.
                 self._late_until = max(self._late_until, request.deadline + SERVER_REQUEST_TIMEOUT)
             if isinstance(result, TxnResult):
                 self._revision = max(self._revision, result.header.revision)
@@ -281,7 +282,7 @@ class Declaration:
         if error is None:
             if self._missing_logged:
                 self._missing_logged = False
-                logger.warning("the key %r is in the store again", self.key)
+                logger.warning("the key %r has been restored", self.key)
             self._backoff.reset()
             self._stored = max(self._stored, request.version)
             self._next_request = self._last_put + self._pace
@@ -298,9 +299,9 @@ class Declaration:
         self._notify()
 
     def request_failed(self, error: CoordError) -> None:
-        """The key was not stored, or no lease was granted for it.
+        """Handle a failure to store the key or to get a lease for it.
 
-        If the key had been stored before, the first error that is not temporary is logged.
+        If the key was stored before, the first permanent error is logged.
         """
         self.last_error = error
         if isinstance(error, (LeaseNotFound, *TRANSIENT)):
@@ -311,10 +312,10 @@ class Declaration:
         self._notify()
 
     def _farewell_done(self, result: object, error: CoordError | None, now: float) -> None:
-        """Delete the key only when the farewell is stored or cannot be.
+        """Delete the key only after the final value has been stored or has become impossible to store.
 
-        Otherwise a member that left would seem to have crashed. A farewell that arrives late changes nothing: its
-        transaction finds no key, or one with a later revision.
+        Otherwise a member that left cleanly would appear to have crashed. A late final put is harmless: its transaction
+        finds either no key or one with a later revision.
         """
         if error is not None and not _is_permanent(error) and not isinstance(error, LeaseNotFound):
             self._next_request = now + self._backoff.next()
@@ -327,7 +328,7 @@ class Declaration:
         if found is not None:
             self._revision = max(self._revision, found.mod_revision)
             if found.value != self._farewell:
-                return  # It is a put of ours whose response was lost, so the farewell must be put again.
+                return  # This is our own put whose response was lost, so the final value must be written again.
         self._farewell_due = False
 
     def _deletion_done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
@@ -336,7 +337,7 @@ class Declaration:
             return
         found = self._found_ours(result) if isinstance(result, TxnResult) and not result.succeeded else None
         if found is not None:
-            # It is a put of ours whose response was lost. If it replaced the farewell, that must be put again.
+            # This is our own put whose response was lost. If it overwrote the final value, write that again.
             self._revision = max(self._revision, found.mod_revision)
             self._farewell_due = self._farewell is not None and found.value != self._farewell
             self._next_request = -_FOREVER
@@ -346,7 +347,7 @@ class Declaration:
             self.end(ClosedError("the declaration was withdrawn"))
 
     def _found_ours(self, result: TxnResult) -> KeyValue | None:
-        """The key that a transaction found instead of the expected one, if it is attached to our lease."""
+        """Return the unexpected key that a transaction found, if it is attached to our lease."""
         found = result.range(0).first
         return found if found is not None and self.session is not None and found.lease == self.session.lease else None
 
@@ -355,12 +356,12 @@ class Declaration:
 
 
 def _wake(context: KeeperContext, _reference: object) -> None:
-    # A garbage collection may call this in the middle of any method, so the keeper's thread looks what was abandoned.
+    # The garbage collector may call this in the middle of any method, so leave the work to the keeper's thread.
     context.wake()
 
 
 class _PutRequest(Commit):
-    """Puts the value with the number `version`."""
+    """A put of the value numbered `version`."""
 
     __slots__ = ("version",)
 
@@ -386,10 +387,10 @@ def _deletion(key: bytes, lease: int, revision: int) -> Txn:
 
 
 def _is_ours(key: bytes, lease: int, revision: int) -> tuple[Compare, Compare]:
-    """The key is attached to `lease` and was last changed at `revision` or earlier.
+    """Require that the key is attached to `lease` and was last modified at or before `revision`.
 
-    Another process may have put the same key under its own lease. And this client may have declared the key again,
-    under the same lease, before a deletion arrives that it gave up: then the key has a later revision.
+    Another process may have written the same key under its own lease. This client may also have redeclared the key
+    under the same lease before an abandoned deletion arrives, in which case the key has a later revision.
     """
     return (
         Compare(key, Attribute.LEASE, Relation.EQUAL, lease),
@@ -398,7 +399,7 @@ def _is_ours(key: bytes, lease: int, revision: int) -> tuple[Compare, Compare]:
 
 
 def _is_permanent(error: CoordError) -> bool:
-    """Whether the same request would be refused again."""
+    """Return whether the same request would be rejected again."""
     if isinstance(error, (PermissionDenied, RequestTooLarge)):
         return True
     return isinstance(error, RequestRefused) and error.facts.get("code") == INVALID_ARGUMENT

@@ -32,31 +32,31 @@ Outcome = LeaseSession | CoordError
 
 
 def random_lease_id() -> int:
-    """A positive lease ID of 63 random bits, which no other client has."""
+    """Return a positive lease ID with 63 random bits, enough to be unique across clients."""
     return secrets.randbits(63) or 1
 
 
 class Keeper:
     """Sessions, ledger and declared keys of one client.
 
-    **For the driver.** Call `poll`, and send all requests that it returns at once and in parallel: one after the other,
-    a slow request would delay a renewal. Give each up at its `deadline`. Report each exactly once with `on_done`, with
-    its result (see `Request` in `coord._client.leases.requests`) or with a `CoordError` whose type says whether the
-    request may have been applied. Poll again at `next_wake`, or as soon as `wake` is called.
+    **Driving the keeper.** Call `poll` and send all the requests it returns immediately and concurrently, so that a
+    slow request cannot delay a renewal. Abandon each request at its `deadline`. Report each exactly once through
+    `on_done`, with its result (see `Request` in `coord._client.leases.requests`) or a `CoordError` whose type indicates
+    whether it may have been applied. Poll again at `next_wake`, or as soon as `wake` is called.
 
-    **Threads.** `poll`, `on_done` and `close` belong to the one thread of the driver. All callbacks run there too,
+    **Threads.** `poll`, `on_done` and `close` must be called from the driver's thread. All callbacks also run there,
     without the lock. Everything else may be called from any thread.
 
     Args:
         wake: Makes the driver poll. It is called from any thread and during a garbage collection, where a `Waker` works
             and a `threading.Condition` does not.
-        lock: A reentrant lock; None if there is only one thread.
-        clock: The clock on which leases are measured.
+        lock: A reentrant lock, or None in single-threaded use.
+        clock: The clock used to measure leases.
         lease_ids: Chooses the ID of a new lease.
-        on_lease_lost: Gets the error of every lease that was lost and not given up on purpose; must not block.
+        on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.
 
     Attributes:
-        ledger: The tickets of the client.
+        ledger: The client's tickets.
         bound: Whether requested sessions are bound to this process; see `LeaseSession.bound`.
     """
 
@@ -72,12 +72,12 @@ class Keeper:
         lock = nullcontext() if lock is None else lock
         self._context = KeeperContext(lock, clock, wake, on_lease_lost=on_lease_lost)
         self._lease_ids = lease_ids
-        self._sessions: list[LeaseSession] = []  # all that are not GONE
-        self._declarations: list[Declaration] = []  # all that have not ended
+        self._sessions: list[LeaseSession] = []  # all except GONE sessions
+        self._declarations: list[Declaration] = []  # all active declarations
         self.ledger = Ledger(self._context)
         self.bound = True
-        self._close_deadline = _FOREVER  # when closing ends at the latest; infinity while it is open
-        self._farewell_deadline = _FOREVER  # until then closing waits for the farewells of declared keys
+        self._close_deadline = _FOREVER  # shutdown deadline; infinity while open
+        self._farewell_deadline = _FOREVER  # shutdown waits until then for the final values of declared keys
 
     def __repr__(self) -> str:
         return f"<Keeper sessions={len(self._sessions)} tickets={len(self.ledger)} kept={len(self._declarations)}>"
@@ -85,7 +85,7 @@ class Keeper:
     # --- sessions, in any thread
 
     def live(self, ttl: float) -> LeaseSession | None:
-        """The live session with this TTL, if there is one."""
+        """Return the live session with this TTL, if any."""
         seconds, now = math.ceil(ttl), self._context.clock()
         with self._context.lock:
             for session in self._sessions:
@@ -97,11 +97,11 @@ class Keeper:
     def request_session(self, ttl: float, callback: Callable[[Outcome], None]) -> Callable[[], None]:
         """Request a session with this TTL.
 
-        `callback` is called once, on the keeper's thread: with a live session, or with an error that is not a temporary
-        one. While no server can be reached it is not called.
+        `callback` is called once, on the keeper's thread, with a live session or a permanent error. It is not called
+        while no server is reachable.
 
         Returns:
-            A function that withdraws the request.
+            A function that cancels the request.
 
         Raises:
             ClosedError: If the keeper was closed.
@@ -135,13 +135,13 @@ class Keeper:
         return session
 
     def last_error(self, ttl: float) -> CoordError | None:
-        """Why no session with this TTL was granted yet; part of the error if a caller times out."""
+        """Return why no session with this TTL has been granted yet, for use in timeout errors."""
         requested_ttl = math.ceil(ttl)
         errors = (each.last_error for each in self._sessions if each.requested_ttl == requested_ttl)
         return next((error for error in errors if error), None)
 
     def lease_expired(self, lease: int) -> None:
-        """A server said that this lease does not exist. Its session is LOST immediately, with the cause "expired"."""
+        """Mark a session LOST, with cause "expired", because a server reported that its lease does not exist."""
         with self._context.lock:
             for session in self._sessions:
                 if session.lease == lease:
@@ -149,7 +149,7 @@ class Keeper:
             self._context.wake()
 
     def no_server(self, error: CoordError) -> None:
-        """No server responds, and none can be started because of `error`: report it to all who wait for a session."""
+        """Report `error` to all callers waiting for a session: no server responds and none can be started."""
         if isinstance(error, TRANSIENT):
             return
         with self._context.lock:
@@ -160,21 +160,21 @@ class Keeper:
             self._context.wake()
 
     def lose(self, session: LeaseSession, cause: str) -> None:
-        """Give a session up on purpose. Its lease is revoked."""
+        """Abandon a session and revoke its lease."""
         with self._context.lock:
             session.lose(cause, self._context.clock())
 
     def lose_all(self, cause: str) -> None:
-        """Give all sessions up.
+        """Abandon all sessions.
 
-        The cause is "history" if the store they lived in was replaced, or "closed" if nobody will renew them.
+        The cause is "history" if the store was replaced, or "closed" if they will no longer be renewed.
         """
         with self._context.lock:
             for session in self._sessions:
                 session.lose(cause, self._context.clock())
 
     def lose_after_fork(self, lock: AbstractContextManager[object]) -> None:
-        """Give everything up in a forked child, since it belongs to the parent; no callback is called.
+        """Drop all state in a forked child, since it belongs to the parent. No callbacks are called.
 
         `lock` replaces the old one, which a thread of the parent may have held.
         """
@@ -192,19 +192,19 @@ class Keeper:
 
     @property
     def tickets(self) -> list[Ticket]:
-        """A copy of the tickets in the ledger, oldest first."""
+        """Return a copy of the ledger's tickets, oldest first."""
         with self._context.lock:
             return self.ledger.tickets
 
     def declare(
         self, key: bytes, value: bytes, ttl: float, pace: float = 0.0, owner: object = None, shared: bool = False
     ) -> Declaration:
-        """Keep `key` = `value` in place under a lease of `ttl` seconds until it is withdrawn or `owner` is collected.
+        """Maintain `key` = `value` under a lease of `ttl` seconds until it is withdrawn or `owner` is collected.
 
         Updates are put at most every `pace` seconds. The lease of a `shared` key is not bound to this process.
 
         Raises:
-            UsageError: If this client keeps the key in place already.
+            UsageError: If this client already maintains the key.
             ClosedError: If the keeper was closed.
         """
         with self._context.lock:
@@ -214,7 +214,7 @@ class Keeper:
                     raise UsageError(f"this client keeps {key!r} in place already")
             withdrawn = [other for other in self._declarations if other.key == key and other.stage is Stage.WITHDRAWN]
             declaration = Declaration(self._context, key, value, ttl, pace, owner, shared)
-            # First, since a signal handler may raise at any point: then one of them still deletes the key.
+            # Do this first, so that one of them still deletes the key if a signal handler raises.
             self._declarations.append(declaration)
             for other in withdrawn:
                 other.replace_with(declaration)
@@ -223,14 +223,14 @@ class Keeper:
 
     @property
     def declarations(self) -> list[Declaration]:
-        """A copy of the declared keys that have not ended, oldest first."""
+        """Return a copy of the active declarations, oldest first."""
         with self._context.lock:
             return list(self._declarations)
 
     # --- for the driver, in its thread
 
     def poll(self, now: float) -> list[Request]:
-        """Return the requests that are due, and call the callbacks that are."""
+        """Run pending callbacks and return the requests that are due."""
         requests: list[Request] = []
         with self._context.lock:
             self._poll_declarations(now, requests)
@@ -244,7 +244,7 @@ class Keeper:
         return requests
 
     def on_done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
-        """Take the result of a request that `poll` returned."""
+        """Handle the result of a request returned by `poll`."""
         with self._context.lock:
             request.requester.done(request, result, error, now)
             self._end_unneeded_while_closing(now)
@@ -252,7 +252,7 @@ class Keeper:
         self._run_callbacks()
 
     def next_wake(self) -> float | None:
-        """When to poll next; None if there is nothing to do until `wake` is called."""
+        """When to poll next, or None if there is nothing to do until `wake` is called."""
         with self._context.lock:
             if self._context.callbacks:
                 return -_FOREVER
@@ -269,16 +269,16 @@ class Keeper:
 
     @property
     def next_loss(self) -> float:
-        """When the first session is LOST unless a lease is renewed before; infinity for never."""
+        """The earliest time a session becomes LOST unless it is renewed, or infinity."""
         with self._context.lock:
             return min((each.proven_until for each in self._sessions if each.phase is Phase.LIVE), default=_FOREVER)
 
     def close(self, deadline: float) -> None:
-        """Give everything up. Poll until `closed`, which becomes true at `deadline` at the latest.
+        """Begin shutdown. Keep polling until `closed` is true, which happens no later than `deadline`.
 
-        Revoking the leases deletes the keys of all tickets and declarations. Before that, half of the time is for
-        declared keys whose farewell is not stored yet. Without it a member that left while the server was slow would
-        seem to have crashed.
+        Revoking the leases deletes the keys of all tickets and declarations. Up to half of the time is first spent
+        storing the final values of declared keys. Otherwise a member that left while the server was slow would appear
+        to have crashed.
         """
         with self._context.lock:
             if self._close_deadline < _FOREVER:
@@ -292,7 +292,7 @@ class Keeper:
 
     @property
     def closed(self) -> bool:
-        """Whether `close` was called, and nothing is left to do or the time for it is over."""
+        """Whether shutdown has completed or timed out."""
         with self._context.lock:
             if self._close_deadline == _FOREVER:
                 return False
@@ -305,7 +305,7 @@ class Keeper:
             raise ClosedError("the client was closed")
 
     def _end_unneeded_while_closing(self, now: float) -> None:
-        """While the keeper is closed, give up all sessions but those that a farewell still needs."""
+        """During shutdown, abandon all sessions except those still needed to write a final value."""
         if self._close_deadline == _FOREVER:
             return
         for declaration in self._declarations:
@@ -318,7 +318,7 @@ class Keeper:
                 session.lose("closed", now)
 
     def _lacks_session(self, declaration: Declaration) -> bool:
-        """Whether the declaration needs a session and does not wait for one yet."""
+        """Return whether the declaration needs a session and has not requested one yet."""
         return declaration.needs_session and not any(declaration in each.waiters for each in self._sessions)
 
     def _poll_declarations(self, now: float, requests: list[Request]) -> None:
@@ -330,14 +330,14 @@ class Keeper:
                 if session.phase is Phase.LIVE:
                     declaration.use_session(session)
                 else:
-                    session.waiters[declaration] = None  # no callback: it is served here, by the next poll
+                    session.waiters[declaration] = None  # no callback: the next poll handles it
                     if session.last_error is not None and session.last_error is not declaration.last_error:
                         declaration.request_failed(session.last_error)
             declaration.poll(now, requests)
         self._declarations = [each for each in self._declarations if each.stage is not Stage.ENDED]
 
     def _remove_ended_sessions(self) -> None:
-        """Remove sessions that are GONE, and request new ones for those who still wait for a lost or gone session."""
+        """Remove GONE sessions, and request replacements for callers still waiting on a lost one."""
         ended = [each for each in self._sessions if each.phase in (Phase.LOST, Phase.GONE)]
         if not ended:
             return
@@ -356,5 +356,5 @@ class Keeper:
             callback = callbacks.popleft()
             try:
                 callback()
-            except (Exception, SystemExit):  # an on_lost callback of the user must not end the renewal of all leases
+            except (Exception, SystemExit):  # a failing on_lost callback must not stop lease renewal
                 logger.exception("a callback of the keeper failed")

@@ -18,46 +18,46 @@ from coord.ops import Delete, Txn
 _FOREVER: Final = float("inf")
 
 
-DELETE_SECONDS = 2.0  # timeout of each deletion by the keeper
-BATCH_LIMIT = 64  # deletions in one transaction; etcd refuses more than 128 operations
+DELETE_SECONDS = 2.0  # timeout for each deletion by the keeper
+BATCH_LIMIT = 64  # deletions per transaction; etcd rejects more than 128 operations
 
-CONFIRM_FIRST = 0.1  # seconds from a deletion, which a late claim may follow, to its repetition
-CONFIRM_GROWTH = 3  # so it is repeated after 0.1, 0.3, 0.9, ... seconds and when the claim can no longer arrive
-CONFIRM_LAST = 300.0  # seconds; no pause is longer
+CONFIRM_FIRST = 0.1  # seconds before repeating a deletion that a late claim may follow
+CONFIRM_GROWTH = 3  # repeats after 0.1, 0.3, 0.9, ... seconds, and once the claim can no longer arrive
+CONFIRM_LAST = 300.0  # maximum delay in seconds
 
-REUSE_NAMES = 1024  # names for which keys are remembered, to be used again
-REUSE_KEYS = 8  # keys remembered for each name
+REUSE_NAMES = 1024  # number of names with cached reusable keys
+REUSE_KEYS = 8  # keys cached per name
 
 
 class Ledger:
     """The tickets of one client: every key that its locks, elections and queues may have in the store.
 
-    A ticket is entered before its claim, the transaction that creates its key, is sent. It is removed when the deletion
-    of the key was acknowledged, or when its lease is gone. So no key stays behind once the server can be reached,
-    however a call ends: by an error, a cancellation, a lost response, or a garbage-collected guard.
+    A ticket is recorded before its claim (the transaction that creates its key) is sent. It is removed once the key's
+    deletion is acknowledged or its lease is gone. As long as the server eventually becomes reachable, no key is leaked
+    by an error, a cancellation, a lost response or a garbage-collected guard.
 
-    **Late claims.** A claim whose response was lost may reach the server after the deletion of its key. Therefore the
-    deletion is repeated with growing pauses, and once when a working server no longer accepts the claim. A server that
-    was frozen executes what waits for it when it continues: an etcd server applied two of forty claims that it
-    found after twelve seconds, and nobody could take those locks as long as the client lived. So the deletion is
-    repeated a few more times in the background.
+    **Late claims.** A claim whose response was lost may reach the server after its key was deleted. The deletion is
+    therefore repeated with backoff, and once more after a healthy server would have dropped the claim. A frozen server
+    also executes its backlog when it resumes: in one test, etcd applied two of forty claims after twelve seconds, which
+    blocked those locks for the lifetime of the client. The deletion is repeated a few more times in the background to
+    cover this.
 
-    **Reuse of keys.** A key is normally used once, so that no late request can touch the key of another call. Where a
-    recipe allows it, a key is used again if its claims and its only deletion were answered, since then no request that
-    names it is in flight. An etcd server that is never compacted visits all deleted keys below a name, 22 ns each. With
-    a new key each time, a lock that was taken a hundred thousand times would take 2 ms longer than at first.
+    **Key reuse.** A key is normally used once, so that a late request cannot affect another call's key. Where a recipe
+    allows it, a key is reused if its claims and its single deletion were all answered, since no request for it can
+    still be in flight. This matters because an etcd server that is never compacted visits every deleted key under a
+    name, at 22 ns each. Without reuse, acquiring a lock would be 2 ms slower after 100,000 acquisitions.
 
-    **Threads.** The backend calls the first group of methods from any thread; they take the keeper's lock. The keeper
-    calls the second group and holds it.
+    **Threads.** The backend calls the first group of methods from any thread, and they acquire the keeper's lock. The
+    keeper calls the second group with the lock held.
     """
 
     def __init__(self, context: KeeperContext) -> None:
         self._context = context
         self._serial = 0
         self._tickets: dict[bytes, Ticket] = {}
-        self._deleting: dict[bytes, Ticket] = {}  # keys to be deleted by the keeper, also those to be deleted once more
-        self._limited: dict[bytes, Ticket] = {}  # tickets that expire at a time
-        self._reusable: dict[bytes, list[bytes]] = {}  # keys that may be used again, by what they begin with
+        self._deleting: dict[bytes, Ticket] = {}  # keys for the keeper to delete, including repeat deletions
+        self._limited: dict[bytes, Ticket] = {}  # tickets with an expiry time
+        self._reusable: dict[bytes, list[bytes]] = {}  # reusable keys, by prefix
         self._collected: deque[bytes] = deque()  # keys of tickets whose holder was garbage collected
         self._backoff = Backoff(first=0.1, limit=2.0)
 
@@ -66,13 +66,13 @@ class Ledger:
 
     @property
     def tickets(self) -> list[Ticket]:
-        """A copy of all tickets, oldest first."""
+        """Return a copy of all tickets, oldest first."""
         return list(self._tickets.values())
 
     # --- for the backend, in any thread
 
     def new_ticket(self, session: LeaseSession, name: bytes, *, again: bool = False, holder: object = None) -> Ticket:
-        """Make a ticket for a key below `name`; see `coord._core.backend.Backend.ticket`."""
+        """Create a ticket for a key under `name`; see `coord._core.backend.Backend.ticket`."""
         with self._context.lock:
             prefix = b"%s/%x-" % (name, session.lease)
             reusable = self._reusable.get(prefix) if again else None
@@ -91,12 +91,12 @@ class Ledger:
         """Must be called before each claim is sent. The sender gives up at `give_up`."""
         with self._context.lock:
             ticket.claimed = True
-            # A claim may be repeated while an earlier one is in flight. The response to one does not settle the other.
+            # A claim may be retried while an earlier attempt is in flight. A response to one does not settle the other.
             ticket.late_until = max(ticket.late_until, ticket.pending_until)
             ticket.pending_until = give_up + SERVER_REQUEST_TIMEOUT
 
     def end_claim(self, ticket: Ticket) -> None:
-        """The last claim was answered, or is known not to have been applied: it is no longer in flight."""
+        """Record that the last claim was answered or definitely not applied, so it is no longer in flight."""
         ticket.pending_until = -_FOREVER
 
     def hold(self, ticket: Ticket, guard: object) -> None:
@@ -106,9 +106,9 @@ class Ledger:
             ticket.holder = weakref.ref(guard, partial(self._on_collected, ticket.key))
 
     def limit(self, ticket: Ticket, expires_at: float, on_expiry: Callable[[], None]) -> bool:
-        """Take the ticket from its guard at `expires_at`, and call `on_expiry` on the keeper's thread then.
+        """Expire the ticket at `expires_at`, then call `on_expiry` on the keeper's thread.
 
-        A later limit replaces the earlier one. Returns False if the guard no longer has the ticket.
+        A new limit replaces the previous one. Returns False if the guard no longer owns the ticket.
         """
         with self._context.lock:
             if ticket.owner is not TicketOwner.GUARD or ticket.expires_at <= self._context.clock():
@@ -119,22 +119,23 @@ class Ledger:
             return True
 
     def release(self, ticket: Ticket, delete_at: float) -> bool:
-        """Nobody needs the ticket any more. From `delete_at` on the keeper deletes its key until that is acknowledged.
+        """Release the ticket. Starting at `delete_at`, the keeper retries deleting its key until acknowledged.
 
-        Returns True if the key may exist. Then the caller should try to delete it before `delete_at`, see `deleted`.
+        Returns True if the key may exist, in which case the caller should try to delete it before `delete_at`. See
+        `deleted`.
         """
         with self._context.lock:
             if ticket.owner is TicketOwner.NOBODY:
                 return False
             if ticket.owner is TicketOwner.KEEPER:
-                # Two threads released one lock. If its key could be used again, it would be given to two callers.
+                # Two threads released the same lock. Reusing its key would hand it to two callers.
                 ticket.several_deletions = True
             ticket.on_expiry = None
             self._limited.pop(ticket.key, None)
             if not ticket.claimed or ticket.session.phase is Phase.GONE:
                 self._remove(ticket)
                 return False
-            # The holder is cleared last: if an interrupt comes before, its garbage collection releases the ticket.
+            # Clear the holder last, so that garbage collection still releases the ticket after an interrupt.
             ticket.delete_at = delete_at
             self._deleting[ticket.key] = ticket
             ticket.owner = TicketOwner.KEEPER
@@ -143,7 +144,7 @@ class Ledger:
             return True
 
     def deleted(self, ticket: Ticket, sent: float) -> None:
-        """A deletion of the key that was sent at `sent` was acknowledged."""
+        """Record that a deletion sent at `sent` was acknowledged."""
         with self._context.lock:
             late_until = max(ticket.late_until, ticket.pending_until)
             if sent >= late_until:
@@ -156,8 +157,8 @@ class Ledger:
     def _repeat_deletion(self, ticket: Ticket, sent: float, late_until: float) -> None:
         """Schedule another deletion, since a claim may arrive after this one.
 
-        The first repetition comes soon. A claim that was cut off by a cancellation often reaches the server just after
-        its deletion, and everybody behind that key in the queue would wait until the last possible arrival.
+        The first repeat is scheduled early. A cancelled claim often reaches the server just after its deletion, and
+        would otherwise block every waiter behind it until the last repeat.
         """
         if sent >= late_until and ticket.confirm_pause > CONFIRM_LAST:
             return
@@ -177,7 +178,7 @@ class Ledger:
             keys.append(key)
 
     def _on_collected(self, key: bytes, _reference: object) -> None:
-        # A garbage collection can run in the middle of any method here, so this only appends, which is atomic.
+        # Garbage collection can interrupt any method here, so this only appends, which is atomic.
         self._collected.append(key)
         self._context.wake()
 
@@ -191,7 +192,7 @@ class Ledger:
     # --- for the keeper, which holds the lock
 
     def remove_session(self, session: LeaseSession) -> None:
-        """The lease of the session is gone, and so are all keys that were attached to it."""
+        """Drop the tickets of a session whose lease is gone, along with its keys."""
         for ticket in [*self._tickets.values(), *self._deleting.values()]:
             if ticket.session is session:
                 self._remove(ticket)
@@ -201,7 +202,7 @@ class Ledger:
 
     @property
     def wake_at(self) -> float:
-        """When `poll` has something to do; infinity for never."""
+        """When `poll` next has work to do, or infinity."""
         if self._collected:
             return -_FOREVER
         if not self._deleting and not self._limited:
@@ -210,7 +211,7 @@ class Ledger:
         return min([due, *(ticket.expires_at for ticket in self._limited.values())])
 
     def poll(self, now: float, requests: list[Request]) -> None:
-        """Release the tickets of collected guards and those that expired, and add the deletions that are due."""
+        """Release expired tickets and those of collected guards, and issue the deletions that are due."""
         while self._collected:
             ticket = self._tickets.get(self._collected.popleft())
             if ticket is not None and ticket.owner is TicketOwner.GUARD:
@@ -229,7 +230,7 @@ class Ledger:
             requests.append(Commit(self, now, deadline, Txn(then=tuple(Delete(each.key) for each in batch))))
 
     def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
-        """Take the result of a deletion."""
+        """Handle the result of a deletion."""
         assert isinstance(request, Commit)  # for the type checker: the ledger makes no other requests
         pause = 0.0 if error is None else self._backoff.next()
         if error is None:
@@ -248,7 +249,7 @@ class TicketOwner(enum.Enum):
     """Who is responsible for deleting the key of a ticket."""
 
     CALL = "call"  # a running call
-    GUARD = "guard"  # the object that holds the ticket; the keeper, if that is garbage collected
+    GUARD = "guard"  # the ticket's holder, or the keeper once the holder is garbage-collected
     KEEPER = "keeper"  # the ticket was released, and the keeper deletes the key if the caller does not
     NOBODY = "nobody"  # the key was deleted or never existed
 
@@ -258,17 +259,17 @@ class Ticket:
     """See `coord._core.backend.Ticket`. The other attributes are for the ledger.
 
     Attributes:
-        reuse_prefix: What the key begins with if it may be used again; None if it may not.
+        reuse_prefix: The key's prefix if it is reusable, otherwise None.
         owner: Who is responsible for deleting the key.
-        holder: The object that holds the ticket: a guard, or what stands for a waiting call.
+        holder: The object that holds the ticket: a guard, or a placeholder for a waiting call.
         claimed: Whether a claim was sent.
-        pending_until: Until then the last claim may reach the server.
-        late_until: Until then an earlier claim, which was never answered, may reach the server.
-        several_deletions: Several deletions of the key are sent. One may arrive after another was answered.
-        confirm_pause: Seconds from an acknowledged deletion to its repetition, if a claim may arrive late.
+        pending_until: The latest time the last claim can reach the server.
+        late_until: The latest time an earlier, unanswered claim can reach the server.
+        several_deletions: Whether multiple deletions were sent. One may arrive after another was answered.
+        confirm_pause: Seconds before an acknowledged deletion is repeated, if a claim may arrive late.
         delete_at: When the keeper deletes the key next.
-        expires_at: When the ticket is taken from its guard.
-        on_expiry: Called when that happens.
+        expires_at: When the ticket expires.
+        on_expiry: Called when the ticket expires.
     """
 
     ledger: Ledger

@@ -21,11 +21,11 @@ from coord._core.waiting import Listeners
 from coord._wire import statuses
 from coord.errors import ClosedError, CoordError, LeaseLost, LeaseNotFound, OutcomeUnknown, RequestRefused
 
-MARGIN_FRACTION = 0.05  # of the TTL; a clock that runs 5 % fast or slow breaks locks in other ways too
+MARGIN_FRACTION = 0.05  # of the TTL; a clock that is off by 5% breaks locks in other ways too
 MARGIN_LIMIT = 2.0  # seconds
-UNSURE_FRACTION = 2 / 3  # of the TTL; the renewal due at half the TTL has then failed for a sixth of it
-ATTEMPT_LIMIT = 5.0  # seconds for one attempt, so that with a long TTL an endpoint that hangs is soon given up
-REPORT_SLACK = 1.0  # seconds after the deadline of a request within which the driver must have reported its result
+UNSURE_FRACTION = 2 / 3  # of the TTL; by then, renewal has been failing for a sixth of the TTL
+ATTEMPT_LIMIT = 5.0  # seconds per attempt, so a hung endpoint is abandoned quickly even with a long TTL
+REPORT_SLACK = 1.0  # seconds past a request's deadline by which the driver must report its result
 
 _FOREVER = float("inf")
 
@@ -33,9 +33,9 @@ _FOREVER = float("inf")
 class Phase(enum.Enum):
     """The phases of a session, in order. It never returns to an earlier one."""
 
-    REQUESTED = "requested"  # not granted yet, and nobody uses it
+    REQUESTED = "requested"  # not yet granted or in use
     LIVE = "live"  # granted and renewed
-    LOST = "lost"  # may have expired, or was given up; it is being revoked, so that its keys are deleted immediately
+    LOST = "lost"  # possibly expired, or abandoned; being revoked so that its keys are deleted promptly
     GONE = "gone"  # the server has no such lease
 
 
@@ -43,15 +43,14 @@ class LeaseSession:
     """See `coord._core.backend.Session`. May be used from any thread.
 
     Attributes:
-        lease: Lease id.
+        lease: The lease ID.
         phase: Its phase, for the keeper and the ledger.
         proven_until: The time until which the lease is known to exist; minus infinity once it is lost.
-        requested_ttl: The TTL that was asked for, in seconds.
+        requested_ttl: The requested TTL in seconds.
         bound: Whether the local server may revoke the lease as soon as this process has exited.
-        waiters: Who waits for the lease to be granted, with the callback that gets the session or the error. None
-            instead of a callback is for a declared key: it looks for its session by itself, and keeps waiting after
-            a refusal.
-        last_error: Why the last request failed; part of the error if a caller times out.
+        waiters: Callers waiting for the grant, each with a callback that receives the session or the error. The
+            callback is None for a declared key, which looks up its session itself and keeps waiting after an error.
+        last_error: Why the last request failed, for use in timeout errors.
     """
 
     def __init__(self, context: KeeperContext, lease: int, requested_ttl: int, now: float, bound: bool = True) -> None:
@@ -64,12 +63,12 @@ class LeaseSession:
         self.phase = Phase.REQUESTED
         self._ttl = float(requested_ttl)
         self._cause = ""
-        self._next_request = now  # while a request is in flight: when it counts as failed
+        self._next_request = now  # when the in-flight request is considered failed
         self.proven_until = -_FOREVER
         self._unsure_from = -_FOREVER
-        self._grant_in_flight = False  # a grant was sent and its result is not known
-        self._grant_abandoned = False  # the grant was given up, so no key was ever attached to the lease
-        self._must_confirm = False  # the response to the grant came so late that a renewal must confirm the lease first
+        self._grant_in_flight = False  # a grant was sent and its outcome is unknown
+        self._grant_abandoned = False  # the grant was abandoned, so no key was ever attached to the lease
+        self._must_confirm = False  # the grant response was so late that a renewal must confirm the lease
         self._listeners = Listeners()
         self._backoff = Backoff(first=min(0.1, requested_ttl / 20), limit=min(1.0, requested_ttl / 8))
 
@@ -85,9 +84,9 @@ class LeaseSession:
 
     @property
     def state(self) -> LeaseState:
-        """HELD, UNSURE or LOST according to the clock at this moment.
+        """HELD, UNSURE or LOST, according to the current time.
 
-        A process that was suspended therefore sees LOST as soon as it continues, before its keeper has run.
+        A suspended process therefore sees LOST as soon as it resumes, before its keeper has run.
         """
         # No lock is needed for this: `_unsure_from` only grows while the session is live, and is minus infinity later.
         now = self._context.clock()
@@ -101,28 +100,28 @@ class LeaseSession:
 
     @property
     def cause(self) -> str:
-        """Why it was lost; empty while it is not."""
+        """Why the lease was lost, or an empty string."""
         return self._cause if self.state is LeaseState.LOST else ""
 
     def remaining(self) -> float:
-        """Seconds for which the lease is known to exist; 0 once it is lost."""
+        """Return the seconds for which the lease is guaranteed to be valid, or 0 if it is lost."""
         now = self._context.clock()
         with self._context.lock:
             self._check_expiry(now)
             return max(0.0, self.proven_until - now)
 
     def check(self) -> None:
-        """Do nothing while the lease is known to exist.
+        """Check that the lease is still valid.
 
         Raises:
             LeaseLost: If it was lost.
         """
-        # The comparison is the fast path, as in `state`: taking and releasing a lock needs no more than that.
+        # Fast path, as in `state`: acquiring and releasing a lock needs only this comparison.
         if self._context.clock() >= self._unsure_from and self.state is LeaseState.LOST:
             raise self.loss()
 
     def loss(self) -> LeaseLost:
-        """The error that says how this session was lost."""
+        """Return the error describing how this session was lost."""
         text = f"lease {self.lease:x} was lost: {self._cause}"
         error = LeaseLost(text, cause=self._cause, lease=self.lease)
         error.__cause__ = self.last_error
@@ -131,7 +130,7 @@ class LeaseSession:
     def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` once, on the keeper's thread, when the state becomes LOST.
 
-        If it is LOST already, the callback is called immediately in this thread. It must not block.
+        If it is already LOST, the callback is called immediately in this thread. It must not block.
 
         Returns:
             A function that removes the callback.
@@ -149,7 +148,7 @@ class LeaseSession:
 
     @property
     def wake_at(self) -> float:
-        """When `poll` has something to do; infinity for never."""
+        """When `poll` next has work to do, or infinity."""
         if self.phase is Phase.LIVE:
             return min(self._next_request, self.proven_until)
         if self.phase is Phase.REQUESTED and not self.waiters:
@@ -157,7 +156,7 @@ class LeaseSession:
         return _FOREVER if self.phase is Phase.GONE else self._next_request
 
     def poll(self, now: float, requests: list[Request]) -> None:
-        """Add the request that is due now, if there is one, to `requests`."""
+        """Append the request that is due, if any, to `requests`."""
         self._check_expiry(now)
         if now < self.wake_at:
             return
@@ -177,12 +176,12 @@ class LeaseSession:
         return Renew(self, now, now + seconds, self.lease, self.bound)
 
     def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
-        """Take the result of a request. Results may come late and out of order."""
+        """Handle the result of a request. Results may arrive late and out of order."""
         self._check_expiry(now)
         if isinstance(request, Revoke):
             self._revoke_done(error, now)
         elif self.phase not in (Phase.REQUESTED, Phase.LIVE):
-            pass  # A session that was lost stays lost, whatever a late response says.
+            pass  # A lost session stays lost, regardless of any late response.
         elif isinstance(request, Grant):
             self._grant_done(request, result, error, now)
         elif error is None and isinstance(result, int) and result > 0:
@@ -200,17 +199,17 @@ class LeaseSession:
         if error is None and isinstance(result, LeaseGrant):
             self._renewed(request.sent, result.ttl, now)
         elif isinstance(error, RequestRefused) and error.text == statuses.LEASE_EXISTS.text:
-            self.expired(now)  # Another client has this id. The keeper requests a lease with a new one.
+            self.expired(now)  # Another client is using this ID. The keeper requests a lease with a new one.
         elif error is not None:
             self.request_failed(error, now)
 
     def _abandon_grant(self, now: float) -> None:
-        """Give this lease id up because the grant has no response. The keeper requests another one if a caller waits.
+        """Abandon this lease ID because the grant got no response. The keeper requests another if a caller is waiting.
 
-        Each id is requested only once. A second grant of the same id could arrive after the lease had ended. It would
-        bring the lease back, and with it a key of a late claim that no caller expects anymore.
+        Each ID is requested only once. A second grant for the same ID could arrive after the lease had ended and
+        resurrect it, along with the key of a late claim that no caller expects.
         """
-        self.last_error = self.last_error or OutcomeUnknown("the answer to a lease grant never came")
+        self.last_error = self.last_error or OutcomeUnknown("no response to the lease grant")
         self._grant_in_flight = False
         self._grant_abandoned = True
         self.phase = Phase.LOST
@@ -218,9 +217,9 @@ class LeaseSession:
         self._next_request = now
 
     def _renewed(self, sent: float, ttl: int, now: float) -> None:
-        """The server granted or renewed the lease for `ttl` seconds; the request was sent at `sent`."""
+        """Record that the server granted or renewed the lease for `ttl` seconds, for a request sent at `sent`."""
         if now >= sent + ttl - safety_margin(ttl):
-            # The response took so long that the lease may have expired in the meantime. A renewal will tell.
+            # The response took so long that the lease may already have expired. Confirm it with a renewal.
             self._must_confirm = True
             self._next_request = now
             return
@@ -235,15 +234,15 @@ class LeaseSession:
             self._notify_waiters(self)
 
     def request_failed(self, error: CoordError, now: float) -> None:
-        """A request failed, or there is no server to send it to and none can be started."""
+        """Handle a failed request, or a server that is unreachable and cannot be started."""
         self.last_error = error
         self._next_request = now + self._backoff.next()
         if self.phase is Phase.REQUESTED and not isinstance(error, TRANSIENT):
             self.phase = Phase.GONE
             self._cause = "refused"
-            # Declared keys go on waiting, and the next session takes them over together with the pauses. If each of
-            # them requested a new session instead, there would be no pause: one registration whose password had been
-            # changed kept an etcd server fully busy.
+            # Declared keys keep waiting, and the next session inherits them along with the backoff. If each requested a
+            # new session instead, there would be no backoff, and a single registration with an outdated password could
+            # saturate an etcd server.
             declarations = {who: None for who, callback in self.waiters.items() if callback is None}
             self._notify_waiters(error)
             self.waiters.update(declarations)
@@ -252,16 +251,17 @@ class LeaseSession:
         if self.phase is not Phase.LOST:
             return
         if error is None or isinstance(error, LeaseNotFound) or self._grant_abandoned:
-            # A lease whose grant had no response has no keys. One attempt is enough; if the lease exists, it expires.
+            # A lease whose grant got no response has no keys. One attempt is enough; if the lease exists, it will
+            # expire.
             self.phase = Phase.GONE
             return
         self.last_error = error
         self._next_request = now + self._backoff.next()
 
     def expired(self, now: float) -> None:
-        """The server has no such lease. This is final, since each id is requested only once.
+        """Record that the server has no such lease. This is final, since each ID is requested only once.
 
-        If a caller still waits for the grant, the keeper requests another lease for them.
+        If a caller is still waiting for the grant, the keeper requests another lease.
         """
         if self.phase is Phase.LIVE:
             self.lose("expired", now)
@@ -269,7 +269,7 @@ class LeaseSession:
         self.phase = Phase.GONE
 
     def take_over(self, failed: LeaseSession, now: float) -> None:
-        """Serve those who wait for `failed`, whose lease was not granted; keep its pauses between attempts."""
+        """Take over the waiters and backoff state of `failed`, whose lease was not granted."""
         self.waiters.update(failed.waiters)
         failed.waiters.clear()
         if self.phase is Phase.LIVE:
@@ -280,7 +280,7 @@ class LeaseSession:
         self._next_request = now + self._backoff.next()
 
     def lose(self, cause: str, now: float) -> None:
-        """Make the session LOST, if it is not yet. The keeper then revokes the lease."""
+        """Mark the session LOST if it is not already. The keeper then revokes the lease."""
         if self.phase not in (Phase.REQUESTED, Phase.LIVE):
             return
         was_live = self.phase is Phase.LIVE
@@ -299,10 +299,10 @@ class LeaseSession:
         self._context.wake()
 
     def lose_after_fork(self, now: float) -> None:
-        """Make the session LOST in a forked child: the lease belongs to the parent.
+        """Mark the session LOST in a forked child, since the lease belongs to the parent.
 
-        The phase is GONE, so that the child deletes none of its keys. Otherwise a child that left a ``with`` block of
-        the parent would delete the parent's key.
+        The phase becomes GONE so that the child deletes none of its keys. Otherwise a child exiting a ``with`` block
+        that the parent entered would delete the parent's key.
         """
         self.lose("forked", now)
         self.phase = Phase.GONE
@@ -318,5 +318,5 @@ class LeaseSession:
 
 
 def safety_margin(ttl: float) -> float:
-    """Seconds before the end of the TTL at which a lease counts as lost."""
+    """Return how many seconds before its TTL expires a lease is considered lost."""
     return min(MARGIN_LIMIT, ttl * MARGIN_FRACTION)

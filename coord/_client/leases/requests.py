@@ -1,4 +1,4 @@
-"""What the keeper's state machines share: their context, backoff and the requests that they issue."""
+"""Context, backoff and request types shared by the keeper's state machines."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ class KeeperContext:
     """Shared by the keeper, its ledger, its sessions and its declarations.
 
     Attributes:
-        lock: A reentrant lock around every change; any context manager if there is only one thread.
-        clock: The clock on which leases are measured.
+        lock: A reentrant lock that guards every change, or any context manager in single-threaded use.
+        clock: The clock used to measure leases.
         wake: Makes the keeper's thread poll. May be called from any thread and during a garbage collection.
         next_poll: When the keeper's thread polls next unless it is woken.
         callbacks: Callbacks to be called on the keeper's thread, without the lock.
-        on_lease_lost: Gets the error of every lease that was lost and not given up on purpose; must not block.
+        on_lease_lost: Called with the error whenever a lease is lost unintentionally. Must not block.
     """
 
     lock: AbstractContextManager[object]
@@ -36,10 +36,10 @@ class KeeperContext:
     on_lease_lost: Callable[[LeaseLost], None] = lambda _: None
 
     def poll_by(self, instant: float) -> None:
-        """Wake the keeper's thread if it would sleep longer than until `instant`. The caller holds the lock.
+        """Wake the keeper's thread if it would otherwise sleep past `instant`. The caller holds the lock.
 
-        Unnecessary wake-ups are expensive: each one takes the interpreter from the caller, in the middle of releasing a
-        lock. Two of them made a lock cycle a fifth longer.
+        Unnecessary wakeups are expensive: each takes the GIL from the caller in the middle of releasing a lock. Two of
+        them slowed a lock cycle by 20%.
         """
         if instant < self.next_poll:
             self.next_poll = instant
@@ -48,37 +48,37 @@ class KeeperContext:
 
 @dataclass(slots=True)
 class Backoff:
-    """Pauses that double up to a limit; in seconds."""
+    """Capped exponential backoff, in seconds."""
 
     first: float
     limit: float
     pause: float = 0.0
 
     def next(self) -> float:
-        """The pause before the next attempt."""
+        """Return the delay before the next attempt."""
         self.pause = min(self.limit, self.pause * 2 or self.first)
         return self.pause
 
     def reset(self) -> None:
-        """Begin with the shortest pause again, after an attempt that succeeded."""
+        """Reset to the shortest delay after a successful attempt."""
         self.pause = 0.0
 
 
 class Requester(Protocol):
-    """The state machine that made a request and gets its result."""
+    """The state machine that issued a request and receives its result."""
 
     def done(self, request: Request, result: object, error: CoordError | None, now: float) -> None:
-        """Take the result of a request of this state machine."""
+        """Handle the result of one of this state machine's requests."""
         ...
 
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """A request that the keeper wants to be sent; see `coord._client.leases.keeper.Keeper` for how.
+    """A request for the driver to send; see `coord._client.leases.keeper.Keeper`.
 
     Attributes:
-        requester: Gets the result.
-        sent: When the request was handed to the driver, so never later than when it left this process.
+        requester: Receives the result.
+        sent: When the request was handed to the driver, which is no later than when it was actually sent.
         deadline: When to give up.
     """
 
@@ -91,7 +91,7 @@ class Request:
 class Grant(Request):
     """Grant lease `lease` with `ttl` seconds. The result is a `coord._core.model.LeaseGrant`.
 
-    The client chooses the id, so that it can revoke a lease whose grant was never answered.
+    The client chooses the ID so that it can revoke a lease whose grant got no response.
     """
 
     lease: int
@@ -109,7 +109,7 @@ class Renew(Request):
 
 @dataclass(slots=True, eq=False)
 class Revoke(Request):
-    """Revoke `lease`, which deletes every key attached to it. The result does not matter."""
+    """Revoke `lease`, which deletes every key attached to it. The result is ignored."""
 
     lease: int
 

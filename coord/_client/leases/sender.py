@@ -21,25 +21,25 @@ T = TypeVar("T")
 
 
 INLINE_SECONDS: Final = 1.0
-"""Timeout of a request that is sent by the keeper's own thread, where it delays everything else."""
+"""Timeout for a request sent from the keeper's own thread, where it blocks everything else."""
 
 WRITES_MAX: Final = 16
-"""Most requests in flight, not counting renewals."""
+"""Maximum number of requests in flight, excluding renewals."""
 
 Done = Callable[[Any, CoordError | None], None]
-"""Takes the result or the error of a request, once, in any thread. Must not block."""
+"""Called once, in any thread, with a request's result or error. Must not block."""
 
 
 class RequestSender:
-    """Sends the requests of one keeper, each in a worker thread, so that none waits for another one.
+    """Sends a keeper's requests in worker threads, so that they do not block each other.
 
-    The connection chooses the endpoint, logs in and reads the response. It is not shared with the calls of the client.
-    Each request is tried once, since the keeper decides itself when to repeat it.
+    The connection selects the endpoint, logs in and reads the response. It is not shared with the client's calls. Each
+    request is attempted once, because the keeper handles retries.
 
     Args:
-        settings: The endpoints and the user.
+        settings: The endpoints and credentials.
         history: Shared with the client's connection.
-        on_unreachable: Called in any thread if no connection could be made.
+        on_unreachable: Called from any thread when connecting fails.
     """
 
     def __init__(self, settings: Settings, history: History, on_unreachable: Callable[[], None]) -> None:
@@ -49,13 +49,13 @@ class RequestSender:
         self._renewals, self._writes = _Workers(None), _Workers(WRITES_MAX)
 
     def send(self, call: Call[T], deadline: float, done: Done) -> None:
-        """Start one attempt. It ends at `deadline`, a time of `coord._core.clock.now`. For one thread only."""
+        """Start one attempt, with `deadline` on the `coord._core.clock.now` clock. Not thread-safe."""
         workers = self._renewals if call.method is methods.LEASE_KEEP_ALIVE else self._writes
         if not workers.submit(partial(self._attempt, call, deadline, done)):
             self._attempt(call, min(deadline, clock.now() + INLINE_SECONDS), done)
 
     def close(self) -> None:
-        """End everything that is in flight."""
+        """Abort all requests in flight."""
         self._connection.close()
         self._renewals.close()
         self._writes.close()
@@ -68,15 +68,15 @@ class RequestSender:
                 self._on_unreachable()
             done(None, error)
         except BaseException as error:
-            # A bug ends this thread, but whoever waits for the result must get one.
-            done(None, Unavailable(f"a request of the keeper failed: {error!r}"))
+            # A bug kills this thread, but the requester must still get a result.
+            done(None, Unavailable(f"a keeper request failed: {error!r}"))
             raise
         else:
             done(result, None)
 
 
 class _Workers:
-    """A pool of daemon threads that grows with the work, up to `limit` threads; None for any number."""
+    """A pool of daemon threads that grows on demand, up to `limit` threads (None for unlimited)."""
 
     def __init__(self, limit: int | None) -> None:
         self._limit = limit
@@ -85,9 +85,9 @@ class _Workers:
         self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
 
     def submit(self, work: Callable[[], None]) -> bool:
-        """Have a thread do `work`; False if there is no thread and none can be started.
+        """Run `work` in a thread. Return False if there is no thread and none can be started.
 
-        Python 3.12 and later start no thread while exit handlers run, and leases are revoked in one of them.
+        Python 3.12+ cannot start threads during atexit handlers, which is where leases are revoked.
         """
         if not self._idle.acquire(blocking=False) and (self._limit is None or len(self._threads) < self._limit):
             thread = threading.Thread(target=self._run, name="coord-keeper-request", daemon=True)
@@ -102,7 +102,7 @@ class _Workers:
         return True
 
     def close(self) -> None:
-        """End the threads after the work that was submitted, and wait a moment for that."""
+        """Stop the threads once the submitted work is done, and wait briefly for them."""
         self._work.put(None)
         for thread in self._threads:
             thread.join(INLINE_SECONDS)

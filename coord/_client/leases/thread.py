@@ -42,7 +42,7 @@ Revive = Callable[[float | None], object]
 
 
 class KeeperThread:
-    """Polls a keeper and sends its requests. It must not refer to the client, which could then never be collected.
+    """Polls a keeper and sends its requests. Must not reference the client, or it could never be collected.
 
     Args:
         settings: The endpoints and credentials.

@@ -1,4 +1,4 @@
-"""Judges the status of servers, their membership and their certificates."""
+"""Checks server status, membership and certificates."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ DEFECTS: Final = (
     ({(3, 4): 38, (3, 5): 23, (3, 6): 5}, "can confirm the renewal of a revoked lease, so a lock may have two holders"),
     ({(3, 4): 42, (3, 5): 28, (3, 6): 9}, "can return stale reads"),
 )
-"""Known defects of etcd, each with the first patch release of every series that fixes it."""
+"""Known etcd bugs, each with the first fixed patch release in every series."""
 
 ALARM_ADVICE: Final = {
     "NOSPACE": "Delete keys, compact, and defragment each member. Then call client.maintenance.disarm().",

@@ -8,7 +8,7 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A problem that ``client.doctor()`` has found.
+    """A problem found by ``client.doctor()``.
 
     Attributes:
         severity: "error" if something is broken, "warning" if it needs attention, "info" if it is probably intended.

@@ -23,7 +23,7 @@ MAX_SCANNED_KEYS: Final = 10_000
 """With more keys than this outside ``coord/``, locks are found through leases instead of a scan."""
 
 MAX_LEASES: Final = 2_000
-"""How many leases are inspected at most. Each takes one request."""
+"""Maximum number of leases to inspect. Each takes one request."""
 
 PAGE: Final = 200
 

@@ -1,4 +1,4 @@
-"""Judges locks, queues, periodic jobs and services."""
+"""Checks locks, queues, periodic jobs and services."""
 
 from __future__ import annotations
 

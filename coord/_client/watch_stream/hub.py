@@ -1,10 +1,10 @@
 """Runs the watch stream of a client, which all of its watches share.
 
-`BlockingHub` runs the task in a thread, `AsyncHub` in a task. It executes the actions of the state machine in
-`coord._client.watch_stream.machine`, and gives it the responses and the time.
+`BlockingHub` runs the stream in a thread and `AsyncHub` in a task. The hub executes the actions of the state machine in
+`coord._client.watch_stream.machine`, and feeds it responses and the current time.
 
-Only this task calls the state machine. Readers append their calls to a queue (`_queued_steps`) and wake the task.
-So they need no lock, and a watch can be opened in a signal handler and ended by the garbage collector.
+Only that thread or task calls the state machine. Readers append their calls to a queue (`_queued_steps`) and wake it.
+No lock is needed, so a watch can be opened in a signal handler and closed by the garbage collector.
 """
 
 from __future__ import annotations
@@ -56,11 +56,11 @@ _VERIFY_SECONDS: Final = 5.0
 _JOIN_SECONDS: Final = 2.0
 
 _Step: TypeAlias = Callable[[float], list[Action]]
-"""A call of the state machine, which takes the current time."""
+"""A state machine call that takes the current time."""
 
 
 async def _awaited(value: Any) -> Any:
-    """The result of a method of a connection, which is a coroutine in asyncio."""
+    """The return value of a connection method, which is a coroutine under asyncio."""
     return await value if isinstance(value, Coroutine) else value
 
 
@@ -71,7 +71,7 @@ class _Hub:
         self._connection = connection
         self._namespace = namespace
         self._authenticated = authenticated
-        # Not reset after a fork: the watches of the parent are dropped by their tokens, perhaps much later.
+        # Not reset after a fork: the parent's watches are dropped by token, possibly much later.
         self._tokens = itertools.count(1)
         self._reset()
         connection.history.on_lost(self._history_lost)
@@ -92,7 +92,7 @@ class _Hub:
     # --- called by readers, in any thread
 
     def add(self, spec: WatchSpec, inbox: Inbox) -> int:
-        """Start a watcher; returns its token.
+        """Start a watcher and return its token.
 
         Raises:
             ClosedError: If the client was closed.
@@ -107,19 +107,19 @@ class _Hub:
         return token
 
     def drop(self, tokens: Sequence[int]) -> None:
-        """End watchers. The garbage collector may call this."""
+        """Cancel watchers. Safe to call from a finalizer."""
         for token in tokens:
             self._queued_steps.append(partial(self._remove, token))
         self._wake()
 
     def consumed(self, token: int, size: int) -> None:
-        """The reader took a batch of this size."""
+        """Record that the reader consumed a batch of this size."""
         self._queued_steps.append(partial(self._machine.consumed, token, size))
         if self._machine.has_paused:  # otherwise this can wait until something else happens
             self._wake()
 
     def lag(self) -> float:
-        """Seconds since the last reply of the server."""
+        """Seconds since the server's last reply."""
         return self._machine.lag(clock.now())
 
     def trouble(self) -> CoordError | None:
@@ -127,7 +127,7 @@ class _Hub:
         return self._machine.last_error
 
     def abandon(self) -> None:
-        """End all watches without waiting. The garbage collector may call this."""
+        """Close all watches without waiting. Safe to call from a finalizer."""
         self._closed = True
         self._wake()
 
@@ -171,7 +171,7 @@ class _Hub:
         return self._machine.wants_stream or bool(self._queued_steps)
 
     def _finish(self, error: CoordError) -> None:
-        """End all watches with this error."""
+        """Fail all watches with this error."""
         self._perform(self._machine.close())
         self._stream_to_open = None
         while self._inboxes:
@@ -193,7 +193,7 @@ class _Hub:
         self._step(self._machine.on_open)
 
     async def _revive(self) -> CoordError | None:
-        """Start the local server if the client has one that does not run; a watch may be the first use of the client.
+        """Start the client's local server if it is not running, since a watch may be the client's first operation.
 
         Returns the error if that fails before any server has responded. Later failures are outages, which watches
         survive.
@@ -207,7 +207,7 @@ class _Hub:
         return None
 
     async def _receive(self, stream: Stream | AsyncStream) -> None:
-        """Send the queued requests, then wait for one response until the state machine has to be called again."""
+        """Send the queued requests, then wait for a response until the state machine's next deadline."""
         try:
             while self._outgoing:
                 stream.send(self._outgoing.popleft())
@@ -235,7 +235,7 @@ class _Hub:
         logger.debug("watch stream ended: %s", error)
 
     async def _check_history(self, question: Verify) -> None:
-        """Tell a member that lags behind from a store that was restored, by a linearizable read."""
+        """Use a linearizable read to distinguish a lagging member from a restored store."""
         call = history_request(question, self._namespace)._replace(linearizable=True)
         answer: TxnResult | CoordError
         try:
@@ -246,7 +246,7 @@ class _Hub:
         self._report_loss(self._step(partial(self._machine.on_verified, is_history_kept(question, answer))))
 
     def _report_loss(self, actions: list[Action]) -> None:
-        """Report a lost history to the other parts of the client, because it ends leases too."""
+        """Report a lost history to the rest of the client, because it also invalidates leases."""
         for action in actions:
             if isinstance(action, Fail) and isinstance(action.error, HistoryLost):
                 self._reported_loss = action.error
@@ -256,7 +256,7 @@ class _Hub:
     # --- the state machine
 
     def _step(self, step: _Step) -> list[Action]:
-        """Call the state machine, after the queued calls. Returns the actions of this call."""
+        """Run the queued calls, then this one, and return this call's actions."""
         while self._queued_steps:
             self._perform(self._queued_steps.popleft()(clock.now()))
         actions = step(clock.now())
@@ -264,7 +264,7 @@ class _Hub:
         return actions
 
     def _add(self, token: int, spec: WatchSpec, now: float) -> list[Action]:
-        # Without an inbox the watcher has failed in the meantime.
+        # A missing inbox means that the watcher has already failed.
         return self._machine.add(token, spec, now) if token in self._inboxes else []
 
     def _remove(self, token: int, now: float) -> list[Action]:
@@ -313,21 +313,21 @@ class BlockingHub(_Hub):
         self._thread: threading.Thread | None = None
 
     def close(self) -> None:
-        """End all watches and the thread. Idempotent."""
+        """Close all watches and stop the thread. Idempotent."""
         self.abandon()
         thread = self._thread
         if thread is not None and thread is not threading.current_thread():
             thread.join(_JOIN_SECONDS)
 
     def _ensure_running(self) -> None:
-        # If a signal handler interrupts this and opens a watch too, two threads are started. One of them ends at once.
+        # A signal handler that opens a watch here starts a second thread. One of the two exits immediately.
         if not self._running.locked():
             thread = threading.Thread(target=self._run, name="coord-watch", daemon=True)
             thread.start()  # if this fails, the next watch tries again
             self._thread = thread
 
     def _run(self) -> None:
-        # Repeated if a watch was added while this thread was ending.
+        # Loop again if a watch was added while this thread was exiting.
         while self._running.acquire(blocking=False):
             try:
                 run_blocking(self._follow())
@@ -343,7 +343,7 @@ class BlockingHub(_Hub):
                 return
 
     def after_fork(self) -> None:
-        """In a forked child, end the watches of the parent. New watches work."""
+        """Close the parent's watches in a forked child. New watches work normally."""
         inboxes = list(self._inboxes.values())
         self._reset()
         for inbox in inboxes:
@@ -356,12 +356,12 @@ class AsyncHub(_Hub):
     _task: asyncio.Task[None] | None = None
 
     async def close(self) -> None:
-        """End all watches and the task. Idempotent."""
+        """Close all watches and stop the task. Idempotent."""
         self.abandon()
         task = self._task
         if task is None or task is asyncio.current_task():
             return
-        if task.get_loop() is asyncio.get_running_loop():  # otherwise closing the connection reports the mistake
+        if task.get_loop() is asyncio.get_running_loop():  # otherwise closing the connection reports the misuse
             await asyncio.wait([task])
 
     def _ensure_running(self) -> None:

@@ -13,11 +13,11 @@ from coord.errors import (
 
 
 class Inbox:
-    """Batches that wait for one reader, and the error that ended its watchers.
+    """The batches queued for one reader, and the error that terminated its watchers.
 
-    The thread or task of the watch stream fills it, and the reader empties it. It has no lock, because every step is
-    one atomic operation on a deque or dict. Its size is bounded by the machine, which pauses a watcher whose reader is
-    slow. One reader may have several watchers, which are distinguished by their tokens.
+    The watch stream's thread or task fills it, and the reader drains it. It needs no lock, because every step is a
+    single atomic deque or dict operation. The state machine bounds its size by pausing watchers whose reader is slow.
+    One reader may have several watchers, identified by their tokens.
     """
 
     __slots__ = ("__weakref__", "_batches", "_confirmed", "_error", "_listeners")
@@ -36,12 +36,12 @@ class Inbox:
         self._listeners.notify()
 
     def confirm(self, token: int, revision: int) -> None:
-        """The server has confirmed a watcher: it will get every change after `revision`."""
+        """Record that the server confirmed a watcher, which will receive every change after `revision`."""
         self._confirmed[token] = revision
         self._listeners.notify()
 
     def fail(self, error: CoordError) -> None:
-        """End the watch. Only the first error is kept."""
+        """Fail the watch. Only the first error is kept."""
         if self._error is None:
             self._error = error
         self._listeners.notify()
@@ -49,10 +49,10 @@ class Inbox:
     # Called by the reader:
 
     def take(self) -> tuple[int, WatchBatch] | None:
-        """Remove the next batch and return it with the token of its watcher; None if there is none yet.
+        """Pop the next batch and return it with its watcher's token, or None if there is none yet.
 
         Raises:
-            CoordError: The error that ended the watch, after all earlier batches were taken.
+            CoordError: The error that terminated the watch, once all earlier batches have been consumed.
         """
         # The error is read first. If there is one, every batch that came before it is already in the queue.
         error = self._error
@@ -76,10 +76,10 @@ class Inbox:
         return None
 
     def listen(self, post: Post) -> Callable[[], None]:
-        """Call `post` after every change of the inbox. Returns a function that removes it."""
+        """Call `post` whenever the inbox changes. Returns a function that unsubscribes."""
         return self._listeners.add(post)
 
     @property
     def waiting(self) -> int:
-        """Number of batches that wait for the reader."""
+        """Number of batches waiting for the reader."""
         return len(self._batches)

@@ -1,17 +1,17 @@
-"""All watches of a client on one stream: a state machine without I/O.
+"""An I/O-free state machine that multiplexes all of a client's watches on one stream.
 
 `WatchMachine` decides what to send, when to reopen the stream and from which revision, what to deliver, and what has
 failed. It knows nothing of threads, event loops, sockets or protobuf. Each input takes the current time and returns the
 actions that the caller has to execute in order; see `coord._client.watch_stream.hub`.
 
-What a watcher is guaranteed, across restarts, failovers and lost connections:
+Each watcher has these guarantees, across restarts, failovers and lost connections:
 
-1. It gets whole revisions in order, none twice and none missing.
+1. It receives whole revisions in order, with no duplicates or gaps.
 2. A watcher that starts "now" gets every change after the revision at which the server confirmed it.
-3. It ends only with a `Fail`. One reason is a compaction (`Compacted`); the reader decides what happens then.
+3. It terminates only with a `Fail`. After a compaction (`Compacted`), the reader decides how to proceed.
 4. If the cluster was restored from a backup, the watcher fails with `HistoryLost`.
-5. Memory is bounded. A watcher with a slow reader is cancelled at the server and resumed later after the last revision
-   that it was given. It misses nothing, and does not delay other watchers on the stream.
+5. Memory is bounded. A watcher with a slow reader is cancelled on the server and later resumed after the last delivered
+   revision. It misses nothing, and does not delay other watchers on the stream.
 
 **Detecting a restored cluster.** By the time a client reconnects, a restored store may have passed the revision that
 the client has seen, so a revision alone proves nothing. After every lost stream, the newest change that the client has
@@ -52,17 +52,17 @@ if TYPE_CHECKING:
 
 
 CAPACITY = 16 * 1024 * 1024
-"""Bytes that may wait for one reader before its watcher is paused."""
+"""Bytes that may be buffered for one reader before its watcher is paused."""
 
 HEARTBEAT_SECONDS = 10.0
-"""A heartbeat is sent on a stream that has been silent for so long."""
+"""Idle time after which a heartbeat is sent on the stream."""
 
 FIRST_REPLY_SECONDS = 5.0
 """Timeout for the first reply on a new stream."""
 
 REPLY_SECONDS = 60.0
-"""Timeout for later replies. It is long because etcd is silent while it reads a long history, and would start again on
-a new stream. The keepalive of the connection detects a dead server earlier."""
+"""Timeout for later replies. It is long because etcd sends nothing while reading a long history, and would start over
+on a new stream. The connection's keepalive detects a dead server sooner."""
 
 IDLE_SECONDS = 20.0
 """How long a stream without watchers is kept. Watches often come in bursts, and opening a stream takes a round trip."""
@@ -71,7 +71,7 @@ _FIRST_DELAY = 0.05
 _LONGEST_DELAY = 2.0
 _MAX_LOGINS = 3
 
-_EVENT_OVERHEAD = 300  # approximate size of an WatchEvent and its KeyValue, without key and value
+_EVENT_OVERHEAD = 300  # approximate size of a WatchEvent and its KeyValue, excluding key and value
 
 
 # --- What a watcher asks for, and the actions of the machine
@@ -89,8 +89,8 @@ class WatchSpec:
         deletes: Deliver deletions.
         previous: Include the previous value in each event.
         progress: Also deliver batches without events, which report the current revision.
-        newest: The last changed key of the read that this watcher continues, if there was one.
-        capacity: Bytes that may wait for the reader.
+        newest: The most recently modified key in the read that this watcher follows, if any.
+        capacity: Bytes that may be buffered for the reader.
     """
 
     key: bytes
@@ -113,7 +113,7 @@ class OpenStream:
 
 @dataclass(frozen=True, slots=True)
 class CloseStream:
-    """Cancel the stream and ignore everything that it still brings.
+    """Cancel the stream and ignore any further messages from it.
 
     Attributes:
         dead: The endpoint did not respond; prefer another one.
@@ -143,7 +143,7 @@ class SendCancel:
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """Give a batch to the reader of a watcher."""
+    """Deliver a batch to a watcher's reader."""
 
     token: int
     batch: WatchBatch
@@ -151,7 +151,7 @@ class Deliver:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """Tell the reader that it will get every change after `revision`. Sent once for each watcher."""
+    """Notify the reader that it will receive every change after `revision`. Sent once per watcher."""
 
     token: int
     revision: int
@@ -159,7 +159,7 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class Fail:
-    """Tell the reader why its watcher ended. The machine has forgotten the watcher."""
+    """Notify the reader that its watcher failed. The state machine has already removed the watcher."""
 
     token: int
     error: CoordError
@@ -167,12 +167,12 @@ class Fail:
 
 @dataclass(frozen=True, slots=True)
 class Verify:
-    """Ask the leader whether the store still has the history that was seen, then call `on_verified`.
+    """Check with the leader that the store still has the observed history, then call `on_verified`.
 
     Attributes:
         key: A key that the client is allowed to read.
-        revision: The highest revision that was seen.
-        change: The newest change that was seen; None if there was none.
+        revision: The highest revision seen.
+        change: The newest change seen, or None.
     """
 
     key: bytes
@@ -219,7 +219,7 @@ _TEMPORARY = (
     statuses.UNHEALTHY.text,
 )
 
-# A stream may end with one of these although its requests were valid.
+# A stream may end with one of these even if its requests were valid.
 _TEMPORARY_CODES = frozenset(
     {
         statuses.CANCELLED,
@@ -235,13 +235,13 @@ _TEMPORARY_CODES = frozenset(
 
 
 def classify_reason(reason: str) -> tuple[Reaction, CoordError]:
-    """Classify the reason with which a server ended one watcher or refused to create it.
+    """Classify the reason a server gave for cancelling or rejecting a watcher.
 
-    etcd sends a refused permission in the format of Go's gRPC errors: ``rpc error: code = X desc = <text>``.
+    etcd reports a permission error in Go's gRPC error format: ``rpc error: code = X desc = <text>``.
     """
     text = reason.partition(" desc = ")[2] or reason
     if not text:
-        return Reaction.RETRY, Unavailable("the server ended a watcher without a reason")
+        return Reaction.RETRY, Unavailable("the server cancelled a watcher without a reason")
     if text in _STALE_TOKEN:
         return Reaction.REAUTHENTICATE, AuthenticationFailed(text, code=statuses.UNAUTHENTICATED, text=text)
     if text == statuses.PERMISSION_DENIED_STATUS.text:
@@ -263,11 +263,11 @@ def classify_stream_error(error: CoordError) -> Reaction:
 # --- Requests
 
 REQUIRE_LEADER = (("hasleader", "true"),)
-"""Metadata of the stream. A member that has lost its leader then ends the stream instead of staying silent."""
+"""Stream metadata that makes a leaderless member close the stream instead of going silent."""
 
 
 def to_message(action: SendCreate | SendCancel, namespace: bytes) -> rpc_pb2.WatchRequest:
-    """The request for an action, with the keys moved below `namespace`."""
+    """Build the request for an action, with keys prefixed by `namespace`."""
     if isinstance(action, SendCancel):
         return cancel_request(action.watch_id)
     key, range_end = namespaced(namespace, action.key, action.range_end)
@@ -283,7 +283,7 @@ def to_message(action: SendCreate | SendCancel, namespace: bytes) -> rpc_pb2.Wat
 
 
 def history_request(question: Verify, namespace: bytes) -> calls.Call[TxnResult]:
-    """The read that responds `question`."""
+    """Build the read that answers `question`."""
     if question.change is None:
         return calls.txn(Txn(then=(Get(question.key, count_only=True),)), namespace)
     key, revision = question.change.item.key, question.change.item.mod_revision
@@ -291,7 +291,7 @@ def history_request(question: Verify, namespace: bytes) -> calls.Call[TxnResult]
 
 
 def is_history_kept(question: Verify, answer: TxnResult | CoordError) -> bool | None:
-    """Whether the store still has the history; None if that must be asked again."""
+    """Return whether the store still has the history, or None if the check must be retried."""
     if isinstance(answer, RequestRefused):
         # If the revision is compacted or this user may not read the key, there is no way to find out.
         return answer.text != statuses.FUTURE_REVISION.text
@@ -309,9 +309,9 @@ def is_history_kept(question: Verify, answer: TxnResult | CoordError) -> bool | 
 
 # --- The state machine
 
-# A watch on an empty range. Every version of etcd, and its proxy, answers it at once and creates nothing. A progress
-# request cannot be used as a heartbeat: etcd silently drops it while any watcher of the stream catches up or starts at
-# a future revision, which is always the case for a resumed watcher on a quiet store.
+# A watch on an empty range. Every etcd version, and its proxy, responds immediately without creating anything. A
+# progress request cannot serve as a heartbeat: etcd silently drops it while any watcher on the stream is catching up or
+# starts at a future revision, which is always true of a resumed watcher on an idle store.
 _HEARTBEAT = SendCreate(b"\x01", b"\x01", 0)
 
 
@@ -323,10 +323,10 @@ class _Stream(enum.Enum):
 
 
 class _Phase(enum.Enum):
-    QUEUED = "queued"  # waits for its create request
+    QUEUED = "queued"  # waiting for its create request to be sent
     CREATING = "creating"
     LIVE = "live"
-    PAUSED = "paused"  # cancelled at the server until its reader has caught up
+    PAUSED = "paused"  # cancelled on the server until its reader catches up
 
 
 @dataclass(slots=True)
@@ -334,7 +334,7 @@ class _Watcher:
     token: int
     spec: WatchSpec
     next_revision: int  # first revision not yet delivered; 0 if it starts "now" and is not confirmed yet
-    credit: int  # bytes that the reader has room for; replies are delivered while this is above 0
+    credit: int  # free buffer space in bytes; replies are delivered while this is positive
     phase: _Phase = _Phase.QUEUED
     watch_id: int = -1  # valid while LIVE
     announced: bool = False  # `Ready` was sent
@@ -346,7 +346,7 @@ class WatchMachine:
 
     Attributes:
         last_error: Why the stream is not open; None if it works.
-        has_paused: There may be a paused watcher, which waits for its reader.
+        has_paused: Whether any watcher may be paused, waiting for its reader.
     """
 
     def __init__(self, *, authenticated: bool = False, rng: random.Random | None = None) -> None:
@@ -356,14 +356,14 @@ class WatchMachine:
         self._watchers: dict[int, _Watcher] = {}
         self._by_id: dict[int, _Watcher] = {}
         self._queue: deque[int] = deque()  # tokens to be created, in order; may contain tokens of removed watchers
-        self._creating: _Watcher | None = None  # only one create is sent at a time, because replies have no id to match
+        self._creating: _Watcher | None = None  # one create at a time, because replies carry no request ID
         self._awaiting_reply = False  # to a create request or heartbeat
         self._asked_at = 0.0
         self._heard_at = 0.0  # time of the last reply
         self._idle_since = 0.0
         self._retry_at = 0.0
         self._failures = 0
-        self._answered = False  # the current stream has brought a reply
+        self._answered = False  # the current stream has received a reply
         self._logins = 0  # logins since the last success
         self._reauthenticate = False
         self._cluster_id = 0
@@ -384,7 +384,7 @@ class WatchMachine:
         return self._proceed(now)
 
     def remove(self, token: int, now: float) -> list[Action]:
-        """End a watcher; nothing more is delivered to it. Unknown tokens are ignored."""
+        """Remove a watcher and stop delivering to it. Unknown tokens are ignored."""
         watcher = self._watchers.pop(token, None)
         if watcher is None:
             return []
@@ -393,7 +393,7 @@ class WatchMachine:
         return self._cancel(watcher)
 
     def consumed(self, token: int, size: int, now: float) -> list[Action]:
-        """The reader took a batch of this size. A paused watcher resumes when half of its capacity is free."""
+        """Record that the reader consumed a batch. A paused watcher resumes when half of its capacity is free."""
         watcher = self._watchers.get(token)
         if watcher is None:
             return []
@@ -406,7 +406,7 @@ class WatchMachine:
         return self._proceed(now)
 
     def close(self) -> list[Action]:
-        """Forget all watchers and close the stream."""
+        """Remove all watchers and close the stream."""
         was_open = self._stream in (_Stream.OPEN, _Stream.OPENING)
         self._watchers.clear()
         self._requeue_all()
@@ -416,17 +416,17 @@ class WatchMachine:
     # --- inputs from the stream
 
     def on_open(self, now: float) -> list[Action]:
-        """The stream requested by `OpenStream` was opened. It may still fail."""
+        """Handle the opening of the stream requested by `OpenStream`. It may still fail."""
         if self._stream is not _Stream.OPENING:
             return []
         self._stream = _Stream.OPEN
-        # Only replies count as signs of life: a server that hangs accepts connections too.
+        # Only replies prove liveness: a hung server still accepts connections.
         self._heard_at = self._heard_at or now
         self._idle_since = now
         return self._proceed(now)
 
     def on_stream_error(self, error: CoordError, now: float) -> list[Action]:
-        """The stream could not be opened, or has ended."""
+        """Handle a stream that ended or failed to open."""
         if self._stream not in (_Stream.OPEN, _Stream.OPENING):
             return []
         reaction = classify_stream_error(error)
@@ -440,7 +440,7 @@ class WatchMachine:
         return self._restart(now)
 
     def on_reply(self, reply: WatchReply, now: float) -> list[Action]:
-        """A reply has arrived."""
+        """Handle a reply."""
         if self._stream is not _Stream.OPEN:
             return []
         self._heard_at = now
@@ -461,9 +461,9 @@ class WatchMachine:
         return self._on_progress(watcher, reply)
 
     def on_history_lost(self, error: HistoryLost) -> list[Action]:
-        """Another part of the client has detected a lost history: forget the revisions seen so far.
+        """Discard the revisions seen so far, after another part of the client detected a lost history.
 
-        Otherwise the machine would report the same loss again, and end watchers that were started since.
+        Otherwise the state machine would report the same loss again and fail watchers started since then.
         """
         self._cluster_id = self._highest_revision = 0
         self._newest_change = None
@@ -475,7 +475,7 @@ class WatchMachine:
         return failed
 
     def on_verified(self, kept: bool | None, now: float) -> list[Action]:
-        """The result of `Verify`: whether the store still has the history; None if there was no response."""
+        """Handle the result of `Verify`: whether the store still has the history, or None if there was no response."""
         if kept is None:  # open a new stream, which verifies it again
             return [CloseStream(), *self._restart(now)] if self._stream is _Stream.OPEN else []
         if kept:
@@ -485,7 +485,7 @@ class WatchMachine:
         return self.on_history_lost(HistoryLost(text, seen_revision=revision))
 
     def tick(self, now: float) -> list[Action]:
-        """Time has passed. To be called at `next_wake`."""
+        """Process timeouts. Call this at `next_wake`."""
         due = self.next_wake()
         if due is None or now < due:
             return []
@@ -501,7 +501,7 @@ class WatchMachine:
         return self._send_create(_HEARTBEAT, None, now)
 
     def next_wake(self) -> float | None:
-        """When `tick` has to be called; None if only other inputs can change anything."""
+        """When to call `tick` next, or None if no timeout is pending."""
         if self._stream is _Stream.DELAYED:
             return self._retry_at if self._watchers else None
         if self._stream is not _Stream.OPEN:
@@ -556,7 +556,7 @@ class WatchMachine:
 
     def _open(self) -> list[Action]:
         if self._stream is _Stream.CLOSED:
-            self._heard_at = 0.0  # there was no stream, so the silence means nothing
+            self._heard_at = 0.0  # idle time without a stream does not count
         self._stream = _Stream.OPENING
         self._answered = False
         reauthenticate, self._reauthenticate = self._reauthenticate, False
@@ -592,9 +592,9 @@ class WatchMachine:
         return [Ready(watcher.token, watcher.next_revision - 1)]
 
     def _verify(self, watcher: _Watcher, revision: int) -> list[Action]:
-        """Ask for a `Verify` if the history may be lost.
+        """Request a `Verify` if the history may have been lost.
 
-        A member with a lower revision than was seen may only lag behind. A linearizable read finds out.
+        A member with an older revision may just be lagging. A linearizable read settles it.
         """
         behind = revision < self._highest_revision
         self._highest_revision = max(self._highest_revision, revision)
@@ -624,7 +624,7 @@ class WatchMachine:
         return None
 
     def _on_canceled(self, watcher: _Watcher | None, reply: WatchReply, now: float) -> list[Action]:
-        """The server ended a watcher, or refused to create it."""
+        """Handle a watcher that the server cancelled or rejected."""
         if watcher is None:
             return []
         if reply.compact_revision or reply.reason == statuses.WATCH_COMPACTED:
@@ -651,7 +651,8 @@ class WatchMachine:
     def _on_events(self, watcher: _Watcher, reply: WatchReply) -> list[Action]:
         if watcher.credit <= 0:
             return self._pause(watcher)
-        # The whole reply, even beyond the credit: it is in memory already, and etcd may need seconds to read it again.
+        # Deliver the whole reply even beyond the credit: it is already in memory, and etcd may need seconds to reread
+        # it.
         actions: list[Action] = []
         for revision, events in groupby(reply.events, lambda event: event.item.mod_revision):
             if revision < watcher.next_revision:
@@ -666,8 +667,8 @@ class WatchMachine:
     def _on_progress(self, watcher: _Watcher, reply: WatchReply) -> list[Action]:
         """A periodic progress notification of one watcher. etcd sends it after all events up to its revision.
 
-        The reply to a progress *request* has the id -1 and is ignored. Before 3.4.25 and 3.5.8, etcd could send it
-        ahead of earlier events, so its revision proves nothing.
+        The reply to a progress *request* has ID -1 and is ignored. Before 3.4.25 and 3.5.8, etcd could send it ahead of
+        earlier events, so its revision is unreliable.
         """
         revision = reply.header.revision
         if revision < watcher.next_revision:
@@ -704,7 +705,7 @@ class WatchMachine:
         return [Fail(token, error) for token in tokens]
 
     def _requeue_all(self) -> None:
-        """The stream is gone: queue its watchers to be created again."""
+        """Queue the watchers of a lost stream to be recreated."""
         self._by_id.clear()
         self._creating, self._awaiting_reply = None, False
         self._queue.clear()

@@ -34,13 +34,13 @@ from coord.errors import ClosedError, CoordError
 
 
 class Connection(_Owner):
-    """Calls and streams to a cluster, for any number of tasks. It connects when it is first used.
+    """Calls and streams to a cluster, shared by any number of tasks. Connects on first use.
 
     Args:
         settings: Endpoints, TLS and user.
         history: Shared with the client's other connections; a new one if None.
-        unreachable: Called when no connection can be made, by one caller at a time, before the next attempt. It gets
-            the seconds left, None for no limit, and may start the server.
+        unreachable: Called before the next attempt when connecting fails, by one caller at a time. It receives the
+            seconds remaining (None for no limit) and may start the server.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class Connection(_Owner):
 
     @property
     def history(self) -> History:
-        """What was seen of the cluster."""
+        """The cluster state observed so far."""
         return self.core.history
 
     def unary(
@@ -75,24 +75,24 @@ class Connection(_Owner):
 
         Args:
             call: What to send, and how to read the response.
-            deadline: Time of `coord._core.clock.now` at which all attempts end; None for no limit.
+            deadline: Deadline for all attempts, on the `coord._core.clock.now` clock. None for no limit.
             once: Make a single attempt.
-            endpoint: Ask only this endpoint.
+            endpoint: Use only this endpoint.
 
         Raises:
             OutcomeUnknown: If a write was sent but no response arrived.
             CallTimeout: If the deadline expired.
             Unavailable: If no endpoint could be reached before the deadline.
-            RequestRefused: If the server refused the request.
-            HistoryLost: If the cluster was replaced or went back in time.
+            RequestRefused: If the server rejected the request.
+            HistoryLost: If the cluster was replaced or rolled back.
             ClosedError: If the connection was closed.
-            UsageError: If it belongs to another event loop.
+            UsageError: If the connection is bound to another event loop.
         """
         self._check_owner()
         pending = self.core.begin(call, deadline, once=once, pinned=endpoint)
         try:
             try:
-                # Most calls need one attempt, and tenacity's loop takes a fifth as long as the call itself.
+                # Most calls succeed on the first attempt, and tenacity's loop would add 20% overhead.
                 result = call.read(self._attempt(pending))
             except TryAgain as failed:
                 result = self._try_again(pending, failed.delay)
@@ -115,19 +115,19 @@ class Connection(_Owner):
         endpoint: Endpoint | None = None,
         waker: Waker | None = None,
     ) -> Stream:
-        """Open a stream in one attempt. It is not opened again when it breaks.
+        """Open a stream in a single attempt. It is not reopened if it breaks.
 
         Args:
-            method: Row of the method table.
-            request: The message of a server stream; None for a stream with any number of requests.
-            deadline: Time by which it must be connected and logged in.
-            until: Time at which the stream ends; None for no limit.
-            metadata: Sent besides the token.
-            endpoint: Open it only there.
-            waker: A post to it ends `Stream.receive` too.
+            method: The entry in the method table.
+            request: The request of a server stream, or None for a bidirectional stream.
+            deadline: Deadline for connecting and logging in.
+            until: Deadline for the whole stream, or None for no limit.
+            metadata: Sent in addition to the token.
+            endpoint: Use only this endpoint.
+            waker: Posting to it interrupts `Stream.receive`.
 
         Raises:
-            CoordError: If there was no connection or no token in time.
+            CoordError: If connecting or logging in timed out.
         """
         self._check_owner()
         call: Call[Any] = Call(method, request, no_result)
@@ -155,10 +155,10 @@ class Connection(_Owner):
         return Stream(self, method, opened, pool, pending.login_generation)
 
     def close(self) -> None:
-        """End all calls and streams with `ClosedError`. Idempotent.
+        """Fail all calls and streams with `ClosedError`. Idempotent.
 
         Raises:
-            UsageError: If it was used in another event loop, which still runs.
+            UsageError: If the connection is bound to another event loop that is still running.
         """
         if self._pools and not self._owner_ended:
             self._check_owner()
@@ -169,8 +169,8 @@ class Connection(_Owner):
             pool.close()
 
     def _try_again(self, pending: Pending, delay: float) -> Any:
-        """Make further attempts, the first one after `delay` seconds, and return the result of the call."""
-        import tenacity  # on first use: it imports Tornado if that is installed
+        """Retry the call, starting after `delay` seconds, and return its result."""
+        import tenacity  # deferred: it imports Tornado if that is installed
 
         self._pause(delay)
         for attempt in tenacity.Retrying(
@@ -226,10 +226,10 @@ class Connection(_Owner):
         return pool
 
     def _connect(self, pool: Pool, pending: Pending) -> None:
-        """Connect before anything is sent, with less time than the call has: other endpoints may answer.
+        """Connect before sending anything, with a shorter timeout that leaves time to try other endpoints.
 
         Raises:
-            Failed: If there is no connection.
+            Failed: If connecting fails.
             ClientClosed: If the client was closed.
         """
         try:
@@ -246,7 +246,7 @@ class Connection(_Owner):
             self._distrust(pool, broken)
             raise no_answer(broken, pool.endpoint) from broken
         if isinstance(answer, Status) and answer.code == UNAVAILABLE:
-            pool.ready = False  # A proxy may have said it. The next call first checks whether there is a server.
+            pool.ready = False  # The status may come from a proxy, so check the server before the next call.
         return read_response(method, answer, pool.endpoint)
 
     def _worked(self, pool: Pool) -> None:
@@ -256,7 +256,7 @@ class Connection(_Owner):
             self.core.worked(pool.endpoint)
 
     def _distrust(self, pool: Pool, broken: Broken) -> None:
-        """A connection of the pool broke: check the others before they are used again."""
+        """A pooled connection broke, so check the others before reusing them."""
         pool.ready = False
         if broken.status is not TIMED_OUT:
             pool.drop_idle()
@@ -269,7 +269,7 @@ class Connection(_Owner):
         return login.metadata
 
     def _login(self, pool: Pool, pending: Pending) -> None:
-        """Fetch a token; one caller does it for all."""
+        """Fetch a token. Concurrent callers share one login."""
         login = self.core.login
         left = None if pending.deadline is None else max(pending.deadline - now(), 0.0)
         if not acquire_lock(self._login_lock, left):
@@ -277,7 +277,7 @@ class Connection(_Owner):
         try:
             if not login.needed(now()):
                 return
-            until = self.core.connect_until(pending, pool.endpoint)  # nothing of the call itself is sent yet
+            until = self.core.connect_until(pending, pool.endpoint)  # the call itself has not been sent yet
             is_fixed = isinstance(login.password, str | None)
             passwords = login.read_passwords() if is_fixed else in_thread(login.read_passwords)
             for password in passwords:
@@ -295,7 +295,7 @@ class Connection(_Owner):
             self._login_lock.release()
 
     def revive(self, deadline: float | None) -> bool:
-        """Have an unreachable server started, if this connection was told how; returns whether it was.
+        """Start an unreachable server if a callback is configured. Return whether it was started.
 
         Raises:
             CoordError: If it could not be started.
@@ -309,7 +309,7 @@ class Connection(_Owner):
             self._revive_lock.release()
 
     def _pause(self, seconds: float) -> None:
-        # A mailbox, which has no lock: a signal handler may close the client while its thread waits here.
+        # A mailbox is lock-free, which matters because a signal handler may close the client during this wait.
         pause = Mailbox()
         self._pauses.add(pause)
         try:
@@ -325,7 +325,7 @@ class Stream:
     """An open stream.
 
     Attributes:
-        endpoint: The endpoint it goes to.
+        endpoint: The endpoint it is connected to.
         login_generation: Identifies the token with which it was opened.
     """
 
@@ -340,7 +340,7 @@ class Stream:
         self._pool = pool
 
     def send(self, message: Any) -> None:
-        """Send one more request.
+        """Send another request.
 
         Raises:
             CoordError: If the stream broke.
@@ -351,10 +351,10 @@ class Stream:
             raise self._broke(broken) from broken
 
     def receive(self, until: float | None = None) -> Any:
-        """Return the next response, None if none came before `until` or the waker was posted.
+        """Return the next response, or None if `until` passes or the waker is posted first.
 
         Raises:
-            StreamEnded: If there are no more.
+            StreamEnded: If there are no more responses.
             CoordError: If the stream broke.
         """
         try:
@@ -385,7 +385,7 @@ class Stream:
             return
 
     def cancel(self) -> None:
-        """End the stream. Idempotent."""
+        """Close the stream. Idempotent."""
         self._raw.cancel()
 
     def _broke(self, broken: Broken) -> CoordError:

@@ -56,7 +56,7 @@ class Leases:
         return self._caller.run(call, timeout)
 
     def list(self, *, timeout: Timeout = DEFAULT) -> tuple[int, ...]:
-        """Return the IDs of all leases of the cluster.
+        """Return the IDs of all leases in the cluster.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, ClosedError.
