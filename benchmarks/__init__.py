@@ -1,1 +1,1 @@
-"""Measurements, as ratios within one run; never timed assertions."""
+"""Benchmarks. Results are ratios within one run; nothing asserts on timings."""

@@ -1,4 +1,4 @@
-"""What coord costs beside etcd 3.4 and beside the bare transport, as ratios, with the target of each.
+"""Compare coord with etcd 3.4 and the bare transport, and report each ratio against its target.
 
 python -m benchmarks [NAME ...] [--rounds N] [--keys N]
 """
@@ -22,8 +22,8 @@ _COMPARED: dict[str, Callable[[int], Iterator[Line]]] = {
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",
-        description="What coord costs beside etcd 3.4 and the bare transport: medians of alternating rounds, as "
-        "ratios. Wants an idle machine; takes some minutes.",
+        description="Compare coord with etcd 3.4 and the bare transport. Reports median ratios over alternating "
+        "rounds. Needs an idle machine and takes several minutes.",
     )
     names = [*_COMPARED, million_keys.NAME]
     parser.add_argument("names", nargs="*", metavar="name", help=f"what to run: {', '.join(names)} (all)")

@@ -1,7 +1,7 @@
-"""Three members beside three of etcd 3.4 on the same machine, asked through their leaders; and the death of a leader.
+"""Throughput and leader failover of a three-member cluster, compared with etcd 3.4 on the same machine.
 
-All six share the machine's cores, and each put is synced three times on one disk: a ratio says how the two compare, and
-nothing about what three machines would do.
+All six members share the CPU cores, and each put is synced three times to one disk. The ratios compare the two
+implementations but do not predict performance on three machines.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ Members = list[servers.ServerProcess]
 
 
 def run(rounds: int) -> Iterator[Line]:
-    """Lines for puts, gets of both kinds, and fail-over.
+    """Return the report lines for puts, both kinds of gets, and failover.
 
     Raises:
-        ServerMissing: etcd 3.4 is not installed.
-        RuntimeError: h2load is not installed, or a request failed.
+        ServerMissing: If etcd 3.4 is not installed.
+        RuntimeError: If h2load is not installed, or a request failed.
     """
     if not load.available():
         raise RuntimeError("h2load is missing: apt-get install nghttp2-client")
@@ -72,7 +72,7 @@ def run(rounds: int) -> Iterator[Line]:
 
 
 def fail_over(members: Members) -> float:
-    """Seconds without a write when the leader is killed, for a client that knows all members."""
+    """Kill the leader and return the write outage in seconds, as seen by a client that knows all members."""
     leader = servers.leader_of(members)
     writes: list[float] = []
     stop = threading.Event()

@@ -1,8 +1,8 @@
-"""A gRPC server that does nothing: what grpcio's asyncio server costs any server written over it.
+"""A no-op gRPC server that measures the overhead of grpcio's asyncio server.
 
-Every unary call is answered with a fixed message of PutResponse's size; with a file as argument only once the request
-is written there and synced, one write for all that wait. A watch stream gets a message for each that it sent, and again
-one for each of them whenever a unary call is answered. Prints its port and serves until it is terminated.
+Every unary call returns a fixed message the size of a PutResponse. Given a file argument, the server first writes and
+syncs the request, batching concurrent ones. A watch stream receives one message per request, and the same number again
+after every unary call. The server prints its port and runs until it is terminated.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _FILE_SIZE = 64 << 20
 
 
 class _Disk:
-    """Requests become durable in groups, on a thread: all that the server's log costs, and nothing else."""
+    """Syncs requests in batches on a thread, which reproduces the I/O cost of the server's log."""
 
     def __init__(self, path: str) -> None:
         self._worker = WorkerThread(asyncio.get_running_loop(), "disk")
@@ -69,7 +69,7 @@ class _Disk:
 
 
 class _Stream:
-    """A watch stream: how many messages it is to get each time, and how many it has not got yet."""
+    """A watch stream, with its number of watchers and of pending messages."""
 
     def __init__(self) -> None:
         self.watchers = 0

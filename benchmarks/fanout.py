@@ -1,7 +1,7 @@
-"""One put seen by many watchers: how long until the median one and nearly the last one know.
+"""Watch fan-out: the median and 99th percentile latency from one put to many watchers.
 
-The watchers of a round hang on several streams of one asyncio client, which costs all servers the same. The bare
-grpcio server sends as many messages of that size and does nothing else.
+The watchers share several streams of one asyncio client, so the client overhead is the same for every server. The bare
+grpcio server only sends the same number of messages of the same size.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _BARE = "echo"
 
 
 def run(rounds: int) -> Iterator[Line]:
-    """Lines for 100 and 1000 watchers, beside etcd and beside a lone watcher.
+    """Return the report lines for 100 and 1000 watchers, compared with etcd and with a single watcher.
 
     Raises:
-        ServerMissing: etcd 3.4 is not installed.
+        ServerMissing: If etcd 3.4 is not installed.
     """
     measured: dict[tuple[str, int], list[tuple[float, float]]] = {}
     with places.pair() as servers, places.echo() as echo:
@@ -55,7 +55,7 @@ def run(rounds: int) -> Iterator[Line]:
 
 
 async def _latencies(target: str, size: int) -> tuple[float, float]:
-    """Median and 99th percentile of the seconds from the put to the arrival, over watchers and puts."""
+    """Return the median and 99th percentile delivery latency in seconds, across all watchers and puts."""
     async with grpc.aio.insecure_channel(target, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
         arrived: list[float] = []
         complete = asyncio.Event()

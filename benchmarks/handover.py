@@ -1,6 +1,6 @@
-"""A lock that many wait for goes from one to the next: time and requests of a hand-over, beside etcd's Go mutex.
+"""Time and requests per handover of a contended lock, compared with etcd's Go mutex.
 
-All of them wait before the first one lets go, and each lets go at once. The server counts the requests itself.
+All waiters queue up before the first release, and each releases immediately. The server counts the requests.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from tests.support.servers import ServerProcess, running
 
 NAME = "handover"
 SIZES = (100, 1000)
-WATCHES = {"coord": 2, "go": 1}  # of a waiter: ours watches its own key, too
+WATCHES = {"coord": 2, "go": 1}  # per waiter: coord also watches its own key
 SECONDS = 60.0
 
 
 class HandOver(NamedTuple):
-    """What one hand-over took, on average."""
+    """The average cost of one handover."""
 
     seconds: float
     requests: float  # of keys and values
-    told: float  # events that watchers were sent
+    told: float  # events sent to watchers
 
 
 class Counts(NamedTuple):
-    """What the server has counted since it started."""
+    """Return the server's counters since startup."""
 
     requests: float
     told: float
@@ -45,11 +45,11 @@ class Counts(NamedTuple):
 
 
 def run(rounds: int) -> Iterator[Line]:
-    """Lines for 100 and 1000 waiters.
+    """Return the report lines for 100 and 1000 waiters.
 
     Raises:
-        ServerMissing: etcd 3.4 is not installed.
-        RuntimeError: Go is not.
+        ServerMissing: If etcd 3.4 is not installed.
+        RuntimeError: If Go is not installed.
     """
     with running(places.ETCD) as server:
         try:
@@ -112,10 +112,10 @@ def _each(before: Counts, after: Counts, seconds: float, waiters: int) -> HandOv
 
 
 def _all_wait(server: ServerProcess, watchers: int) -> Counts:
-    """What was counted once so many watchers are there.
+    """Wait for the given number of watchers, and return the counters.
 
     Raises:
-        RuntimeError: they do not come.
+        RuntimeError: If that number is not reached in time.
     """
     until = time.monotonic() + SECONDS
     while (found := _counts(server)).watchers != watchers:

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """How hard to push: `clients` connections with `streams` requests under way on each."""
+    """The load level: `clients` connections with `streams` requests in flight on each."""
 
     clients: int
     streams: int
@@ -34,10 +34,10 @@ def available() -> bool:
 
 
 def rate(port: int, path: str, request: Message, shape: Shape) -> float:
-    """Requests a second, all of them answered.
+    """Return the throughput in requests per second.
 
     Raises:
-        RuntimeError: a request failed, or h2load did.
+        RuntimeError: If h2load or any request failed.
     """
     body = request.SerializeToString()
     with tempfile.NamedTemporaryFile() as file:

@@ -1,6 +1,6 @@
-"""A lock cycle (acquire and release, nobody else wants it), beside the two durable puts it cannot be cheaper than.
+"""An uncontended lock cycle (acquire and release), compared with its minimum cost of two durable puts.
 
-The bound is the cycle's own two messages, sent by bare grpcio stubs: what grpcio and the server allow at the most.
+The upper bound is measured by sending the cycle's two requests through bare grpcio stubs.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ SLICES = 20
 
 
 def run(rounds: int) -> Iterator[Line]:
-    """Lines for the bundled server and etcd 3.4.
+    """Return the report lines for the bundled server and etcd 3.4.
 
     Raises:
-        ServerMissing: etcd 3.4 is not installed.
+        ServerMissing: If etcd 3.4 is not installed.
     """
     with places.pair() as servers:
         for kind, server in servers.items():
@@ -64,7 +64,7 @@ def run(rounds: int) -> Iterator[Line]:
 
 
 class TaskCycles:
-    """The same in a task, on a loop of its own."""
+    """The asyncio version, with its own event loop."""
 
     def __init__(self, endpoint: str) -> None:
         self._runner = asyncio.Runner()
@@ -74,7 +74,7 @@ class TaskCycles:
         return coord.aio.connect(endpoint)
 
     def run(self, cycles: int = CYCLES) -> float:
-        """Seconds a cycle."""
+        """Return the seconds per cycle."""
         return self._runner.run(self._cycles(cycles))
 
     async def _cycles(self, cycles: int) -> float:
@@ -86,13 +86,13 @@ class TaskCycles:
         return (time.perf_counter() - started) / cycles
 
     def close(self) -> None:
-        """Close client and loop."""
+        """Close the client and the event loop."""
         self._runner.run(self._client.close())
         self._runner.close()
 
 
 def lock_cycles(client: coord.Client, cycles: int = CYCLES) -> float:
-    """Seconds a cycle."""
+    """Return the seconds per cycle."""
     lock = client.lock("/bench/lock")
     started = time.perf_counter()
     for _ in range(cycles):
@@ -102,7 +102,7 @@ def lock_cycles(client: coord.Client, cycles: int = CYCLES) -> float:
 
 
 class BareCycles:
-    """The messages that `coord.lock` sends for a cycle, and nothing else."""
+    """Sends only the raw requests of a `coord.lock` cycle."""
 
     def __init__(self, channel: Any) -> None:
         self._txn = channel.unary_unary(
@@ -121,7 +121,7 @@ class BareCycles:
         self._lease: int = grant(rpc_pb2.LeaseGrantRequest(TTL=600)).ID
 
     def run(self, cycles: int = CYCLES) -> float:
-        """Seconds a cycle; the messages are made before."""
+        """Return the seconds per cycle, excluding the time to build the requests."""
         made = [self._messages() for _ in range(cycles)]
         started = time.perf_counter()
         for claim, release in made:
@@ -132,13 +132,13 @@ class BareCycles:
     def _messages(self) -> tuple[Any, Any]:
         prefix = b"/bench/bare/"
         key = b"%s%x-1" % (prefix, self._lease)
-        owner = b"x" * 96  # as long as an owner usually is
+        owner = b"x" * 96  # the typical length of an owner
         claim = Join(key, owner, self._lease, prefix, prefix_end(prefix))
         return calls.txn(claim).request, calls.delete(Delete(key)).request
 
 
 def put_pairs(put: Callable[[rpc_pb2.PutRequest], object], pairs: int = CYCLES) -> float:
-    """Seconds for two puts, one after the other."""
+    """Return the seconds per pair of sequential puts."""
     request = rpc_pb2.PutRequest(key=places.KEY, value=b"{}")
     started = time.perf_counter()
     for _ in range(pairs):

@@ -1,4 +1,4 @@
-"""A million keys: seconds of a restart, memory, and the longest pause of the server's loop while it works on them.
+"""Restart time, memory use and the longest event loop stall of a server with a million keys.
 
 python -m benchmarks.million_keys [--keys N]
 """
@@ -23,13 +23,13 @@ NAME = "million"
 KEYS = 1_000_000
 RESTART_SECONDS = 30.0
 RESIDENT_GIB = 1.2
-_AT_ONCE = 128  # puts in a transaction, etcd's limit
+_AT_ONCE = 128  # puts per transaction (etcd's limit)
 _FLYING = 8
 _UNLIMITED = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
 
 
 def show(keys: int) -> int:
-    """Measure and print; returns how many targets were missed."""
+    """Run the benchmark, print the results and return the number of missed targets."""
     with servers.running(places.BUNDLED) as server:
         started = time.monotonic()
         load(server.target, keys)
@@ -72,7 +72,7 @@ def _puts(numbers: range, value: bytes) -> rpc_pb2.TxnRequest:
 
 
 def load(target: str, keys: int, *, first: int = 0, value: bytes = places.VALUE) -> None:
-    """Put them through the server, many in a transaction and some transactions at once."""
+    """Load the keys through the server, in large concurrent transactions."""
     with places.channel(target) as channel:
         send(channel, (range(at, min(at + _AT_ONCE, keys)) for at in range(first, keys, _AT_ONCE)), value)
 
@@ -99,7 +99,7 @@ def look_around(channel: Any, keys: int) -> None:
 
 
 def fetch_everything(channel: Any, keys: int) -> None:
-    """all keys and values in one answer"""
+    """all keys and values in one response"""
     read = channel.unary_unary(places.GET, rpc_pb2.RangeRequest.SerializeToString)
     answer = read(rpc_pb2.RangeRequest(key=b"/bench/", range_end=b"/bench0"))
     if len(answer) < keys * 280:
@@ -114,7 +114,7 @@ def page_everything(channel: Any, keys: int) -> None:
 
 
 def compact(channel: Any, keys: int) -> None:
-    """a tenth of the keys overwritten, then a compaction with its physical part"""
+    """overwrite a tenth of the keys, then run a physical compaction"""
     send(channel, (range(at, min(at + _AT_ONCE, keys)) for at in range(0, keys // 10, _AT_ONCE)), b"w" * 256)
     read = channel.unary_unary(places.GET, rpc_pb2.RangeRequest.SerializeToString, rpc_pb2.RangeResponse.FromString)
     revision = read(rpc_pb2.RangeRequest(key=b"none")).header.revision
@@ -123,7 +123,7 @@ def compact(channel: Any, keys: int) -> None:
 
 
 def resident(pid: int) -> float:
-    """GiB of memory that belongs to no file."""
+    """Return the anonymous resident memory in GiB."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("RssAnon:"):
             return int(line.split()[1]) / 1024**2

@@ -1,4 +1,4 @@
-"""The servers that are compared, each in a process of its own, on a data directory that is removed afterwards."""
+"""The servers under comparison. Each runs in a separate process with a temporary data directory."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ WATCH = "/etcdserverpb.Watch/Watch"
 
 @contextmanager
 def echo(*, durable: bool = False) -> Iterator[int]:
-    """The port of a bare grpcio server, see `benchmarks.echo_server`; `durable`: one that writes what it is sent."""
+    """Run `benchmarks.echo_server` and yield its port. If `durable`, it syncs requests to disk."""
     with tempfile.NamedTemporaryFile() as file:
         arguments = [file.name] if durable else []
         process = subprocess.Popen(
@@ -48,14 +48,14 @@ def pair() -> Iterator[dict[str, servers.ServerProcess]]:
     """The bundled server and etcd 3.4, by kind.
 
     Raises:
-        ServerMissing: etcd 3.4 is not installed.
+        ServerMissing: If etcd 3.4 is not installed.
     """
     with servers.running(BUNDLED) as bundled, servers.running(ETCD) as etcd:
         yield {BUNDLED: bundled, ETCD: etcd}
 
 
 def number(server: servers.ServerProcess) -> int:
-    """The port clients connect to."""
+    """Return the client port."""
     return server.ports[0].number
 
 
@@ -68,5 +68,5 @@ def get_request() -> rpc_pb2.RangeRequest:
 
 
 def channel(target: str) -> Any:
-    """A channel that shares its connection with nobody."""
+    """Open a channel with a dedicated connection."""
     return grpc.insecure_channel(target, options=[("grpc.use_local_subchannel_pool", 1)])

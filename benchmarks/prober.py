@@ -1,7 +1,7 @@
-"""Asks a server for one key again and again; the slowest answer is how long its loop stood still, at the most.
+"""Reads one key in a loop. The slowest response is an upper bound on the server's longest event loop stall.
 
-Run as a process of its own, TARGET as argument, so that the work of whoever loads the server does not count. For each
-line on its input it prints the longest answer since the last one, in milliseconds; it ends with its input.
+It runs as a separate process, with TARGET as its argument, so that the load generator does not skew the result. For
+each line of input, it prints the highest latency since the previous line, in milliseconds. It exits at end of input.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _PAUSE = 0.002
 
 
 class Prober:
-    """The process, from outside."""
+    """A handle to the prober process."""
 
     def __init__(self, target: str) -> None:
         self._process = subprocess.Popen(
@@ -29,13 +29,13 @@ class Prober:
             text=True,
             cwd=servers.ROOT,
         )
-        self.longest()  # it has started, and connecting does not count
+        self.longest()  # wait for startup, and discard the connection time
 
     def longest(self) -> float:
-        """Milliseconds of the slowest answer since this was called last.
+        """Return the highest latency since the previous call, in milliseconds.
 
         Raises:
-            RuntimeError: the prober ended.
+            RuntimeError: If the prober has exited.
         """
         assert self._process.stdin is not None
         assert self._process.stdout is not None

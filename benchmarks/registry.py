@@ -1,7 +1,7 @@
-"""Ten thousand instances, a hundred watchers: how long churn takes to reach all, and memory.
+"""Propagation time and memory use of a registry with 10,000 instances and 100 watchers under churn.
 
-The watchers are views of one asyncio client in a process of their own. Beside them, in another process, as many bare
-grpcio watchers on one stream read and parse the same events and keep nothing.
+The watchers are views of one asyncio client in a separate process. As a baseline, another process runs the same number
+of bare grpcio watchers on one stream, which parse the same events and discard them.
 
 python -m benchmarks registry
 """
@@ -33,7 +33,7 @@ SERVICE = "bench"
 INSTANCES = 10_000
 CHURN = 1_000
 WATCHERS = 100
-AT_ONCE = 128  # puts in a transaction, etcd's limit
+AT_ONCE = 128  # puts per transaction (etcd's limit)
 FLYING = 32  # churning instances at a time
 SECONDS_LONGEST: Final = 300
 
@@ -41,10 +41,10 @@ Watch = Callable[[str, Callable[[], None]], Awaitable[None]]
 
 
 def run(rounds: int) -> Iterator[Line]:
-    """Lines for the bundled server.
+    """Return the report lines for the bundled server.
 
     Raises:
-        ServerMissing: it cannot be started.
+        ServerMissing: If the server cannot be started.
     """
     seconds: dict[str, list[float]] = {"views": [], "bare": []}
     memory: dict[str, list[float]] = {"views": [], "bare": []}
@@ -63,7 +63,7 @@ def run(rounds: int) -> Iterator[Line]:
 
 
 def churned(server: servers.ServerProcess, kind: str, address: str) -> tuple[float, float]:
-    """Seconds until the churn has reached every watcher, and MiB that their process then holds."""
+    """Return the seconds until the churn reaches every watcher, and the memory of their process in MiB."""
     child = subprocess.Popen(
         [sys.executable, "-m", "benchmarks.registry", kind, server.endpoint],
         stdout=subprocess.PIPE,
@@ -89,7 +89,7 @@ def _hear(child: subprocess.Popen[str], word: str) -> None:
 
 
 def instance(number: int, address: str) -> Instance:
-    """One of the instances, at an address of its own."""
+    """Return an instance with a unique address."""
     metadata = {"version": "1.2.3", "host": f"host-{number:05}"}
     return new_instance(
         SERVICE, f"{address}:{number}", metadata=metadata, zone=f"zone-{number % 3}", id=f"i{number:05}"
@@ -97,7 +97,7 @@ def instance(number: int, address: str) -> Instance:
 
 
 async def register(endpoint: str, numbers: Sequence[int], address: str, at_once: int) -> None:
-    """Put instances, `at_once` in a revision."""
+    """Write instances, `at_once` per revision."""
     async with coord.aio.connect(endpoint) as client:
         gate = asyncio.Semaphore(FLYING)
 
@@ -112,7 +112,7 @@ async def register(endpoint: str, numbers: Sequence[int], address: str, at_once:
 
 
 async def views(endpoint: str, ready: Callable[[], None]) -> None:
-    """Open as many views as there are watchers, and wait until each has told all that churned."""
+    """Open one view per watcher, and wait until each has reported all changes."""
     async with coord.aio.connect(endpoint) as client, AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         waiting = asyncio.Semaphore(0)
 
@@ -135,7 +135,7 @@ async def views(endpoint: str, ready: Callable[[], None]) -> None:
 
 
 async def bare(endpoint: str, ready: Callable[[], None]) -> None:
-    """As many watchers on one stream, whose events are counted."""
+    """Open the same number of watchers on one stream, and count their events."""
     prefix = service_prefix(SERVICE)
     created = rpc_pb2.WatchCreateRequest(key=prefix, range_end=prefix[:-1] + b"0")
     async with grpc.aio.insecure_channel(endpoint.removeprefix("http://")) as channel:
@@ -157,7 +157,7 @@ async def _watch(kind: str, endpoint: str) -> None:
     async with asyncio.timeout(SECONDS_LONGEST):
         await watch(endpoint, lambda: print("ready", flush=True))
         print("all", flush=True)
-    await asyncio.sleep(SECONDS_LONGEST)  # what it holds is being read
+    await asyncio.sleep(SECONDS_LONGEST)  # stay alive while the parent reads the memory usage
 
 
 if __name__ == "__main__":

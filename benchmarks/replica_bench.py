@@ -1,4 +1,4 @@
-"""What the replica costs over the bare disk: puts one at a time and many at once, without any transport.
+"""Overhead of the replica over the bare disk, for sequential and concurrent puts, without a transport.
 
 python -m benchmarks.replica_bench [--directory DIR] [--puts N] [--profile]
 """
@@ -29,7 +29,7 @@ VALUE = b"v" * 256
 
 
 def raw(directory: Path, writes: int, size: int) -> float:
-    """Writes of `size` bytes and an fdatasync each, on a preallocated file: writes a second."""
+    """Return the writes per second to a preallocated file, each of `size` bytes and followed by fdatasync."""
     descriptor = os.open(directory / "raw", os.O_RDWR | os.O_CREAT)
     os.posix_fallocate(descriptor, 0, writes * size)
     buffers = [b"h" * 32, b"r" * (size - 32)]
@@ -73,7 +73,7 @@ async def many_at_once(member: Member, puts: int, depth: int) -> float:
 
 
 async def in_memory(puts: int) -> float:
-    """Puts a second without a disk: what the loop alone costs."""
+    """Return the puts per second without a disk, which measures the event loop alone."""
     member = open_member(ServerConfig(), asyncio.get_running_loop(), memory=True)
     await member.start()
     rate = await many_at_once(member, puts, 1024)

@@ -1,4 +1,4 @@
-"""Ratios, their targets, and rounds that alternate between what is compared."""
+"""Ratios, their targets, and measurement rounds that alternate between the subjects."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ class Line:
     """One figure of the report.
 
     Attributes:
-        name: what is compared.
-        rounds: the ratio of each round.
-        at_least: the target for a ratio that should be high.
-        at_most: the target for one that should be low.
-        note: what bounds it.
+        name: What is compared.
+        rounds: The ratio in each round.
+        at_least: The target, if higher is better.
+        at_most: The target, if lower is better.
+        note: What limits the ratio.
     """
 
     name: str
@@ -53,9 +53,9 @@ class Line:
 def alternate(
     subjects: Mapping[str, Callable[[], float]], rounds: int = ROUNDS, slices: int = 1
 ) -> dict[str, list[float]]:
-    """Measure each subject in turn, so that a slow minute of the machine meets all of them.
+    """Measure the subjects in turn, so that a temporary slowdown of the machine affects all of them.
 
-    They take `slices` turns in each round, whose means are the figures of the round: a disk may be slow for a second.
+    Each round is the mean of `slices` turns, because a disk can stall for a second.
     """
     measured: dict[str, list[float]] = {name: [] for name in subjects}
     names = list(subjects)
@@ -69,5 +69,5 @@ def alternate(
 
 
 def ratios(upper: list[float], lower: list[float]) -> tuple[float, ...]:
-    """The ratio of each round."""
+    """Return the ratio for each round."""
     return tuple(one / other for one, other in zip(upper, lower, strict=True))

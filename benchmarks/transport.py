@@ -1,7 +1,7 @@
-"""Puts and gets through the wire: one at a time, and 1024 at once, by a native client (h2load).
+"""Put and get throughput over gRPC, measured with h2load at a concurrency of 1 and 1024.
 
-The echo server answers without doing anything, over grpcio's asyncio server. The echo that writes waits for a thread
-that syncs each group of requests: what a durable server over grpcio could do at the most.
+The echo server is a no-op on grpcio's asyncio server. The durable echo server also waits for a thread to sync each
+batch of requests, which gives an upper bound for any durable server on grpcio.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ NAME = "transport"
 
 
 def run(rounds: int) -> Iterator[Line]:
-    """Lines for put and get, each alone and in a crowd.
+    """Return the report lines for sequential and concurrent puts and gets.
 
     Raises:
-        ServerMissing: etcd 3.4 is not installed.
-        RuntimeError: h2load is not installed, or a request failed.
+        ServerMissing: If etcd 3.4 is not installed.
+        RuntimeError: If h2load is not installed, or a request failed.
     """
     if not load.available():
         raise RuntimeError("h2load is missing: apt-get install nghttp2-client")

@@ -27,18 +27,18 @@ from coord.recipes._base.snapshot import Pairs, RangeSnapshot, SnapshotMirror
 from coord.recipes._base.view import AsyncLiveView
 
 ENTRY_OVERHEAD: Final = 300
-"""Bytes of memory that an entry takes in addition to its key and value."""
+"""The memory overhead of an entry in bytes, excluding its key and value."""
 
 
 @dataclass(frozen=True, slots=True)
 class CacheChange:
-    """A change of one key.
+    """A change to one key.
 
     Attributes:
         key: The key.
         before: Its previous state; None if it did not exist.
         after: Its new state; None if it was deleted.
-        revision: Revision of the state in which the change was seen.
+        revision: The revision at which the change was observed.
     """
 
     key: bytes
@@ -48,7 +48,7 @@ class CacheChange:
 
 
 class CacheMirror(SnapshotMirror[KeyValue, CacheChange]):
-    """The keys of a range. Raises `CacheFull` once they take more than `max_bytes`."""
+    """Mirrors the keys of a range, and raises `CacheFull` once they exceed `max_bytes`."""
 
     def __init__(self, backend: Backend, start: bytes, end: bytes, max_bytes: int | None = None) -> None:
         super().__init__(backend, start, end, "the cached keys")
@@ -62,19 +62,19 @@ class CacheMirror(SnapshotMirror[KeyValue, CacheChange]):
         return await super().read(deadline)
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[CacheChange]:
-        """Set the complete state at `revision`; returns what changed.
+        """Replace the whole state with the keys at `revision`, and return the changes.
 
         Raises:
             CacheFull: If it exceeds the memory limit.
         """
-        # The revision goes back if the cluster was restored from a backup, and the cache must follow. But if a newer
-        # revision was confirmed while the read was in flight, the response is outdated and is ignored.
+        # The revision decreases if the cluster was restored from a backup, and the cache must accept that. But if a
+        # newer revision was confirmed while the read was in flight, the response is outdated and is ignored.
         if self._read_started_at != self.revision > revision:
             return []
         return super().replace(items, revision)
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[CacheChange]:
-        """Apply the events of one revision; returns what changed.
+        """Apply the events of one revision, and return the changes.
 
         Raises:
             CacheFull: If it exceeds the memory limit.
@@ -84,10 +84,10 @@ class CacheMirror(SnapshotMirror[KeyValue, CacheChange]):
         return super().apply(events, revision)
 
     def confirm(self, revision: int, count: int, newest: int) -> bool:
-        """Advance to `revision` if the known state is still current there; returns False if it is not.
+        """Advance to `revision` if the cached state is still valid at that revision. Otherwise return False.
 
-        At that revision there were `count` keys, and the newest was written at revision `newest`. If that is not after
-        the known revision, no key was written since. If the number of keys is the same as well, none was deleted.
+        At that revision there were `count` keys, and the newest was written at revision `newest`. If that is no later
+        than the cached revision, no key has been written since. If the count also matches, none has been deleted.
         """
         with self._lock:
             if self.revision < revision:
@@ -110,7 +110,7 @@ class CacheMirror(SnapshotMirror[KeyValue, CacheChange]):
         self.size += sum(_size_of(after) - _size_of(before) for before, after in changed)
         if self._max_bytes is not None and self.size > self._max_bytes:
             raise CacheFull(
-                f"the cached keys take {self.size} bytes, more than {self._max_bytes}",
+                f"the cached keys use {self.size} bytes, which exceeds the limit of {self._max_bytes}",
                 max_bytes=self._max_bytes,
                 keys=len(self._values),
             )
@@ -138,15 +138,15 @@ async def confirm_current(
 class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
     """A live copy of all keys with a prefix: ``async with client.cache("app/") as cache: cache["app/x"]``.
 
-    The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so a
-    lookup costs no request. It always shows one complete revision: all changes of a transaction, or none of them.
-    `changes()` yields the existing keys, then every change.
+    The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so
+    lookups send no requests. It always reflects one complete revision, never part of a transaction. `changes()` yields
+    the existing keys, then every change.
 
     Args:
-        key: Prefix of the keys; with ``prefix=False`` a single key.
+        key: The key prefix, or a single key if ``prefix=False``.
         prefix: False to cache only the key itself.
         max_bytes: Approximate memory limit; None for no limit. A cache that exceeds it raises `CacheFull`.
-        timeout: Time limit for the initial read. Defaults to the timeout of the client.
+        timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
         UsageError: If a single key is empty, or `max_bytes` is not a positive int.
@@ -177,19 +177,19 @@ class AsyncKeyCache(AsyncLiveView[CacheMirror, CacheChange]):
 
     @property
     def snapshot(self) -> RangeSnapshot[KeyValue]:
-        """All keys at one revision: a mapping from key to `KeyValue` that never changes.
+        """An immutable mapping from key to `KeyValue`, with all keys at one revision.
 
         Raises:
             UsageError: If the cache has not been opened.
             ClosedError: If the cache or its client is closed.
             CacheFull: If the cache exceeded its memory limit.
-            RequestRefused: If the keys may no longer be read.
+            RequestRefused: If access to the keys was revoked.
         """
         return self._mirror.snapshot
 
     @property
     def revision(self) -> int:
-        """All changes up to this revision are included.
+        """The revision up to which the cache includes all changes.
 
         Raises:
             ClosedError, CacheFull, RequestRefused: As for `snapshot`.

@@ -1,4 +1,4 @@
-"""Lock cycles with PyPI's aetcd; run in an environment of its own: HOST PORT CYCLES. Prints seconds a cycle."""
+"""Print the seconds per lock cycle with PyPI's aetcd. Run in its own virtualenv with HOST PORT CYCLES."""
 
 import asyncio
 import sys

@@ -1,6 +1,6 @@
-"""The same lock cycle on the same etcd 3.4, by coord and by the clients of the package index.
+"""Compare the lock cycle of coord with that of other Python clients, on the same etcd 3.4.
 
-Each rival lives in an environment that is made for the run and removed after it.
+Each client is installed in a temporary virtual environment.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ CYCLES = 150
 
 @dataclass(frozen=True, slots=True)
 class Rival:
-    """A client of the package index.
+    """A third-party client from PyPI.
 
     Attributes:
-        name: of the package.
-        pins: what pip installs. etcd3's generated messages are refused by protobuf 4 and newer, and its lock waits
-            with an old interface of tenacity.
-        script: what measures it.
+        name: The package name.
+        pins: The requirements to install. etcd3's generated code does not work with protobuf 4 or later, and its lock
+            uses an old tenacity API.
+        script: The benchmark script.
     """
 
     name: str
@@ -46,10 +46,10 @@ RIVALS = (
 
 
 def run(rounds: int) -> Iterator[Line]:
-    """One line for each rival that can be installed, and one for the best of them.
+    """Return a report line for each client that can be installed, and one for the fastest.
 
     Raises:
-        ServerMissing: etcd 3.4 is not installed.
+        ServerMissing: If etcd 3.4 is not installed.
     """
     with tempfile.TemporaryDirectory(prefix="coord-rivals-") as home, running(places.ETCD) as server:
         subjects: dict[str, Callable[[], float]] = {}
@@ -64,7 +64,7 @@ def run(rounds: int) -> Iterator[Line]:
         if not subjects:
             return
         with coord.connect(server.endpoint) as client, places.channel(server.target) as channel:
-            lock_cycles(client, CYCLES // 3)  # as the rivals do in each round
+            lock_cycles(client, CYCLES // 3)  # the other clients also do this in each round
             subjects["coord"] = partial(lock_cycles, client, CYCLES)
             subjects["bare"] = partial(BareCycles(channel).run, CYCLES)
             measured = alternate(subjects, rounds)
@@ -77,7 +77,7 @@ def run(rounds: int) -> Iterator[Line]:
 
 
 def _install(rival: Rival, home: Path) -> Path:
-    """An environment with the rival; returns its interpreter."""
+    """Install the client in a new virtual environment and return its interpreter."""
     environment = home / rival.name
     subprocess.run([sys.executable, "-m", "venv", environment], check=True, capture_output=True, text=True, timeout=120)
     python = environment / "bin" / "python"

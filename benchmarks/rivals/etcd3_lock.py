@@ -1,4 +1,4 @@
-"""Lock cycles with PyPI's etcd3; run in an environment of its own: HOST PORT CYCLES. Prints seconds a cycle."""
+"""Print the seconds per lock cycle with PyPI's etcd3. Run in its own virtualenv with HOST PORT CYCLES."""
 
 import sys
 import time

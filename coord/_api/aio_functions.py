@@ -817,20 +817,20 @@ def config(
     that order.
 
     Args:
-        prefix: Prefix of the keys. A missing slash at its end is added.
-        model: A pydantic model, a dataclass, a TypedDict, or `dict` for whatever is stored.
-        defaults: Default values: a mapping, or an object of the model.
-        file: Path of a TOML, JSON or YAML file with further values. It is read once.
-        env_prefix: Prefix of environment variables with further values: with ``APP_``, ``APP_DB__HOST`` is the field
-            ``db/host``. They are read once.
-        cache: Path of a file that keeps the last valid state. It is used if the server is unreachable at the start.
-        keep: Number of changes that the history keeps.
-        author: The author recorded in the history. Defaults to the process id and host name.
-        id: Identifies this process in rollouts to a percentage of all processes. Defaults to the host name.
-        labels: Properties of this process by which rollouts can select.
+        prefix: The key prefix. A trailing slash is added if it is missing.
+        model: A pydantic model, a dataclass, a TypedDict, or `dict` to accept any stored fields.
+        defaults: Default values, as a mapping or an instance of the model.
+        file: The path of a TOML, JSON or YAML file with additional values. It is read once.
+        env_prefix: The prefix of environment variables with additional values. With ``APP_``, ``APP_DB__HOST`` sets the
+            field ``db/host``. They are read once.
+        cache: The path of a file that stores the last valid state. It is used if the server is unreachable at startup.
+        keep: The number of changes to keep in the history.
+        author: The author recorded in the history. Defaults to the process ID and hostname.
+        id: Identifies this process in percentage rollouts. Defaults to the hostname.
+        labels: Labels of this process, which rollouts can target.
         on_change: Called with each change after the first read, one call at a time, in a task (asyncio) or a thread.
             If it raises, it is retried until it succeeds.
-        timeout: Time limit for the initial read. Defaults to the timeout of the client.
+        timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -866,15 +866,15 @@ def cache(
 ) -> AsyncKeyCache:
     """A live copy of all keys with a prefix: ``async with client.cache("app/") as cache: cache["app/x"]``.
 
-    The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so a
-    lookup costs no request. It always shows one complete revision: all changes of a transaction, or none of them.
-    `changes()` yields the existing keys, then every change.
+    The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so
+    lookups send no requests. It always reflects one complete revision, never part of a transaction. `changes()` yields
+    the existing keys, then every change.
 
     Args:
-        key: Prefix of the keys; with ``prefix=False`` a single key.
+        key: The key prefix, or a single key if ``prefix=False``.
         prefix: False to cache only the key itself.
         max_bytes: Approximate memory limit; None for no limit. A cache that exceeds it raises `CacheFull`.
-        timeout: Time limit for the initial read. Defaults to the timeout of the client.
+        timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
         UsageError: If a single key is empty, or `max_bytes` is not a positive int.

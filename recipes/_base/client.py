@@ -1,4 +1,4 @@
-"""The client as recipes see it, and the deadlines of their calls."""
+"""The client interface used by recipes, and deadline helpers."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Background(Protocol):
 
     @property
     def error(self) -> BaseException | None:
-        """The exception that ended the task, if any."""
+        """The exception that the task raised, if any."""
         ...
 
     def stop(self, *, timeout: float | None = ...) -> Any:
@@ -44,13 +44,13 @@ class Background(Protocol):
 
         Raises:
             CallTimeout: If it is still running.
-            BaseException: The exception that ended it.
+            BaseException: Any exception that the task raised.
         """
         ...
 
 
 class RecipeClient(Protocol):
-    """A client, as recipes use it."""
+    """The client interface that recipes depend on."""
 
     @property
     def _backend(self) -> Backend:
@@ -59,7 +59,7 @@ class RecipeClient(Protocol):
 
     @property
     def timeout(self) -> float | None:
-        """Seconds that a call may take; None for no limit."""
+        """The default timeout in seconds, or None for no limit."""
         ...
 
     def _background(self, function: Any, /, *, name: str) -> Background:
@@ -68,9 +68,9 @@ class RecipeClient(Protocol):
 
 
 def call_deadline(backend: Backend, timeout: Timeout) -> float | None:
-    """Return the deadline of a call, None for no limit. DEFAULT is the timeout of the client.
+    """Return the deadline of a call, or None for no limit. DEFAULT means the client's timeout.
 
-    A call that does not wait (0) still has time for one request.
+    A non-blocking call (timeout 0) still gets enough time for one request.
 
     Raises:
         UsageError: If `timeout` is not a duration.
@@ -80,7 +80,7 @@ def call_deadline(backend: Backend, timeout: Timeout) -> float | None:
 
 
 def client_deadline(client: RecipeClient, timeout: Timeout) -> float | None:
-    """Like `call_deadline`, with the timeout of this client object as DEFAULT.
+    """Like `call_deadline`, but DEFAULT means the timeout of this client object.
 
     Raises:
         UsageError: If `timeout` is not a duration.
@@ -92,7 +92,7 @@ class Named:
     """The base class of recipes that are identified by a name."""
 
     _what: ClassVar[str]
-    """What it is, such as "counter"."""
+    """The kind of recipe, such as "counter"."""
 
     def __init__(self, client: RecipeClient, name: str | bytes) -> None:
         self._key = encode_name(name, f"the {self._what}")
@@ -103,7 +103,7 @@ class Named:
         return f"<{type(self).__name__} {self.name!r}>"
 
     def _deadline(self, timeout: Timeout) -> float | None:
-        """The deadline of a call that does not wait for others."""
+        """Return the deadline of a call that does not wait for other clients."""
         return client_deadline(self._client, timeout)
 
     def _retrier(self, timeout: Timeout) -> Retrier:
@@ -117,8 +117,8 @@ class PerBackend(Generic[T]):
 
     Args:
         client: The client.
-        make: Makes it for a backend. It must not refer to the recipe: keys that are deleted with the recipe would stay
-            until the next garbage collection.
+        make: Creates the state for a backend. It must not refer to the recipe, or keys that are deleted with the recipe
+            would remain until the next garbage collection.
     """
 
     def __init__(self, client: RecipeClient, make: Callable[[Backend], T]) -> None:

@@ -1,4 +1,4 @@
-"""Ephemeral keys: the base of registrations, memberships and progress reports.
+"""Ephemeral keys, which underlie registrations, memberships and progress reports.
 
 The key is attached to a lease that the client renews. If the lease is lost, for example in a long network partition,
 the client writes the key again with a new lease. The key is deleted when the object or its client is closed, and
@@ -25,7 +25,7 @@ from coord.recipes._base.client import RecipeClient, client_deadline
 
 
 class Storable(Protocol):
-    """A value that knows its key."""
+    """A value that determines its own key."""
 
     @property
     def key(self) -> bytes:
@@ -161,7 +161,7 @@ class AsyncEphemeral(EphemeralBase[V]):
         Raises:
             CallTimeout: If the server did not respond in time.
             RequestRefused: If the server rejected the key.
-            UsageError: If this client already has an open key with the same id.
+            UsageError: If this client already has an open key with the same ID.
             ClosedError: If this object or the client is closed.
         """
         return await self._open(scoped=False)

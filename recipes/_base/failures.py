@@ -10,16 +10,16 @@ from typing import Any, Final
 from coord._core.callables import async_call
 
 PARSE_ERRORS: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
-"""What reading a stored value can raise. Other programs may have written it: a number may be 1e999, there may be text
-instead of an object, and JSON may be nested a million times."""
+"""Exceptions that parsing a stored value can raise. Other applications may have written it, so a number may be 1e999,
+an object may be a string, and JSON may be nested a million levels deep."""
 
 
 SHUTDOWN: Final = (SystemExit, KeyboardInterrupt, asyncio.CancelledError)
-"""Exceptions that stop a program from outside, and say nothing about the work that it was doing."""
+"""Exceptions that signal a shutdown rather than a failure of the work in progress."""
 
 
 def ended_itself(error: BaseException) -> bool:
-    """Return whether `error` should end only one call of a user's function rather than the loop that calls it.
+    """Return whether `error` should fail only one call of a user function rather than the loop that calls it.
 
     That includes `sys.exit()` in a background thread and the cancellation of something that the function awaited.
     """
@@ -27,7 +27,7 @@ def ended_itself(error: BaseException) -> bool:
         try:
             task = asyncio.current_task()
         except RuntimeError:
-            return True  # raised by a loop that has ended, in blocking code
+            return True  # raised in blocking code by an event loop that has stopped
         return task is not None and not task.cancelling()
     if isinstance(error, SystemExit):
         return threading.current_thread() is not threading.main_thread()

@@ -1,4 +1,4 @@
-"""Where the fencing token is checked: transactions that commit only while their sender owns a key.
+"""Fenced transactions, which commit only while their sender owns a key.
 
 A holder can be paused or partitioned for so long that another client takes over, and no local check can rule that out.
 So the server checks: every fenced write compares the create revision of the owned key with the holder's fencing token.

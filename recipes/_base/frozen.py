@@ -1,7 +1,7 @@
 """Read-only containers for results that all readers of a view share.
 
-They subclass the built-in types, so they compare, print and serialize like them, which `MappingProxyType` does not.
-Copies are plain, mutable containers.
+Unlike `MappingProxyType`, they subclass the built-in types, so they compare, print and serialize the same way. Copies
+are plain, mutable containers.
 """
 
 from __future__ import annotations
@@ -54,6 +54,6 @@ class FrozenSet(set[V]):
 
 
 def freeze_fields(result: object, *names: str) -> None:
-    """Replace mappings in a frozen dataclass by read-only copies. Call it in ``__post_init__``."""
+    """Replace the mappings in a frozen dataclass with read-only copies. Call this in ``__post_init__``."""
     for name in names:
         object.__setattr__(result, name, FrozenDict(getattr(result, name)))

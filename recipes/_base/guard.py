@@ -47,7 +47,7 @@ class GuardBase:
 
     _released = False
     _loss_cause = ""  # set when a request or the release reveals a loss
-    _interrupted = False  # the holder has been told to stop
+    _interrupted = False  # the holder has been signaled to stop
     _notified = False  # `on_lost` has been triggered
     _kept_in: weakref.ref[dict[Any, Any]] | None = None  # the lock object's table, which a released guard must leave
     _report_end: events.EmitEnd | None = None
@@ -416,7 +416,7 @@ class AsyncGuard(AsyncBlockGuard):
 
     @property
     def lost(self) -> AsyncGuardEvent:
-        """Set when ownership is lost or taken away from the holder. A normal release does not set it."""
+        """Set when ownership is lost or revoked. A normal release does not set it."""
         return AsyncGuardEvent(self, self._is_lost)
 
     @property

@@ -21,24 +21,24 @@ ROOT: Final = b"coord/"
 RWLOCKS: Final = b"rwlocks"
 SEMAPHORES: Final = b"semaphores"
 
-# Go prints a lease id with %x, so a negative id begins with a minus sign.
+# Go formats a lease ID with %x, so a negative ID begins with a minus sign.
 _CONTENDER: Final = re.compile(rb"-?[0-9a-f]{1,16}(?:-[0-9a-f]+)?")
 _SHARED_LOCK: Final = re.compile(rb"coord/(?:(rwlocks)/([^/]+)/[rw]|(semaphores)/([^/]+)/places)")
 
 
 def own_range(recipe: bytes, name: bytes) -> bytes:
-    """The prefix of the keys that a recipe stores for `name`.
+    """Return the prefix of the keys that a recipe stores for `name`.
 
-    The name is quoted as in a URL, so that the keys of ``a/b`` are not among those of ``a``.
+    The name is URL-quoted, so that the keys of ``a/b`` do not fall under the prefix of ``a``.
     """
     return ROOT + recipe + b"/" + quote(name, safe="").encode()
 
 
 def quoted(what: str, name: object) -> bytes:
-    """A name as one part of a key, quoted as in a URL.
+    """URL-quote a name for use as one segment of a key.
 
     Raises:
-        UsageError: If it is not text, or empty.
+        UsageError: If the name is not a non-empty string.
     """
     check_stable(name := check_text(name, what))
     try:
@@ -48,7 +48,7 @@ def quoted(what: str, name: object) -> bytes:
 
 
 def milliseconds(instant: float) -> int:
-    """Convert a Unix time to the form in which keys store it, rounding up so that nothing is due early."""
+    """Convert a Unix time to its key format, rounding up so that nothing is due early."""
     return max(0, math.ceil(instant * 1000))
 
 
@@ -123,7 +123,7 @@ def writers_of(name: bytes) -> bytes:
 
 
 def both_of(name: bytes) -> bytes:
-    """The prefix of the keys of all readers and writers."""
+    """Return the prefix of all reader and writer keys."""
     return own_range(RWLOCKS, name) + b"/"
 
 
@@ -133,5 +133,5 @@ def permits_of(name: bytes) -> bytes:
 
 
 def permit_count_of(name: bytes) -> bytes:
-    """The key with the number of permits of a semaphore."""
+    """Return the key that stores a semaphore's number of permits."""
     return own_range(SEMAPHORES, name) + b"/permits"

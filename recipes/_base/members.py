@@ -1,4 +1,4 @@
-"""Ordering and changes of members, shared by parties and the service registry."""
+"""Member ordering and change detection, shared by parties and the service registry."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ C = TypeVar("C")
 
 
 class ChangeKind(enum.Enum):
-    """What happened to a party member or a service instance."""
+    """The kind of change to a party member or a service instance."""
 
     JOINED = "joined"
     UPDATED = "updated"
@@ -43,7 +43,7 @@ class MemberMirror(SnapshotMirror[M, C]):
 
     @property
     def members(self) -> tuple[M, ...]:
-        """The current members, oldest first."""
+        """Return the current members, oldest first."""
         snapshot, cached = self.snapshot, self._sorted
         if cached[0] is not snapshot:
             cached = self._sorted = (snapshot, tuple(sorted(snapshot._copy().values(), key=by_age)))
@@ -51,7 +51,7 @@ class MemberMirror(SnapshotMirror[M, C]):
 
 
 def member_changes(changed: Pairs[M], create: Callable[[ChangeKind, M, int], C], revision: int) -> list[C]:
-    """The changes to report: departures first, then arrivals and updates, each oldest first."""
+    """Return the changes to report: departures first, then arrivals and updates, each oldest first."""
     found: list[tuple[ChangeKind, M]] = []
     for before, after in changed:
         if after is None:

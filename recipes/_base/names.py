@@ -1,6 +1,6 @@
-"""Names of recipes: validation, and templates that refer to the arguments of a call.
+"""Validation of recipe names, and name templates that refer to the arguments of a call.
 
-Processes coordinate only if they use the same name, so text that differs between processes is rejected.
+Processes coordinate only if they use the same name, so names that would differ between processes are rejected.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _MEMORY_ADDRESS: Final = re.compile(r" at 0x[0-9a-fA-F]{6,16}[>,;]")
 
 
 def check_stable(name: str | bytes) -> None:
-    """Reject a name that contains an object's default repr. Bytes are accepted as they are.
+    """Reject a name that contains an object's default repr. Bytes are not checked.
 
     Raises:
         UsageError: If the name contains a memory address.
@@ -82,7 +82,7 @@ def _nested_sets(value: Any, seen: set[int]) -> Iterator[object]:
 class _Formatter(string.Formatter):
     def convert_field(self, value: Any, conversion: str | None) -> Any:
         converted = super().convert_field(value, conversion)
-        # A set that an object leaves out of its text is harmless.
+        # A set that does not appear in the object's string form is harmless.
         if any(each is value or ascii(each) in _escaped(converted) for each in _nested_sets(value, set())):
             raise TypeError("the order of a set differs between processes; pass a sorted list")
         return converted
@@ -96,12 +96,12 @@ class CallName:
     """A name that may refer to the arguments of a call: ``"user/{user_id}"``.
 
     Args:
-        name: Text, or bytes, which are used as they are.
-        function: The function that is called.
-        guard: A parameter of the function that the caller does not give.
+        name: A template string, or bytes, which are used verbatim.
+        function: The function whose arguments fill in the template.
+        guard: A parameter of the function that the caller does not pass.
 
     Raises:
-        UsageError: If the name is malformed, or refers to something that is no argument of the function.
+        UsageError: If the name is malformed, or refers to a parameter that the function does not have.
     """
 
     def __init__(self, name: str | bytes, function: Callable[..., Any], guard: str | None = None) -> None:
@@ -118,10 +118,10 @@ class CallName:
                 raise UsageError(f"the name {name!r} refers to {field!r}, but {what}() has no such parameter")
 
     def fill(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | bytes:
-        """The name for a call with these arguments.
+        """Return the name for a call with these arguments.
 
         Raises:
-            UsageError: If the arguments lack what the name refers to, or it contains a set.
+            UsageError: If a referenced value is missing or contains a set.
         """
         if isinstance(self._name, bytes):
             return self._name
@@ -132,11 +132,11 @@ class CallName:
         try:
             return _Formatter().vformat(self._name, (), bound.arguments)
         except (LookupError, AttributeError, TypeError, ValueError) as error:
-            raise UsageError(f"the name {self._name!r} cannot be filled in: {error!r}") from error
+            raise UsageError(f"cannot format the name {self._name!r}: {error!r}") from error
 
 
 def name_fields(name: str | bytes) -> list[str]:
-    """The arguments that a name refers to: ``user`` for ``"{user.id}"``.
+    """Return the arguments that a name refers to, such as ``user`` for ``"{user.id}"``.
 
     Raises:
         UsageError: If the name is malformed, or refers to an argument by its position.
@@ -149,5 +149,5 @@ def name_fields(name: str | bytes) -> list[str]:
         raise UsageError(f"the name {name!r} is malformed: {error}") from None
     fields = [part.replace("[", ".").partition(".")[0] for part in parts]
     if any(not field or field.isdigit() for field in fields):
-        raise UsageError(f"use the names of arguments in {name!r}: {{user_id}}, not {{}} or {{0}}")
+        raise UsageError(f"use argument names in {name!r}: {{user_id}}, not {{}} or {{0}}")
     return fields

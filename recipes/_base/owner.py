@@ -27,7 +27,7 @@ class OwnerInfo:
         pid: The process ID.
         task: The name of the thread or asyncio task, or the `owner` passed to `rlock`.
         since: The Unix time of the request. It is informational and never used for ordering.
-        client: A random ID of the client.
+        client: The client's random ID.
         raw: The stored value.
         candidate: Whether it is a candidate in an election, rather than a holder or waiter of a lock.
     """
@@ -62,7 +62,7 @@ def describe_caller(client: object, task: str | None = None) -> bytes:
 
 
 def describe_candidate(client: object) -> bytes:
-    """Like `describe_caller`, with a field that tells an election from a lock."""
+    """Like `describe_caller`, with a field that distinguishes an election from a lock."""
     return describe_caller(client).removesuffix(b"}") + b',"candidate":true}'
 
 

@@ -1,4 +1,4 @@
-"""Retries of requests and of long-running loops.
+"""Retry logic for requests and long-running loops.
 
 A call that waits for hours must survive a server restart. Only idempotent requests are retried: reads, and writes whose
 conditions fail the second time.
@@ -102,7 +102,8 @@ class Retrier:
                 try:
                     result = await send(request, deadline=self.attempt())
                 except CoordError as error:
-                    # A claim also reports a lost lease after it was applied, unless the server rejected the lease.
+                    # Creating a ticket's key can report a lost lease even though it was applied, unless the server
+                    # rejected the lease.
                     late_loss = isinstance(error, LeaseLost) and not isinstance(error.__cause__, LeaseNotFound)
                     self.in_doubt = in_doubt = in_doubt or late_loss or not error.outcome_known
                     if not isinstance(error, TRANSIENT):
@@ -191,7 +192,7 @@ async def retry_forever(backend: Backend, what: str, attempt: Callable[[], Await
                 logged = None  # it worked for a while, so this is a new outage
             if type(error) is not logged:
                 logged = type(error)
-                logger.warning("%s was interrupted and will continue as soon as possible: %s", what, error)
+                logger.warning("%s was interrupted and will resume as soon as possible: %s", what, error)
         if grace_period_end(backend, ttl) <= backend.now():
             await backend.sleep(until=backend.now() + OUTAGE_PAUSE_SECONDS)
 

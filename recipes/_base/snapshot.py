@@ -86,14 +86,14 @@ class SnapshotMirror(Mirror[C], Generic[V, C]):
 
     @abstractmethod
     def _parse(self, item: KeyValue) -> V | None:
-        """The value stored in a key, or None if it is invalid."""
+        """Parse the value stored in a key, or return None if it is invalid."""
 
     @abstractmethod
     def _changes(self, changed: Pairs[V], revision: int) -> list[C]:
-        """The changes to report."""
+        """Return the changes to report."""
 
     def _is_visible(self, value: V) -> bool:
-        """False to hide a stored value, such as a member that is leaving."""
+        """Return False to hide a stored value, such as a member that is leaving."""
         return True
 
     def _on_update(self, changed: Pairs[V], stored: Mapping[bytes, V | None]) -> None:
@@ -109,7 +109,7 @@ class SnapshotMirror(Mirror[C], Generic[V, C]):
             return self._snapshot
 
     def diff(self, before: RangeSnapshot[V] | None, after: RangeSnapshot[V]) -> list[C]:
-        """The changes between two snapshots of this mirror. Without `before`, every entry is new."""
+        """Return the changes between two snapshots of this mirror. Without `before`, every entry is new."""
         if before is None:
             return self._changes([(None, value) for value in after._copy().values()], after.revision)
         old, newer = before._old, after._old

@@ -1,4 +1,4 @@
-"""The last known state of a view, kept on disk for startups while the server is unreachable."""
+"""The last known state of a view, saved to disk so that it can start while the server is unreachable."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coord._system import files
 from coord.recipes._base.failures import PARSE_ERRORS
 
 FORMAT: Final = 1
-"""Version of the format of state files."""
+"""The version of the state file format."""
 
 
 class StateFile:

@@ -39,7 +39,7 @@ class FollowTask(Generic[M]):
 
     Attributes:
         follower: The follower.
-        closed: The view was closed; iterations over its changes end.
+        closed: Whether the view was closed, which ends iteration over its changes.
         failure: The error that stopped the task; None while it runs.
     """
 
@@ -55,7 +55,7 @@ class FollowTask(Generic[M]):
         """Apply changes until the task is stopped. The initial read has already happened.
 
         Raises:
-            RequestRefused: If the range may not be read any more.
+            RequestRefused: If access to the range was revoked.
             ClosedError: If the client was closed, or the task was stopped by anything but `close`.
         """
         try:
@@ -68,12 +68,12 @@ class FollowTask(Generic[M]):
                     self.notify()
         except Exception as error:
             self.failure = error
-            # `close` ends the watch just before it stops the task. That is not a failure, and is not logged.
+            # `close` cancels the watch just before it stops the task. That is not a failure, and is not logged.
             if not (self.closed and isinstance(error, ClosedError)):
                 raise
         finally:
-            # Also after a cancellation: a state that is no longer followed must not be returned as the current one.
-            self.failure = self.failure or ClosedError("the view is not followed any more")
+            # Also after a cancellation: a state that is no longer updated must not be returned as current.
+            self.failure = self.failure or ClosedError("the view is no longer being updated")
             self.notify()
 
     def close(self) -> None:
@@ -87,7 +87,7 @@ class FollowTask(Generic[M]):
 
         Raises:
             ForkedError: If it runs in the parent process.
-            CoordError: What ended it.
+            CoordError: The error that stopped the task.
         """
         if self.inherited:
             raise ForkedError("opened in the parent process; open it again in this process")
@@ -129,7 +129,7 @@ class LiveViewBase(Generic[M]):
     """The state of a view, shared by the blocking and asyncio classes."""
 
     _ends_when_dropped: ClassVar[bool] = False
-    """Stop following when the view is garbage-collected. Only works if the follower does not refer to the view."""
+    """Stop watching when the view is garbage-collected. This works only if the follower does not refer to the view."""
 
     _reopen: Callable[[], None]
 
@@ -137,7 +137,7 @@ class LiveViewBase(Generic[M]):
         self._label = label  # for messages and thread names, such as "the instances of 'orders'"
         self._client = client
         self._timeout = timeout
-        self._opening = threading.Lock()  # only ever tried, never waited for
+        self._opening = threading.Lock()  # only ever acquired without blocking
         self._following: FollowTask[M] | None = None
         self._running: Background | None = None
         self._file: StateFile | None = None
@@ -169,7 +169,7 @@ class LiveViewBase(Generic[M]):
         Raises:
             UsageError: If the view has not been opened.
             ClosedError: If the view or its client is closed.
-            CoordError: If the view cannot be followed any more.
+            CoordError: If the view can no longer be updated.
         """
         return self._mirror.age
 
@@ -207,11 +207,11 @@ class LiveViewBase(Generic[M]):
         return following
 
     def _left(self, until: float | None) -> float | None:
-        """Seconds until the deadline, or None if there is none."""
+        """Return the seconds until the deadline, or None if there is none."""
         return None if until is None else max(0.0, until - self._client._backend.now())
 
     async def _open(self) -> None:
-        """Read the range within the caller's timeout, then follow it in the background.
+        """Read the range within the caller's timeout, then watch it in the background.
 
         Raises:
             UsageError: If the view is open, or is being opened by another thread or task.
@@ -228,7 +228,7 @@ class LiveViewBase(Generic[M]):
             if self._ends_when_dropped:
                 weakref.finalize(self, self._running.abandon).atexit = False
             self._following = following
-            # The last statement, because a signal handler may raise anywhere: then the view is closed below.
+            # This must come last: a signal handler may raise anywhere, in which case the view is closed below.
             self._opening.release()
         except BaseException as error:
             if self._opening.locked():
@@ -270,7 +270,7 @@ def reopen_after_fork(view: Any) -> None:
 
 
 def async_reopen_after_fork(view: Any) -> None:
-    """Raise `ForkedError`: the properties that notice a fork cannot await."""
+    """Raise `ForkedError`, because the properties that detect a fork cannot await."""
     raise ForkedError(f"{view._label}: opened in the parent process; open it again in this process")
 
 
@@ -302,7 +302,7 @@ class AsyncOpenable(LiveViewBase[M]):
         await self.close()
 
     async def close(self) -> None:
-        """Stop following. Calling this again has no effect."""
+        """Stop watching. Calling this again has no effect."""
         if (running := self._stop()) is not None:
             await running.stop()
         consumer, self._consumer = self._consumer, None
@@ -332,7 +332,7 @@ class AsyncLiveView(AsyncOpenable[M], Generic[M, C]):
         between. If the view is not open, the iterator uses its own watch and runs until the client is closed.
 
         Raises:
-            RequestRefused: If the range may not be read.
+            RequestRefused: If the server denied access to the range.
             ClosedError: If the client was closed.
         """
         if self._following is None:

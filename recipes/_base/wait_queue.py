@@ -38,7 +38,7 @@ class Ownership(NamedTuple):
 
 
 class AcquireOptions(NamedTuple):
-    """How to wait.
+    """Options for a wait.
 
     Attributes:
         ttl: The TTL of the lease in seconds.

@@ -22,15 +22,15 @@ from coord.recipes.cache import CacheChange, CacheMirror, confirm_current
 class KeyCache(LiveView[CacheMirror, CacheChange]):
     """A live copy of all keys with a prefix: ``with client.cache("app/") as cache: cache["app/x"]``.
 
-    The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so a
-    lookup costs no request. It always shows one complete revision: all changes of a transaction, or none of them.
-    `changes()` yields the existing keys, then every change.
+    The cache is a mapping from key to `KeyValue`. The keys are read once and then kept up to date by a watch, so
+    lookups send no requests. It always reflects one complete revision, never part of a transaction. `changes()` yields
+    the existing keys, then every change.
 
     Args:
-        key: Prefix of the keys; with ``prefix=False`` a single key.
+        key: The key prefix, or a single key if ``prefix=False``.
         prefix: False to cache only the key itself.
         max_bytes: Approximate memory limit; None for no limit. A cache that exceeds it raises `CacheFull`.
-        timeout: Time limit for the initial read. Defaults to the timeout of the client.
+        timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
         UsageError: If a single key is empty, or `max_bytes` is not a positive int.
@@ -61,19 +61,19 @@ class KeyCache(LiveView[CacheMirror, CacheChange]):
 
     @property
     def snapshot(self) -> RangeSnapshot[KeyValue]:
-        """All keys at one revision: a mapping from key to `KeyValue` that never changes.
+        """An immutable mapping from key to `KeyValue`, with all keys at one revision.
 
         Raises:
             UsageError: If the cache has not been opened.
             ClosedError: If the cache or its client is closed.
             CacheFull: If the cache exceeded its memory limit.
-            RequestRefused: If the keys may no longer be read.
+            RequestRefused: If access to the keys was revoked.
         """
         return self._mirror.snapshot
 
     @property
     def revision(self) -> int:
-        """All changes up to this revision are included.
+        """The revision up to which the cache includes all changes.
 
         Raises:
             ClosedError, CacheFull, RequestRefused: As for `snapshot`.

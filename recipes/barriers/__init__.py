@@ -1,1 +1,1 @@
-"""Barrier, double barrier, event and count-down latch."""
+"""Barrier, double barrier, event and countdown latch."""

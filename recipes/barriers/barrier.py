@@ -1,7 +1,7 @@
 """A reusable barrier for N parties.
 
 ``coord/cyclic-barriers/<name>/round`` holds the number of the current round and how many parties have arrived. Each
-party also has a key of its own, attached to its client's lease.
+party also has its own key, attached to its client's lease.
 
 - A party arrives in one transaction, which increments the count and marks its key as waiting. If there are fewer
   waiting keys than arrivals, a party is gone, and the first client to notice breaks the round.

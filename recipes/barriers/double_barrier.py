@@ -4,7 +4,7 @@ Each party has one key below ``coord/double-barriers/<name>/``, attached to its 
 
 - An entering party marks its key as waiting, and watches it.
 - The party that completes a group admits it in one transaction, which compares all of the group's keys and writes the
-  group's id to them. A party that dies at that moment is therefore not counted.
+  group's ID to them. A party that dies at that moment is therefore not counted.
 - A leaving party deletes its key and waits until the other keys of its group are deleted.
 
 A key is created empty and is marked by a second request. A delayed first request therefore cannot add a party after its

@@ -29,8 +29,8 @@ CLEAR: Final = b"clear"
 async def write_state(key: bytes, state: bytes, retrier: Retrier) -> None:
     """Write a key in such a way that no delayed request can overwrite it.
 
-    Every write compares the revision that it read, and is made even if the value does not change. It thereby
-    invalidates all requests that were sent before it.
+    Every write compares the revision that it read, and is sent even if the value does not change. This invalidates all
+    earlier requests.
 
     Raises:
         CallTimeout: If the deadline passes. The key may have been written.
@@ -47,7 +47,7 @@ async def wait_for_key(backend: Backend, key: bytes, condition: Callable[[KeyVal
     """Wait until a key exists and satisfies `condition`, however briefly.
 
     Raises:
-        WaitTimeout, CallTimeout: If the limit is reached.
+        WaitTimeout, CallTimeout: If the timeout expires.
     """
     retrier, target = Retrier(backend, limit.deadline), WatchTarget(key, deletes=False)
     while True:
@@ -60,7 +60,7 @@ async def wait_for_key(backend: Backend, key: bytes, condition: Callable[[KeyVal
 
 
 def is_set(item: KeyValue) -> bool:
-    """Return whether the key of an event says that it is set."""
+    """Return whether the event stored in this key is set."""
     return item.value == SET
 
 

@@ -1,7 +1,7 @@
-"""A count-down latch.
+"""A countdown latch.
 
-The count is stored in ``coord/latches/<name>/count`` and is changed exactly once per call, in the same way as a
-counter. The last count-down also writes ``coord/latches/<name>/done``, which is the only key that waiters watch.
+The count is stored in ``coord/latches/<name>/count`` and is changed exactly once per call, like a counter. The last
+decrement also writes ``coord/latches/<name>/done``, which is the only key that waiters watch.
 """
 
 from __future__ import annotations

@@ -25,8 +25,8 @@ class StoredConfig:
     """The stored fields of a configuration, without defaults and without validation.
 
     Attributes:
-        revision: Revision of the store at which they were read.
-        texts: The stored text of each field, by path. A rollout in progress has the path "/rollout".
+        revision: The revision at which they were read.
+        texts: The raw value of each field, by path. A rollout in progress has the path "/rollout".
     """
 
     revision: int
@@ -35,14 +35,14 @@ class StoredConfig:
 
 @dataclass(frozen=True, slots=True)
 class HistoryEntry:
-    """One state of a configuration in its history.
+    """An entry in the history of a configuration.
 
     Attributes:
-        revision: Revision of the store at which the configuration got this state.
-        time: Wall clock time of the writer in seconds since 1970. It is informative only and never compared.
+        revision: The revision at which this state took effect.
+        time: The Unix time on the writer's clock. It is informational and never used for ordering.
         author: Who made the change; empty for a state that was not written by coord.
         changed: Paths of the changed fields.
-        texts: The stored text of every field, by path.
+        texts: The raw value of every field, by path.
     """
 
     revision: int
@@ -57,7 +57,7 @@ class HistoryEntry:
 
 @dataclass(frozen=True, slots=True)
 class ChangeMetadata:
-    """The unique id, author and time of a change."""
+    """The unique ID, author and time of a change."""
 
     id: str
     author: str
@@ -72,10 +72,10 @@ def new_metadata(author: str | None) -> ChangeMetadata:
 def encode_entry(
     metadata: ChangeMetadata, changed: Iterable[str], texts: Mapping[str, str], found_at: int = 0
 ) -> bytes:
-    """The stored value of a history entry.
+    """Serialize a history entry.
 
-    `found_at` is for a state that others wrote without coord: the revision at which it was read. For all other entries
-    the revision is that of the key itself.
+    `found_at` is the revision at which a state written without coord was read. All other entries use the revision of
+    their key.
     """
     facts = asdict(metadata) | {"time": round(metadata.time, 3), "changed": sorted(changed), "state": dict(texts)}
     if found_at:
@@ -97,7 +97,7 @@ def parse_entry(item: KeyValue) -> HistoryEntry | None:
 
 
 def is_written_by(item: KeyValue, metadata: ChangeMetadata) -> bool:
-    """True if this history entry was written by the change with this metadata."""
+    """Return whether this history entry was written by the change with this metadata."""
     try:
         return bool(json.loads(item.value)["id"] == metadata.id)
     except PARSE_ERRORS:
@@ -116,7 +116,7 @@ async def read_history(backend: Backend, keys: KeyRanges, deadline: float | None
 
 
 def find_entry(history: tuple[HistoryEntry, ...], revision: int) -> HistoryEntry:
-    """The history entry of a revision.
+    """Return the history entry for a revision.
 
     Raises:
         RevisionNotFound: If there is none.
@@ -134,8 +134,8 @@ class ConfigDifference:
 
     Attributes:
         field: Its path.
-        before: Its stored text in the first state; None if it was not stored.
-        after: Its stored text in the second state; None if it was not stored.
+        before: Its raw value in the first state; None if it was not stored.
+        after: Its raw value in the second state; None if it was not stored.
     """
 
     field: str
@@ -144,5 +144,5 @@ class ConfigDifference:
 
 
 def text_differences(before: Mapping[str, str], after: Mapping[str, str]) -> tuple[ConfigDifference, ...]:
-    """The fields that differ between two states, by path."""
+    """Return the fields that differ between two states, by path."""
     return tuple(ConfigDifference(path, before.get(path), after.get(path)) for path in changed_fields(before, after))

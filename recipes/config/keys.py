@@ -14,7 +14,7 @@ from coord.recipes._base.keys import ROOT, is_reserved
 
 HISTORY_PREFIX: Final = ROOT + b"config/"
 ROLLOUT_PATH: Final = "/rollout"
-"""The path of a staged rollout among the stored texts. The path of a field never has an empty part."""
+"""The path under which a staged rollout is stored. It cannot collide with a field, whose path has no empty segment."""
 
 _DIGITS: Final = 16
 
@@ -24,8 +24,8 @@ class KeyRanges:
     """The two key ranges of a configuration.
 
     Attributes:
-        prefix: Prefix of the keys of its fields.
-        history: Prefix of the keys of its history.
+        prefix: The prefix of the field keys.
+        history: The prefix of the history keys.
     """
 
     prefix: bytes
@@ -42,11 +42,11 @@ class KeyRanges:
         return self.history + b":"
 
     def field_key(self, path: str) -> bytes:
-        """The key of a field."""
+        """Return the key of a field."""
         return self.prefix + path.encode("utf-8", "surrogateescape")
 
     def field_path(self, key: bytes) -> str | None:
-        """The path of the field with this key, or `ROLLOUT_PATH`; None for any other key, which is ignored."""
+        """Return the path of the field with this key, `ROLLOUT_PATH` for the rollout, or None for any other key."""
         try:
             path = key.removeprefix(self.prefix).decode()
         except UnicodeDecodeError:
@@ -54,7 +54,7 @@ class KeyRanges:
         return path if path == ROLLOUT_PATH or all(path.split("/")) else None
 
     def field_texts(self, items: Iterable[KeyValue]) -> dict[str, str]:
-        """The stored texts by path, including that of a rollout.
+        """Return the raw values by path, including the rollout.
 
         A key with a lease is not a field. It belongs to a lock, an election or a service, and a rollback would restore
         it without its lease. Bytes that are not UTF-8 are kept; the model rejects them.
@@ -66,20 +66,20 @@ class KeyRanges:
         }
 
     def entry_key(self, number: int) -> bytes:
-        """The key of a history entry. Keys sort by number."""
+        """Return the key of a history entry. Keys sort by number."""
         return self.history + f"{number:0{_DIGITS}d}".encode()
 
     def entry_number(self, key: bytes) -> int:
-        """The number of a history entry, 0 if the key is not that of an entry."""
+        """Return the number of a history entry, or 0 for any other key."""
         digits = key.removeprefix(self.history)
         return int(digits) if len(digits) == _DIGITS and digits.isdigit() else 0
 
 
 def key_ranges_of(prefix: str | bytes) -> KeyRanges:
-    """The key ranges of the configuration with this prefix. A missing slash at its end is added.
+    """Return the key ranges of the configuration with this prefix, adding a trailing slash if needed.
 
     Raises:
-        UsageError: If the prefix is empty, or belongs to the recipes' own keys.
+        UsageError: If the prefix is empty or reserved.
     """
     found = to_bytes(prefix).rstrip(b"/") + b"/"
     if found == b"/":
@@ -90,5 +90,5 @@ def key_ranges_of(prefix: str | bytes) -> KeyRanges:
 
 
 def changed_fields(before: Mapping[str, str], after: Mapping[str, str]) -> tuple[str, ...]:
-    """The paths at which two states differ."""
+    """Return the paths at which two states differ."""
     return tuple(sorted(path for path in before.keys() | after.keys() if before.get(path) != after.get(path)))

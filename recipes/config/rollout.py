@@ -26,8 +26,8 @@ class Process:
     """How rollouts identify a process.
 
     Attributes:
-        id: Decides whether the process belongs to a percentage of all processes.
-        labels: Properties of the process by which rollouts select.
+        id: Determines whether a percentage rollout includes the process.
+        labels: Labels of the process, which rollouts can target.
     """
 
     id: str
@@ -35,7 +35,7 @@ class Process:
 
 
 def this_process(name: str | None, labels: Mapping[str, str] | None) -> Process:
-    """The identity of this process. The id defaults to the hostname, so a host's processes switch together.
+    """Return this process's identity. The ID defaults to the hostname, so a host's processes switch together.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -50,11 +50,11 @@ class Rollout:
     """A staged rollout.
 
     Attributes:
-        id: Chosen at random when the rollout starts. It decides which processes are included first: they stay included
-            when `percent` grows, and each rollout starts with others.
+        id: Chosen at random when the rollout starts. It determines the order in which processes are included, so they
+            stay included as `percent` grows, and each rollout starts with different ones.
         percent: Percentage of the processes that are included.
-        labels: Labels that a process must have, all of them, to be included.
-        fields: The staged text of each field by path; None for a field that is removed.
+        labels: A process must have all of these labels to be included.
+        fields: The staged raw value of each field, by path; None for a field that is removed.
     """
 
     id: str
@@ -66,18 +66,18 @@ class Rollout:
         freeze_fields(self, "labels", "fields")
 
     def _includes(self, process: Process) -> bool:
-        """True if this process sees the staged values."""
+        """Return whether this process sees the staged values."""
         digest = blake2b(json.dumps([self.id, process.id]).encode(), digest_size=8).digest()
         position = int.from_bytes(digest, "big") / 2.0**64 * 100
         return self.labels.items() <= process.labels.items() and position < self.percent
 
     def _apply_to(self, texts: Mapping[str, str]) -> dict[str, str]:
-        """The stored texts with the staged values in their place, and without the rollout."""
+        """Return the raw values with the staged ones applied and the rollout removed."""
         both = {**without_rollout(texts), **self.fields}
         return {path: text for path, text in both.items() if text is not None}
 
     def _encode(self) -> str:
-        """The stored text."""
+        """Serialize the rollout."""
         facts = {"id": self.id, "percent": self.percent, "labels": dict(self.labels), "fields": dict(self.fields)}
         return json.dumps(facts, separators=(",", ":"))
 
@@ -97,7 +97,7 @@ def parse_rollout(text: str | None) -> Rollout | None:
 
 
 def check_percent(percent: object) -> float:
-    """A percentage of the processes.
+    """Validate a rollout percentage.
 
     Raises:
         UsageError: If it is not a number from 0 to 100.
@@ -106,12 +106,12 @@ def check_percent(percent: object) -> float:
 
 
 def without_rollout(texts: Mapping[str, str]) -> dict[str, str]:
-    """The stored texts of the fields alone, which processes outside of a rollout see."""
+    """Return the raw values without the rollout, as seen by processes that it does not include."""
     return {path: text for path, text in texts.items() if path != ROLLOUT_PATH}
 
 
 def visible_texts(process: Process, texts: Mapping[str, str]) -> dict[str, str]:
-    """The texts that a process sees: with the staged values if the rollout includes it."""
+    """Return the raw values that a process sees, with the staged ones if the rollout includes it."""
     rollout = parse_rollout(texts.get(ROLLOUT_PATH))
     return without_rollout(texts) if rollout is None or not rollout._includes(process) else rollout._apply_to(texts)
 
@@ -123,10 +123,10 @@ def start_rollout(
     percent: float | None,
     labels: Mapping[str, str] | None,
 ) -> dict[str, str]:
-    """Return the texts with a new rollout that stages every field in which `goal` differs.
+    """Return the raw values with a new rollout that stages every field in which `goal` differs.
 
     Raises:
-        ConfigConflict: If a rollout is in progress already.
+        ConfigConflict: If a rollout is already in progress.
         UsageError: If neither a percentage nor labels are given, or no field differs.
     """
     if ROLLOUT_PATH in texts:
@@ -135,13 +135,13 @@ def start_rollout(
         raise UsageError("a rollout needs percent=, labels=, or both")
     fields = {path: goal.get(path) for path in changed_fields(without_rollout(texts), without_rollout(goal))}
     if not fields:
-        raise UsageError("there is nothing to stage: the stored fields have these values already")
+        raise UsageError("there is nothing to stage: the stored fields already have these values")
     rollout = Rollout(name, 100 if percent is None else percent, labels or {}, fields)
     return {**texts, ROLLOUT_PATH: rollout._encode()}
 
 
 def change_rollout(texts: Mapping[str, str], percent: float | None, labels: Mapping[str, str] | None) -> dict[str, str]:
-    """Return the texts with the rollout retargeted. Arguments that are None are left unchanged.
+    """Return the raw values with the rollout retargeted. Arguments that are None are left unchanged.
 
     Raises:
         ConfigConflict: If no rollout is in progress.
@@ -153,7 +153,7 @@ def change_rollout(texts: Mapping[str, str], percent: float | None, labels: Mapp
 
 
 def promote_rollout(texts: Mapping[str, str]) -> dict[str, str]:
-    """Return the texts with the staged values applied and the rollout removed.
+    """Return the raw values with the staged ones applied and the rollout removed.
 
     Raises:
         ConfigConflict: If no rollout is in progress.
@@ -162,7 +162,7 @@ def promote_rollout(texts: Mapping[str, str]) -> dict[str, str]:
 
 
 def abort_rollout(texts: Mapping[str, str]) -> dict[str, str]:
-    """The stored texts without the rollout, even if its text is invalid.
+    """Return the raw values without the rollout, even if it cannot be parsed.
 
     Raises:
         ConfigConflict: If no rollout is in progress.
@@ -173,7 +173,7 @@ def abort_rollout(texts: Mapping[str, str]) -> dict[str, str]:
 
 
 def current_rollout(texts: Mapping[str, str]) -> Rollout:
-    """The rollout that is in progress.
+    """Return the rollout in progress.
 
     Raises:
         ConfigConflict: If there is none.

@@ -1,16 +1,17 @@
-"""The fields of a configuration model: their stored text, and the model object that is built from them.
+"""Conversion between stored strings and the fields of a configuration model.
 
 A model is a pydantic model, a dataclass, a TypedDict, or `dict`, which accepts whatever is stored. `schema_of`
 describes its fields as a tree. A field is addressed by its path: ``{"db": {"host": …}}`` is the field ``db/host``, and
 each field is stored under its own key. `pydantic.TypeAdapter` validates the fields as one JSON document.
 
-etcd stores text, fields have types. A value is converted as follows:
+etcd stores strings, whereas fields are typed. Values are converted as follows:
 
-- A field of a text type (`str`, `bytes`, and types made from text: paths, dates, secrets) is stored as it is.
-- Every other value is stored as JSON: ``5``, ``true``, ``["a","b"]``, ``{"a":1}``. Text that is not valid JSON is read
-  as text, so that ``etcdctl put /app/level debug`` needs no quotes. Text that looks like JSON is quoted when coord
-  writes it.
-- ``null`` is None where the field may be None.
+- String-like fields (`str`, `bytes`, and types parsed from strings, such as paths, dates and secrets) are stored
+  verbatim.
+- Every other value is stored as JSON: ``5``, ``true``, ``["a","b"]``, ``{"a":1}``. A value that is not valid JSON is
+  read as a string, so that ``etcdctl put /app/level debug`` needs no quotes. coord quotes strings that look like JSON
+  when it writes them.
+- ``null`` means None in nullable fields.
 
 This module does no I/O.
 """
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
 
 BytesMode = Literal["utf8", "base64", "hex"]
 OnUnknownField = Callable[[str], None]
-"""Called with the path of a value that belongs to no field of the model."""
+"""Called with the path of each value that is not a field of the model."""
 
 
 # --- The schema of a model
@@ -64,7 +65,7 @@ class Leaf:
     Attributes:
         text: True if the value is stored as plain text, False if it is stored as JSON.
         nullable: True if ``null`` stands for None.
-        bytes_mode: How the model expects bytes in JSON.
+        bytes_mode: How the model encodes bytes in JSON.
     """
 
     text: bool = False
@@ -74,12 +75,12 @@ class Leaf:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A model, or a field that has fields of its own.
+    """A model, or a field with nested fields.
 
     Attributes:
         fields: The declared fields by name.
         aliases: Names under which the model expects a field, where they differ from the field's name.
-        closed: True if values of unknown fields are left out, False if they are passed to the model.
+        closed: True if unknown fields are dropped, False if they are passed to the model.
         nullable: True if it may be None, which is stored as ``null`` at its own key.
         wraps_root: True for a `RootModel` of a single value, which is stored as the field ``root``.
     """
@@ -97,11 +98,11 @@ UNTYPED: Final = Record()
 """The schema of `dict`: a value of any type, or any fields."""
 
 _JSON: Final = (bool, int, float, timedelta, type(None), Mapping, Collection)
-"""Types that are stored as JSON. A timedelta is among them so that it may be a number of seconds."""
+"""Types that are stored as JSON. timedelta is included so that it can be given as a number of seconds."""
 
 
 def schema_of(model: Any) -> Record:
-    """The fields of a model.
+    """Return the schema of a model.
 
     Raises:
         UsageError: If it is not a supported kind of model.
@@ -114,7 +115,7 @@ def schema_of(model: Any) -> Record:
         if root is model:
             raise UsageError(f"model must be a pydantic model, a dataclass, a TypedDict or dict, got {model!r}")
         found = Record({"root": found}, closed=True, wraps_root=True)
-    _adapter(model)  # an unsupported field type is reported now, and not as invalid values later
+    _adapter(model)  # report an unsupported field type now, rather than as an invalid value later
     return found
 
 
@@ -137,14 +138,14 @@ def _is_root_model(kind: Any) -> bool:
 
 
 def _root_type(kind: Any) -> Any:
-    """The type that a `RootModel` wraps; any other type is returned as it is."""
+    """Return the type that a `RootModel` wraps, or any other type unchanged."""
     return strip_annotations(kind.model_fields["root"].annotation) if _is_root_model(kind) else kind
 
 
 def _record(kind: Any, enclosing: tuple[Any, ...]) -> Record | None:
-    """The fields of a type, None if it has none. `enclosing` are the types in whose fields it occurs."""
+    """Return the fields of a type, or None if it has none. `enclosing` holds the types that it is nested in."""
     if not isinstance(kind, type) or kind in enclosing:
-        return None  # a type that contains itself is stored as one value
+        return None  # a recursive type is stored as one value
     within = (*enclosing, kind)
     model: Any = kind
     if _is_pydantic(kind):
@@ -162,7 +163,7 @@ def _record(kind: Any, enclosing: tuple[Any, ...]) -> Record | None:
 
 
 def _alias(info: Any) -> str | None:
-    """The name under which pydantic expects a field, None if it has no alias."""
+    """Return the alias under which pydantic expects a field, or None."""
     alias = info.validation_alias
     for each in getattr(alias, "choices", None) or (alias, info.alias):
         if isinstance(each, str):
@@ -181,7 +182,7 @@ def _node(kind: Any, enclosing: tuple[Any, ...], bytes_mode: BytesMode = "utf8")
 
 
 def strip_annotations(kind: Any) -> Any:
-    """A declared type without `Annotated`, `Required`, `NotRequired` and `NewType`."""
+    """Strip `Annotated`, `Required`, `NotRequired` and `NewType` from a type."""
     while True:
         if get_origin(kind) in (Annotated, Required, NotRequired):
             kind = get_args(kind)[0]
@@ -192,7 +193,7 @@ def strip_annotations(kind: Any) -> Any:
 
 
 def union_members(kind: Any) -> tuple[Any, ...]:
-    """The members of a union, or the type itself if it is not a union."""
+    """Return the members of a union, or the type itself if it is not a union."""
     return get_args(kind) if get_origin(kind) in (Union, types.UnionType) else (kind,)
 
 
@@ -215,14 +216,14 @@ def _is_text(kind: Any) -> bool:
 
 
 def decode(text: str, leaf: Leaf) -> Any:
-    """The value of a stored text."""
+    """Decode a stored string."""
     if leaf.nullable and text == "null":
         return None
     return text if leaf.text else json_or_text(text)
 
 
 def json_or_text(text: str) -> Any:
-    """The value of a text that may be JSON; the text itself if it is not."""
+    """Parse a string as JSON, or return it unchanged if it is not valid JSON."""
     try:
         return json.loads(text, parse_constant=_refuse_constant)
     except (ValueError, RecursionError):
@@ -234,7 +235,7 @@ def _refuse_constant(constant: str) -> Any:
 
 
 def encode(value: Any, leaf: Leaf, path: str) -> str:
-    """The text that `decode` turns back into the value. `path` names the field in errors.
+    """Encode a value as a string; the inverse of `decode`. `path` names the field in errors.
 
     Raises:
         UsageError: If the value cannot be stored.
@@ -249,7 +250,7 @@ def encode(value: Any, leaf: Leaf, path: str) -> str:
     except (TypeError, ValueError, RecursionError) as error:
         raise UsageError(f"{path}: the value cannot be stored as UTF-8 text or JSON: {error}") from error
     if leaf.nullable and text == "null" and plain is not None:
-        raise UsageError(f"{path}: the text 'null' cannot be stored, because it stands for None in this field")
+        raise UsageError(f"{path}: the string 'null' cannot be stored, because it stands for None in this field")
     return text
 
 
@@ -269,7 +270,7 @@ def _text_of(value: Any) -> str:
 
 
 def _reveal(value: Any) -> Any:
-    """The value without models and secrets. pydantic would serialize secrets as asterisks and omit excluded fields."""
+    """Unwrap models and secrets, because pydantic would mask secrets and omit excluded fields."""
     if hasattr(value, "get_secret_value"):
         return _reveal(value.get_secret_value())
     if _is_root_model(type(value)):
@@ -281,7 +282,7 @@ def _reveal(value: Any) -> Any:
 
 
 def as_record(value: Any) -> dict[str, Any] | None:
-    """The fields of a mapping, a dataclass or a pydantic model; None for any other value."""
+    """Return the fields of a mapping, a dataclass or a pydantic model, or None for any other value."""
     if isinstance(value, Mapping):
         return dict(value)
     if _is_root_model(type(value)):
@@ -297,7 +298,7 @@ def as_record(value: Any) -> dict[str, Any] | None:
 
 
 def join_path(path: str, name: object) -> str:
-    """The path of the field `name` in the record at `path`.
+    """Return the path of the field `name` in the record at `path`.
 
     Raises:
         UsageError: If the name cannot be part of a path.
@@ -308,14 +309,14 @@ def join_path(path: str, name: object) -> str:
 
 
 def parent_paths(path: str) -> Iterator[str]:
-    """The paths of the records that contain a field, innermost first."""
+    """Return the paths of the records that contain a field, innermost first."""
     while "/" in path:
         path = path.rpartition("/")[0]
         yield path
 
 
 def find_field(schema: Record, path: str) -> Node | None:
-    """The field at a path; None if the model has no such field."""
+    """Return the field at a path, or None if the model has no such field."""
     node: Node | None = schema
     for name in path.split("/"):
         if not isinstance(node, Record):
@@ -325,17 +326,17 @@ def find_field(schema: Record, path: str) -> Node | None:
 
 
 def leaf_at(schema: Record, path: str) -> Leaf:
-    """How the single value at a path is stored."""
+    """Return the schema of the scalar at a path."""
     node = find_field(schema, path)
     return node if isinstance(node, Leaf) else Leaf()
 
 
 def flatten(value: Any, schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
-    """The values of all fields by path. Unknown fields are reported to `on_unknown` and left out.
+    """Return the values of all fields by path. Unknown fields are reported to `on_unknown` and dropped.
 
     Raises:
         UsageError: If `value` has no fields, or a name cannot be part of a path.
-        ConfigInvalid: If there is a single value where the model has a record.
+        ConfigInvalid: If a scalar is given where the model expects a record.
     """
     if schema.wraps_root and _is_root_model(type(value)):
         value = {"root": value.root}
@@ -367,12 +368,12 @@ def _flatten(
 
 
 def decode_fields(texts: Mapping[str, str], schema: Record, on_unknown: OnUnknownField) -> dict[str, Any]:
-    """The values of all fields by path, from their stored texts.
+    """Decode the stored strings into field values, by path.
 
-    A record may also be stored as one JSON object. Keys of single fields take precedence over it.
+    A record may also be stored as one JSON object. Keys of individual fields take precedence over it.
 
     Raises:
-        ConfigInvalid: If a stored text cannot be the value of its field.
+        ConfigInvalid: If a stored string is not valid for its field.
     """
     out: dict[str, Any] = {}
     for path in sorted(texts):  # a record comes before its fields
@@ -394,7 +395,7 @@ def decode_fields(texts: Mapping[str, str], schema: Record, on_unknown: OnUnknow
 
 
 def nest(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Nested dictionaries from values by path.
+    """Build nested dictionaries from values by path.
 
     Raises:
         ConfigInvalid: If a path has both a value and fields below it.
@@ -415,12 +416,12 @@ def nest(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_json: bool = True) -> Any:
-    """The model object for values by path, with read-only containers.
+    """Build a model instance with read-only containers from values by path.
 
-    Stored values are validated as JSON, so that a strict model accepts the text of a date or a list for a tuple.
+    Stored values are validated as JSON, so that a strict model accepts a string for a date or a list for a tuple.
 
     Raises:
-        ConfigInvalid: If the values do not fit the model. The cause is the model's own error.
+        ConfigInvalid: If the values do not match the model. The model's own error is chained as the cause.
     """
     if model is dict:
         return freeze(nest(values))
@@ -437,17 +438,17 @@ def build_model(model: Any, schema: Record, values: Mapping[str, Any], *, as_jso
         if as_json:
             return freeze(_adapter(model).validate_json(json.dumps(data), by_name=True))
         return freeze(_adapter(model).validate_python(data, strict=False, by_name=True))
-    # Validators may raise anything. Whatever it is, the values are invalid.
+    # Validators may raise anything, and any exception means that the values are invalid.
     except Exception as error:
         raise ConfigInvalid(_describe_error(error)) from error
 
 
 def check_round_trip(model: Any, schema: Record, stored: Mapping[str, Any], requested: Mapping[str, Any]) -> None:
-    """Check that readers get from the `stored` values what the model makes of the `requested` ones.
+    """Verify that the `stored` values produce the same model instance as the `requested` ones.
 
     Raises:
-        ConfigInvalid: If the values do not fit the model.
-        UsageError: If a value would change by being stored, such as a date in a field without a type.
+        ConfigInvalid: If the values do not match the model.
+        UsageError: If a value would not survive a round trip, such as a date in an untyped field.
     """
     read = build_model(model, schema, stored)
     requested = {path: value for path, value in requested.items() if path in stored and not isinstance(value, Default)}

@@ -22,7 +22,7 @@ class Ephemeral(EphemeralBase[V]):
         Raises:
             CallTimeout: If the server did not respond in time.
             RequestRefused: If the server rejected the key.
-            UsageError: If this client already has an open key with the same id.
+            UsageError: If this client already has an open key with the same ID.
             ClosedError: If this object or the client is closed.
         """
         return self._open(scoped=False)

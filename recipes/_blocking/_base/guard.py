@@ -49,7 +49,7 @@ class Guard(BlockGuard):
 
     @property
     def lost(self) -> GuardEvent:
-        """Set when ownership is lost or taken away from the holder. A normal release does not set it."""
+        """Set when ownership is lost or revoked. A normal release does not set it."""
         return GuardEvent(self, self._is_lost)
 
     @property

@@ -44,7 +44,7 @@ class Openable(LiveViewBase[M]):
         self.close()
 
     def close(self) -> None:
-        """Stop following. Calling this again has no effect."""
+        """Stop watching. Calling this again has no effect."""
         if (running := self._stop()) is not None:
             running.stop()
         consumer, self._consumer = self._consumer, None
@@ -74,7 +74,7 @@ class LiveView(Openable[M], Generic[M, C]):
         between. If the view is not open, the iterator uses its own watch and runs until the client is closed.
 
         Raises:
-            RequestRefused: If the range may not be read.
+            RequestRefused: If the server denied access to the range.
             ClosedError: If the client was closed.
         """
         if self._following is None:

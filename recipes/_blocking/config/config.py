@@ -74,20 +74,20 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     that order.
 
     Args:
-        prefix: Prefix of the keys. A missing slash at its end is added.
-        model: A pydantic model, a dataclass, a TypedDict, or `dict` for whatever is stored.
-        defaults: Default values: a mapping, or an object of the model.
-        file: Path of a TOML, JSON or YAML file with further values. It is read once.
-        env_prefix: Prefix of environment variables with further values: with ``APP_``, ``APP_DB__HOST`` is the field
-            ``db/host``. They are read once.
-        cache: Path of a file that keeps the last valid state. It is used if the server is unreachable at the start.
-        keep: Number of changes that the history keeps.
-        author: The author recorded in the history. Defaults to the process id and host name.
-        id: Identifies this process in rollouts to a percentage of all processes. Defaults to the host name.
-        labels: Properties of this process by which rollouts can select.
+        prefix: The key prefix. A trailing slash is added if it is missing.
+        model: A pydantic model, a dataclass, a TypedDict, or `dict` to accept any stored fields.
+        defaults: Default values, as a mapping or an instance of the model.
+        file: The path of a TOML, JSON or YAML file with additional values. It is read once.
+        env_prefix: The prefix of environment variables with additional values. With ``APP_``, ``APP_DB__HOST`` sets the
+            field ``db/host``. They are read once.
+        cache: The path of a file that stores the last valid state. It is used if the server is unreachable at startup.
+        keep: The number of changes to keep in the history.
+        author: The author recorded in the history. Defaults to the process ID and hostname.
+        id: Identifies this process in percentage rollouts. Defaults to the hostname.
+        labels: Labels of this process, which rollouts can target.
         on_change: Called with each change after the first read, one call at a time, in a task (asyncio) or a thread.
             If it raises, it is retried until it succeeds.
-        timeout: Time limit for the initial read. Defaults to the timeout of the client.
+        timeout: The timeout of the initial read. Defaults to the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -139,10 +139,10 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
     @property
     def current(self) -> T:
-        """The newest valid value. It is kept up to date in the background while the configuration is open.
+        """The latest valid value. It is kept up to date in the background while the configuration is open.
 
-        The object is replaced as a whole, never changed. While the server cannot be reached, or the stored state is
-        invalid, it is the last valid value; see `error` and `stale`.
+        The object is replaced, never modified. While the server is unreachable or the stored state is invalid, this is
+        the last valid value; see `error` and `stale`.
 
         Raises:
             UsageError, ClosedError: If the configuration is not open.
@@ -151,14 +151,14 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
     @property
     def revision(self) -> int:
-        """Revision of the store at which `current` was seen."""
+        """The revision at which `current` was observed."""
         return self._state().revision
 
     @property
     def error(self) -> CoordError | None:
-        """Why `current` differs from what is stored; None if it does not.
+        """The reason that `current` differs from the stored state, or None if they match.
 
-        Either the stored state is invalid, or the configuration cannot be followed any more.
+        Either the stored state is invalid, or the configuration can no longer be watched.
         """
         state = self._state()
         failure = None if self._following is None else self._following.failure
@@ -182,12 +182,12 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
     @property
     def included(self) -> bool:
-        """True if a rollout is in progress and includes this process, so that `current` has the staged values."""
+        """Whether a rollout in progress includes this process, in which case `current` has the staged values."""
         staged = self.staged
         return staged is not None and staged._includes(self._process)
 
     def origin(self, field: str) -> str:
-        """The source of a field's value: "etcd", "environment", "file", "defaults", or "model" for its own default.
+        """Return a field's source: "etcd", "environment", "file", "defaults", or "model" for the model's default.
 
         Raises:
             UsageError: If there is no such field.
@@ -279,27 +279,28 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         timeout: Timeout = DEFAULT,
         **fields: Any,
     ) -> ConfigChange[T]:
-        """Change several fields in one transaction. When it returns, `current` has the new values.
+        """Change several fields in one transaction. When this returns, `current` has the new values.
 
-        Fields are given by name, or as a mapping whose names may be paths ("db/host"). A field called `timeout` must be
-        given in a mapping. `coord.DEFAULT` removes a field from the store, so that the layer below it becomes visible.
-        If another client changed the configuration since the state that this object shows, nothing is written.
+        Pass fields as keyword arguments, or as a mapping whose keys may be paths ("db/host"). A field called `timeout`
+        must be passed in a mapping. `coord.DEFAULT` removes a field from the store, so that it falls back to the next
+        source. If another client has changed the configuration and this object has not seen the change yet, nothing is
+        written.
 
-        If the new value depends on the old one, pass a function. It receives the current value and returns the changes:
-        a mapping, or a changed copy of its argument. It is called again if others wrote in the meantime.
+        If the new value depends on the old one, pass a function. It receives the current value and returns either a
+        mapping of changes or a modified copy of its argument. It is called again after a concurrent write.
 
         Raises:
-            ConfigInvalid: If the result does not fit the model. Nothing was written.
+            ConfigInvalid: If the result does not match the model. Nothing was written.
             ConfigConflict: If another client changed the configuration. Nothing was written.
             UsageError: If there is no such field, or its value would not be read back unchanged.
-            CallTimeout: If the timeout passed. Nothing was written.
+            CallTimeout: If the timeout expired. Nothing was written.
             OutcomeUnknown: If the change may have been written.
             RequestRefused, HistoryLost, ClosedError.
         """
         return self._apply(self._update_transform(changes, fields, timeout), timeout)
 
     def stored(self, *, timeout: Timeout = DEFAULT) -> StoredConfig:
-        """Read the stored text of every field, even if it is invalid. The configuration need not be open.
+        """Read the raw value of every stored field, even if it is invalid. The configuration need not be open.
 
         Raises:
             CallTimeout, RequestRefused, HistoryLost, ClosedError.
@@ -311,19 +312,19 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     def update_stored(
         self, texts: Mapping[str, str | None], *, if_revision: int | None = None, timeout: Timeout = DEFAULT
     ) -> ConfigChange[T]:
-        """Write the texts of several fields verbatim, in one transaction. For tools that do not know the model.
+        """Write raw values to several fields in one transaction. Intended for tools that do not know the model.
 
         Args:
-            texts: The new text of each field, by path. None deletes the field.
+            texts: The new raw value of each field, by path. None deletes the field.
             if_revision: Write only if the configuration has not changed since this revision, as returned by `stored`.
                 A field that was deleted without coord does not count as a change.
-            timeout: Time limit. Defaults to the client's timeout.
+            timeout: How long to wait for the server. Defaults to the client's timeout.
 
         Raises:
             ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.
             ConfigInvalid: If the result does not match the model. Nothing was written.
-            UsageError: If a path or a text is invalid.
-            CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
+            UsageError: If a path or a value is invalid. CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost,
+            ClosedError.
         """
 
         def transform(found: Snapshot) -> Mapping[str, str]:
@@ -335,13 +336,13 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     def rollback(self, revision: int, *, if_revision: int | None = None, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
         """Restore a revision from the history. The rollback is recorded as a new change.
 
-        `if_revision` is as for `update_stored`.
+        See `update_stored` for `if_revision`.
 
         Raises:
             ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.
-            RevisionNotFound: If the history does not have the revision.
-            ConfigInvalid: If the old state no longer fits the model. Nothing was written.
-            CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
+            RevisionNotFound: If the revision is not in the history.
+            ConfigInvalid: If the old state no longer matches the model. Nothing was written. CallTimeout,
+            OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
         deadline = client_deadline(self._client, timeout)
         goal = find_entry(self.history(timeout=timeout), revision).texts
@@ -372,13 +373,13 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
 
         Other processes keep the old values until `promote` applies the staged values everywhere or `abort` discards
         them. Without `changes`, this updates the percentage or labels of the current rollout; raising the percentage
-        never excludes a process. With `raw`, `changes` holds texts as for `update_stored`.
+        never excludes a process. With `raw`, `changes` holds raw values, as in `update_stored`.
 
         Raises:
-            ConfigInvalid: If the result does not fit the model. Nothing was written.
+            ConfigInvalid: If the result does not match the model. Nothing was written.
             ConfigConflict: If another rollout is in progress, or there is none to change. Nothing was written.
             UsageError: If there is no such field, its value cannot be stored, or no processes are selected.
-            CallTimeout: If the timeout passed. Nothing was written.
+            CallTimeout: If the timeout expired. Nothing was written.
             OutcomeUnknown: If the change may have been written.
             RequestRefused, HistoryLost, ClosedError.
         """
@@ -394,7 +395,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         return self._apply(lambda found: self._validated(promote_rollout(found.texts)), timeout)
 
     def abort(self, *, timeout: Timeout = DEFAULT) -> ConfigChange[T]:
-        """Remove the staged values. All processes see the values from before the rollout again.
+        """Discard the staged values, so that all processes revert to the values from before the rollout.
 
         Raises:
             ConfigConflict: If no rollout is in progress.
@@ -414,11 +415,11 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     def diff(
         self, before: int, after: int | None = None, *, timeout: Timeout = DEFAULT
     ) -> tuple[ConfigDifference, ...]:
-        """The stored fields that differ between two revisions of the history, or between one and the current state.
+        """Return the fields that differ between two revisions in the history, or between one and the current state.
 
         Raises:
-            RevisionNotFound: If the history does not have one of the revisions.
-            CallTimeout, RequestRefused, HistoryLost, ClosedError.
+            RevisionNotFound: If either revision is not in the history. CallTimeout, RequestRefused, HistoryLost,
+            ClosedError.
         """
         history = self.history(timeout=timeout)
         old = find_entry(history, before).texts
@@ -444,7 +445,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
                     break
 
     def _change_of(self, applied: AppliedChange) -> ConfigChange[T]:
-        """An applied change as this process sees it."""
+        """Return an applied change as this process sees it."""
         before, after = (visible_texts(self._process, texts) for texts in (applied.before, applied.after))
         try:
             old = self._layers.build(before).value
@@ -453,7 +454,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         fields, written = changed_fields(before, after), text_differences(applied.before, applied.after)
         try:
             return ConfigChange(old, self._layers.build(after).value, fields, applied.revision, None, written)
-        except ConfigInvalid as error:  # an aborted rollout uncovered invalid values that others had written
+        except ConfigInvalid as error:  # aborting a rollout exposed invalid values written by other clients
             return ConfigChange(old, old, fields, applied.revision, error, written)
 
     def _update_transform(self, changes: Changes, fields: Mapping[str, Any], timeout: Timeout) -> Transform:
@@ -461,7 +462,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         if changes is not None and fields:
             raise UsageError("update() takes fields by name, or a mapping or function, not both")
         if changes is None and not isinstance(timeout, Default) and (not fields or "timeout" in self._schema.fields):
-            # Otherwise a field called timeout would silently stay as it is.
+            # Otherwise a field called timeout would silently remain unchanged.
             raise UsageError(
                 'timeout= limits the duration of update(); to change a field of that name: update({"timeout": …})'
             )
@@ -508,7 +509,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
     def _validated(
         self, texts: Mapping[str, str], requested: Values = None, staged: Values = None
     ) -> Mapping[str, str]:
-        """The texts, if they are valid both with and without the staged values."""
+        """Return the raw values if they are valid both with and without the staged ones."""
         self._layers.check(texts, requested or {})
         rollout = parse_rollout(texts.get(ROLLOUT_PATH))
         if rollout is not None:
