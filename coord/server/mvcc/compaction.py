@@ -1,4 +1,4 @@
-"""Removes compacted revisions from the index and the backend, in steps."""
+"""Incrementally removes compacted revisions from the index and the backend."""
 
 from typing import Final
 
@@ -10,24 +10,25 @@ BATCH: Final = 250
 
 
 def is_compaction_pending(store: Store) -> bool:
-    """Return True if a compaction is scheduled but not finished."""
+    """Return True if a compaction is scheduled but has not finished."""
     return store.finished_compaction < store.compact_revision
 
 
 def compact_steps(store: Store) -> Steps[None]:
     """Remove everything below the compact revision.
 
-    The compact revision is replicated through the log. Removing the data is up to each member: it may lag behind, and
-    it continues after a restart. Only keys that have a history are examined, so a store whose keys are written once is
-    compacted for free.
+    The compact revision is replicated through the log, but each member removes the data independently: removal may lag
+    behind, and it resumes after a restart. Only keys with a history are examined, so compacting write-once keys costs
+    nothing.
 
-    A compaction that is scheduled meanwhile is included. The generator may be abandoned at any step and started again.
+    Compactions scheduled while this one is running are picked up too. The generator can be abandoned at any step and
+    restarted.
 
     Source: etcd server/storage/mvcc/kvstore_compaction.go.
     """
     while is_compaction_pending(store):
         target = store.compact_revision
-        # Long reads that began before the compaction still need the data. They end by themselves.
+        # Long reads that started before the compaction still need the data, so wait for them to finish.
         while store.is_pinned_below(target):
             yield WAIT
         yield from _compact_index(store, target)

@@ -1,4 +1,4 @@
-"""HashKV: a checksum of the store up to a revision, equal to etcd's."""
+"""HashKV: an etcd-compatible checksum of the store up to a revision."""
 
 import struct
 from collections.abc import Callable, Iterator
@@ -13,13 +13,13 @@ from coord.server.runtime.steps import Steps
 
 _HASHED_PER_UNIT: Final = 32
 SLICE_BYTES: Final = 1 << 14
-"""The number of bytes hashed in one step. Takes about 1 ms in plain Python."""
+"""The number of bytes hashed per step, which takes about 1 ms in pure Python."""
 _POLYNOMIAL: Final = 0x82F63B78
 
 
 @cache
 def _tables() -> tuple[list[int], list[int]]:
-    """Return the CRC tables for one byte and for two bytes. Building them takes 20 ms, so it is done on first use."""
+    """Return the one-byte and two-byte CRC tables. They take 20 ms to build, so they are built on first use."""
     by_byte = []
     for byte in range(256):
         value = byte
@@ -34,7 +34,7 @@ def _tables() -> tuple[list[int], list[int]]:
 
 
 def crc32c(crc: int, data: bytes) -> int:
-    """Extend a CRC-32C in plain Python, two bytes at a time."""
+    """Extend a CRC-32C in pure Python, two bytes at a time."""
     by_byte, by_pair = _tables()
     crc ^= 0xFFFFFFFF
     for pair in struct.unpack_from(f"<{len(data) // 2}H", data):
@@ -46,7 +46,7 @@ def crc32c(crc: int, data: bytes) -> int:
 
 def _fastest_crc32c() -> Callable[[int, bytes], int]:
     try:
-        module = import_module("google_crc32c")  # an optional dependency that hashes 1 GB/s
+        module = import_module("google_crc32c")  # optional dependency; hashes at 1 GB/s
     except ImportError:
         return crc32c
     extend: Callable[[int, bytes], int] = module.extend
@@ -60,9 +60,9 @@ extend_crc32c: Final = _fastest_crc32c()
 def hash_steps(store: Store, revision: int) -> Steps[int]:
     """Compute HashKV at a readable `revision`.
 
-    HashKV is the same on all members with the same data, no matter how far each has finished its compactions. It is the
-    CRC-32C of "key" followed by every revision key and record, in order, that a compaction would leave in the store.
-    The hash at a negative revision covers no records.
+    The hash is the same on all members with the same data, regardless of how far their compactions have progressed. It
+    is the CRC-32C of "key" followed, in order, by every revision key and record that would survive a compaction. The
+    hash at a negative revision covers no records.
 
     Source: etcd server/storage/mvcc/hash.go.
     """
@@ -72,7 +72,7 @@ def hash_steps(store: Store, revision: int) -> Steps[int]:
         runs = yield from _surviving_keys(store, compacted, revision)
         for rev_key, record in _hashed_records(store, merge(*runs), compacted, revision):
             crc = extend_crc32c(crc, rev_key)
-            # A single value may be large, and hashing it in plain Python takes long.
+            # A single value may be large, and hashing it in pure Python is slow.
             for at in range(0, len(record), SLICE_BYTES):
                 part = record[at : at + SLICE_BYTES]
                 crc = extend_crc32c(crc, part)
@@ -83,7 +83,7 @@ def hash_steps(store: Store, revision: int) -> Steps[int]:
 def _hashed_records(
     store: Store, kept: Iterator[bytes], compacted: int, revision: int
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yield revision keys and records in order: first the survivors of the compaction, then all later revisions."""
+    """Yield revision keys and records in order: first those that survive the compaction, then later revisions."""
     for rev_key in kept:
         yield rev_key, store.fetch(rev_key)
     for main in range(max(compacted, 0) + 1, revision + 1):
@@ -94,8 +94,8 @@ def _hashed_records(
 def _surviving_keys(store: Store, compacted: int, revision: int) -> Steps[list[list[bytes]]]:
     """Return the revision keys up to `compacted` that a compaction at `revision` would keep, in sorted runs.
 
-    This makes members agree whether or not they have removed the other records yet. Tombstones are never kept. If no
-    key exists at `revision`, etcd skips nothing: the result is then what the last compaction kept.
+    This keeps members in agreement whether or not they have removed the other records yet. Tombstones are never kept.
+    If no key exists at `revision`, etcd skips nothing, so the result is whatever the last compaction kept.
     """
     if min(compacted, revision) <= 0:
         return []

@@ -1,4 +1,4 @@
-"""The in-memory index: the revisions of each key."""
+"""The in-memory index from keys to revisions."""
 
 import struct
 from collections.abc import Iterable
@@ -19,28 +19,29 @@ _pack_tombstone_key: Final = struct.Struct(">QcQc").pack
 
 
 class KeyIndex:
-    """The revisions of every key that compaction has not removed.
+    """Maps each key to its uncompacted revisions.
 
-    Each live key has an entry of 34 packed bytes: the revision of its current record, its create revision and its
-    version. Older revisions, including deletions, form the history of the key: items of 18 bytes in ascending order.
+    Each live key has a packed 34-byte entry holding the revision of its current record, its create revision and its
+    version. Older revisions, including deletions, form the key's history, a sequence of 18-byte items in ascending
+    order.
 
     Entries and histories are byte strings because the garbage collector does not track those. With tuples or objects, a
-    full collection over a million keys stops the server for half a second.
+    full collection over a million keys pauses the server for half a second.
 
-    Live keys are sorted separately from deleted keys. Nearly all ranges and counts read the newest revision, and this
-    way they never iterate over tombstones that await compaction.
+    Live and deleted keys are sorted separately. Almost all ranges and counts read the latest revision, so they never
+    have to iterate over tombstones awaiting compaction.
     """
 
     def __init__(self) -> None:
         self.live: dict[bytes, bytes] = {}  # key -> entry
         self.keys: SortedList = SortedList()  # exactly the keys of `live`
-        self.history: dict[bytes, bytearray] = {}  # never empty; of a deleted key, ends with a tombstone
+        self.history: dict[bytes, bytearray] = {}  # never empty; ends with a tombstone if the key is deleted
         self._deleted: SortedList = SortedList()  # exactly the keys of `history` that are not in `live`
 
     # --- writes
 
     def put(self, key: bytes, main: int, sub: int) -> tuple[int, int, bytes]:
-        """Add a put of `key` at (main, sub). Return its create revision, its version and its revision key."""
+        """Record a put of `key` at (main, sub). Return its create revision, version and revision key."""
         old = self.live.get(key)
         if old is None:
             create, version = main, 1
@@ -59,7 +60,7 @@ class KeyIndex:
         return create, version, entry[:REVISION_KEY_LEN]
 
     def delete(self, key: bytes, main: int, sub: int) -> bytes:
-        """Add a deletion of the live `key` at (main, sub). Return the revision key of its tombstone."""
+        """Record a deletion of the live `key` at (main, sub). Return the tombstone's revision key."""
         old = self.live.pop(key, None)
         if old is None:
             invariant(False, "deleted a key that is not live", key=key)
@@ -77,7 +78,7 @@ class KeyIndex:
     # --- reads
 
     def find(self, key: bytes, revision: int) -> bytes | None:
-        """Return the revision key of the record that `key` had at `revision`, or None if the key did not exist then."""
+        """Return the revision key of `key` as of `revision`, or None if the key did not exist."""
         entry = self.live.get(key)
         if entry is not None and unpack_main(entry)[0] <= revision:
             return entry[:REVISION_KEY_LEN]
@@ -90,23 +91,23 @@ class KeyIndex:
         return bytes(history[at : at + REVISION_KEY_LEN])
 
     def metadata(self, key: bytes) -> tuple[int, int, int]:
-        """Return create revision, mod revision and version of a live key."""
+        """Return the create revision, mod revision and version of a live key."""
         entry = self.live[key]
         create, version = _unpack_create_version(entry, HISTORY_ITEM_LEN)
         return create, unpack_main(entry)[0], version
 
     def select(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
-        """Return the live keys with start <= key < end, at most `limit`."""
+        """Return up to `limit` live keys with start <= key < end."""
         window: Iterable[bytes] = self.keys.irange(start, end, (True, False))
         return list(window) if limit is None else list(islice(window, limit))
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        """Return how many live keys `select` would find, in O(log n)."""
+        """Count the live keys that `select` would return, in O(log n)."""
         stop = len(self.keys) if end is None else self.keys.bisect_left(end)
         return max(0, int(stop - self.keys.bisect_left(start)))
 
     def select_with_deleted(self, start: bytes, end: bytes | None, limit: int | None = None) -> list[bytes]:
-        """Like `select`, but include deleted keys whose history still exists. Reads of old revisions need them."""
+        """Like `select`, but include deleted keys that still have a history, for historical reads."""
         live = self.select(start, end, limit)
         deleted = self._deleted.irange(start, end, (True, False)) if self._deleted else ()
         live.extend(deleted if limit is None else islice(deleted, limit))
@@ -114,7 +115,7 @@ class KeyIndex:
         return live if limit is None else live[:limit]
 
     def count_with_deleted(self, start: bytes, end: bytes | None) -> int:
-        """Return how many keys `select_with_deleted` would find."""
+        """Count the keys that `select_with_deleted` would return."""
         deleted = self._deleted
         stop = len(deleted) if end is None else deleted.bisect_left(end)
         return self.count(start, end) + max(0, int(stop - deleted.bisect_left(start)))
@@ -122,8 +123,8 @@ class KeyIndex:
     def revisions(self, key: bytes, since: int, limit: int) -> list[bytes]:
         """Return the revision keys of `key` with main >= since, in ascending order.
 
-        Covers at most `limit` main revisions, each of them completely. Revision keys of deletions end with the
-        tombstone mark.
+        The result covers at most `limit` main revisions and never splits one. The revision key of a deletion ends with
+        the tombstone mark.
         """
         history = self.history.get(key, b"")
         first = _find_last(history, since - 1) + HISTORY_ITEM_LEN if history else 0
@@ -147,10 +148,10 @@ class KeyIndex:
     def compact(self, key: bytes, revision: int, limit: int | None = None) -> list[bytes]:
         """Remove the revisions of `key` that no read at or above `revision` needs. Return their revision keys.
 
-        With `limit`, removes only that many, oldest first. A tombstone at exactly `revision` is kept because a watcher
-        may still start there.
+        If `limit` is given, at most that many are removed, oldest first. A tombstone at exactly `revision` is kept
+        because a watcher may still start there.
 
-        Source: etcd server/storage/mvcc/key_index.go compact, and the fix of etcd issue 18089.
+        Source: etcd server/storage/mvcc/key_index.go compact, and the fix for etcd issue 18089.
         """
         history = self.history.get(key)
         if history is None:
@@ -176,14 +177,14 @@ class KeyIndex:
     # --- restore
 
     def load_put(self, key: bytes, revision_key: bytes, create: int, version: int) -> None:
-        """Add a put found on disk. Records must come in ascending order; `finish_load` must follow the last one."""
+        """Load a put from disk. Load records in ascending order, then call `finish_load`."""
         old = self.live.get(key)
         if old is not None:
             self._append_history(key, old[:HISTORY_ITEM_LEN])
         self.live[key] = b"%b\0%b" % (revision_key, _pack_create_version(create, version))
 
     def load_delete(self, key: bytes, revision_key: bytes) -> None:
-        """Add a tombstone found on disk. The put before it may have been compacted already."""
+        """Load a tombstone from disk. The preceding put may already have been compacted."""
         old = self.live.pop(key, None)
         if old is not None:
             self._append_history(key, old[:HISTORY_ITEM_LEN])
@@ -197,7 +198,7 @@ class KeyIndex:
             history += revision
 
     def finish_load(self) -> None:
-        """Build the sorted key lists after the last record was loaded."""
+        """Build the sorted key lists once all records are loaded."""
         self.keys = SortedList(self.live)
         self._deleted = SortedList(key for key in self.history if key not in self.live)
 
@@ -212,7 +213,7 @@ def _backend_key(revision: bytes | bytearray) -> bytes:
 def _find_last(history: bytes | bytearray, revision: int) -> int:
     """Return the position of the newest item with main <= revision, or -HISTORY_ITEM_LEN if there is none.
 
-    Of several items with the same main revision, this is the last.
+    If several items have the same main revision, the last one is returned.
     """
     low, high = 0, len(history) // HISTORY_ITEM_LEN
     while low < high:

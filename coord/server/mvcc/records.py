@@ -10,8 +10,8 @@ _REVISION: Final = struct.Struct(">QcQ")
 _pack_revision: Final = _REVISION.pack
 unpack_main: Final = struct.Struct(">Q").unpack_from
 
-# Varints of up to 14 bits come from a table. Larger ones are split into their low 14 bits, with the continuation bits
-# set, and the rest.
+# Varints of up to 14 bits are looked up in a table. Larger ones are split into the low 14 bits, with continuation bits
+# set, and the remainder.
 _SMALL_VARINTS: Final = [bytes((n,)) if n < 128 else bytes((n & 127 | 128, n >> 7)) for n in range(1 << 14)]
 _VARINT_LOW_BITS: Final = [bytes((n & 127 | 128, n >> 7 | 128)) for n in range(1 << 14)]
 
@@ -32,7 +32,7 @@ def varint(number: int) -> bytes:
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:
-    """Return the unsigned number that starts at `at`, and the position of the next field."""
+    """Return the unsigned integer at offset `at` and the offset of the next field."""
     number = shift = 0
     while True:
         byte = data[at]
@@ -44,7 +44,7 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def revision_key(main: int, sub: int) -> bytes:
-    """Return the backend key of the record that a put wrote."""
+    """Return the backend key of the record written by a put."""
     return _pack_revision(main, b"_", sub)
 
 
@@ -55,17 +55,17 @@ def main_revision(revision: bytes) -> int:
 
 
 def is_tombstone(revision: bytes) -> bool:
-    """Return True if the revision key belongs to a deletion."""
+    """Return True if the revision key marks a tombstone."""
     return len(revision) > REVISION_KEY_LEN and revision[REVISION_KEY_LEN] == _TOMBSTONE_BYTE
 
 
 def encode_record(key: bytes, create: int, mod: int, version: int, value: bytes, lease: int) -> bytes:
     """Return an encoded `mvccpb.KeyValue`.
 
-    Encoding by hand takes 0.3 µs; building and serialising a message takes 0.7 µs. A put encodes its record once. Range
-    responses, watch events and previous values reuse the stored bytes.
+    Encoding by hand takes 0.3 µs, versus 0.7 µs to build and serialize a message. Each put encodes its record once;
+    range responses, watch events and previous values reuse the stored bytes.
 
-    Fields are written in ascending order and zero fields are left out. HashKV depends on this encoding.
+    Fields are written in ascending order and zero values are omitted. HashKV depends on this encoding.
 
     Source: etcd server/storage/mvcc/revision.go, api/mvccpb/kv.proto.
     """
@@ -87,7 +87,7 @@ def encode_record(key: bytes, create: int, mod: int, version: int, value: bytes,
 
 
 def encode_tombstone(key: bytes) -> bytes:
-    """Return the stored record of a deletion: a `KeyValue` with only the key."""
+    """Return the stored record for a deletion: a `KeyValue` with only the key set."""
     return b"\n%b%b" % (varint(len(key)), key)
 
 
@@ -120,7 +120,7 @@ def decode_record(data: bytes) -> Record:
 def record_key(data: bytes) -> bytes:
     """Return the key of a record.
 
-    Returns b"" for the empty record that `etcdutl snapshot restore --bump-revision` writes.
+    The result is b"" for the empty record written by `etcdutl snapshot restore --bump-revision`.
     """
     if not data:
         return b""
@@ -143,7 +143,7 @@ def without_value(data: bytes, *, lease: bool) -> bytes:
 
 
 def decode_metadata(data: bytes) -> tuple[bytes, int, int, int]:
-    """Return key, create revision, version and lease. The index and the lessor need these after a restart."""
+    """Return the key, create revision, version and lease, which are needed to rebuild the index and lessor."""
     key, create, _, version, at = _decode_head(data)
     end = len(data)
     if at < end and data[at] == 0x2A:
@@ -153,9 +153,9 @@ def decode_metadata(data: bytes) -> tuple[bytes, int, int, int]:
 
 
 def encode_event(record: bytes, mod: int, deleted: bool, previous: bytes | None = None) -> bytes:
-    """Return an encoded `Event` as a field of a `WatchResponse`, built from stored records.
+    """Encode stored records as an `Event` field of a `WatchResponse`.
 
-    The stored tombstone contains only the key. Watchers also get the revision of the deletion.
+    The stored tombstone contains only the key, but watchers also need the revision of the deletion.
     """
     if deleted:
         record = b"%b\x18%b" % (record, varint(mod))
@@ -174,7 +174,7 @@ def is_creation(data: bytes) -> bool:
 
 
 def _decode_head(data: bytes) -> tuple[bytes, int, int, int, int]:
-    """Return key, create revision, mod revision, version, and the position of the fields after them."""
+    """Return the key, create revision, mod revision, version and the offset of the remaining fields."""
     length, at = read_varint(data, 1)
     key = data[at : at + length]
     at += length

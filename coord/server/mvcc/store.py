@@ -1,12 +1,11 @@
-"""The multi-version store: keeps every revision of every key until compaction removes it.
+"""The multi-version store, which keeps every revision of every key until it is compacted.
 
-`Store` is the public class. It consists of a `KeyIndex` in memory, which knows the revisions of each key, and of
-records in a backend, stored by revision.
+`Store` combines an in-memory `KeyIndex`, which maps keys to revisions, with a backend that stores records by revision.
 
-Writes are grouped into transactions. `put` and `delete` change the index and the backend immediately, under the next
-revision. `commit` makes that revision the current one and passes the changes to the listeners. A transaction cannot be
-rolled back, so the caller must validate the whole request before its first write. A transaction may take many
-steps. Other readers meanwhile read at `revision`; the index shows that revision only if `read_revision` equals it.
+Writes are grouped into transactions. `put` and `delete` update the index and the backend immediately, at the next
+revision. `commit` makes that revision current and passes the changes to the listeners. There is no rollback, so the
+caller must validate the whole request before the first write. A transaction may span many steps, during which other
+readers read at `revision`; the index reflects that revision only when `read_revision` equals it.
 
 The store knows nothing about requests, lease expiry, Raft or time.
 """
@@ -40,18 +39,18 @@ INITIAL_REVISION: Final = 1
 """The revision of an empty store."""
 
 NEVER_COMPACTED: Final = -1
-"""The compact revision of a store that was never compacted. It is below 0, so that a first compaction at 0 is
+"""The compact revision of a store that has never been compacted. It is negative so that a first compaction at 0 is
 accepted."""
 
 SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"
 FINISHED_COMPACTION: Final = b"finishedCompactRev"
 
-# The size of a record is known only when it is read, and small ones may be followed by large ones.
+# A record's size is unknown until it is read, and large records may follow small ones.
 _FIRST_BATCH: Final = 4
 _LARGEST_BATCH: Final = 32
 
 Change: TypeAlias = tuple[bytes, bytes, bool]
-"""One change of a revision: the key, the stored record, and True for a deletion. Its index in the list is its sub
+"""A change within a revision: the key, the stored record and whether it is a deletion. Its list index is its sub
 revision."""
 
 Listener = Callable[[int, list[Change]], None]
@@ -62,9 +61,8 @@ class Store:
 
     Attributes:
         revision: The current revision.
-        compact_revision: Reads below this revision are refused.
-        finished_compaction: The compactions up to this revision are finished: index and backend contain nothing of
-            them.
+        compact_revision: Reads below this revision are rejected.
+        finished_compaction: The latest compact revision whose data has been fully removed from the index and backend.
     """
 
     def __init__(self, backend: Backend) -> None:
@@ -73,15 +71,15 @@ class Store:
         self.compact_revision = NEVER_COMPACTED  # <= revision
         self.finished_compaction = NEVER_COMPACTED  # <= compact_revision
         self._backend = backend
-        self._changes: list[Change] = []  # of the transaction in progress
+        self._changes: list[Change] = []  # changes in the current transaction
         self._listeners: list[Listener] = []
-        # Revision keys that the index has dropped but the backend still contains, oldest of each key first. They belong
-        # to the store and not to the compaction task: if that task is cancelled and restarted, they are still deleted.
+        # Revision keys dropped from the index but still in the backend, oldest first for each key. The store owns them
+        # rather than the compaction task, so they are still deleted if that task is cancelled and restarted.
         self._pending_deletes: deque[bytes] = deque()
-        self._pins: dict[int, int] = {}  # compact revision -> number of reads in progress that began at it
+        self._pins: dict[int, int] = {}  # compact revision -> number of active reads that started at it
 
     def listen(self, listener: Listener) -> None:
-        """Call `listener(revision, changes)` after each commit that changed something."""
+        """Call `listener(revision, changes)` after each non-empty commit."""
         self._listeners.append(listener)
 
     # --- writes
@@ -105,16 +103,16 @@ class Store:
 
     @property
     def changed(self) -> bool:
-        """True if the current transaction has changed something."""
+        """True if the current transaction has any changes."""
         return bool(self._changes)
 
     @property
     def read_revision(self) -> int:
-        """The revision at which a read inside the current transaction takes place."""
+        """The revision seen by reads inside the current transaction."""
         return self.revision + 1 if self._changes else self.revision
 
     def commit(self) -> int:
-        """End the transaction. Return the current revision, which is one higher if anything changed."""
+        """Commit the transaction and return the current revision, which is incremented if anything changed."""
         changes = self._changes
         if changes:
             self.revision += 1
@@ -126,28 +124,28 @@ class Store:
     # --- reads
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the current record of `key`, including changes of the current transaction."""
+        """Return the current record for `key`, including changes in the current transaction."""
         entry = self.index.live.get(key)
         if entry is None:
             return None
         return self.fetch(entry[:REVISION_KEY_LEN])
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
-        """Return the record of `key` at `revision`, or None if it did not exist or the revision is compacted."""
+        """Return the record for `key` at `revision`, or None if it did not exist or the revision is compacted."""
         if revision < self.compact_revision:
             return None
         rev_key = self.index.find(key, revision)
         return None if rev_key is None else self.fetch(rev_key)
 
     def fetch(self, rev_key: bytes) -> bytes:
-        """Return the record of a revision key that the index returned."""
+        """Return the record for a revision key from the index."""
         record = self._backend.get(Bucket.KEY, rev_key)
         invariant(record is not None, "a record in the index is missing from the backend", revision=rev_key.hex())
         assert record is not None
         return record
 
     def fetch_batches(self, rev_keys: list[bytes]) -> Iterator[tuple[int, list[bytes]]]:
-        """Yield the records of revision keys from the index, a few at a time, each batch with its units of work."""
+        """Yield the records for revision keys from the index in small batches, each with its cost in work units."""
         at, count = 0, _FIRST_BATCH
         while at < len(rev_keys):
             records = self._backend.get_many(Bucket.KEY, rev_keys[at : at + count])
@@ -157,19 +155,19 @@ class Store:
             count = max(1, min(_LARGEST_BATCH, count * STEP // units))
 
     def load_change(self, rev_key: bytes) -> Change:
-        """Return the change that belongs to a revision key from the index."""
+        """Return the change for a revision key from the index."""
         record = self.fetch(rev_key)
         return record_key(record), record, is_tombstone(rev_key)
 
     def changes_in(self, main: int) -> Iterator[Change]:
-        """Yield the changes of one revision, which must not be below the compact revision."""
+        """Yield the changes in a revision, which must not be below the compact revision."""
         return ((record_key(record), record, deleted) for _, record, deleted in self.scan_revision(main))
 
     def scan_revision(self, main: int) -> Iterator[tuple[bytes, bytes, bool]]:
-        """Yield revision key, record and whether it is a deletion, for each change of one revision in order.
+        """Yield (revision key, record, is deletion) for each change in a revision, in order.
 
-        Above the compact revision, sub revisions have no gaps, so they are looked up one after the other. A scan of the
-        backend would have to sort all unflushed writes, for each slice of each watcher that catches up.
+        Above the compact revision, sub revisions are contiguous, so they can be looked up one by one. A backend scan
+        would have to sort all unflushed writes for every slice of every lagging watcher.
         """
         if main <= self.compact_revision:
             start, end = revision_key(main, 0), revision_key(main + 1, 0)
@@ -204,7 +202,7 @@ class Store:
 
     @contextlib.contextmanager
     def pinned(self) -> Iterator[None]:
-        """Prevent later compactions from removing what can be read now. For reads that take many steps."""
+        """Pin the currently readable data against later compactions, for reads that span many steps."""
         revision = self.compact_revision
         self._pins[revision] = self._pins.get(revision, 0) + 1
         try:
@@ -215,16 +213,16 @@ class Store:
                 del self._pins[revision]
 
     def is_pinned_below(self, revision: int) -> bool:
-        """Return True if a read in progress needs data that a compaction at `revision` would remove."""
+        """Return True if an active read needs data that a compaction at `revision` would remove."""
         return any(pin < revision for pin in self._pins)
 
     # --- compaction; `compact_steps` calls these methods
 
     def schedule_compaction(self, revision: int) -> None:
-        """Refuse reads below `revision` from now on. The data is removed later, by `compact_steps`.
+        """Start rejecting reads below `revision`. The data is removed later by `compact_steps`.
 
         Raises:
-            Refused: If the revision is compacted already or does not exist yet.
+            Refused: If the revision is already compacted or is in the future.
         """
         if revision <= self.compact_revision:
             raise Refused(COMPACTED)
@@ -234,7 +232,7 @@ class Store:
         self._backend.put(Bucket.META, SCHEDULED_COMPACTION, revision_key(revision, 0))
 
     def compact_key(self, key: bytes, revision: int, limit: int | None = None) -> bool:
-        """Compact the index entry of `key`, removing at most `limit` revisions. Return True if there may be more."""
+        """Compact the index entry for `key`, removing at most `limit` revisions. Return True if more may remain."""
         forgotten = self.index.compact(key, revision, limit)
         self._pending_deletes.extend(forgotten)
         return len(forgotten) == limit
@@ -245,14 +243,14 @@ class Store:
         return len(self._pending_deletes)
 
     def delete_compacted(self, limit: int) -> int:
-        """Delete up to `limit` records that the index has dropped. Return how many are left."""
+        """Delete up to `limit` records that were dropped from the index. Return the number remaining."""
         pending_deletes, delete = self._pending_deletes, self._backend.delete
         for _ in range(min(limit, len(pending_deletes))):
             delete(Bucket.KEY, pending_deletes.popleft())
         return len(pending_deletes)
 
     def finish_compaction(self, revision: int) -> None:
-        """Record that the compaction at `revision` is finished."""
+        """Mark the compaction at `revision` as finished."""
         invariant(
             self.finished_compaction <= revision <= self.compact_revision,
             "finished a compaction that was not scheduled",
@@ -275,7 +273,7 @@ class Store:
         leases: dict[bytes, int] = {}
         for rev_key, record in self._backend.scan(Bucket.KEY):
             newest = main_revision(rev_key)
-            if not record:  # only raises the revision (etcdutl snapshot restore --bump-revision)
+            if not record:  # only bumps the revision (etcdutl snapshot restore --bump-revision)
                 continue
             if len(rev_key) > REVISION_KEY_LEN:
                 key, lease = record_key(record), 0
@@ -292,12 +290,12 @@ class Store:
         self.index = index
         self.finished_compaction = self._stored_revision(FINISHED_COMPACTION)
         self.compact_revision = max(self._stored_revision(SCHEDULED_COMPACTION), self.finished_compaction)
-        # The newest revisions may have been tombstones that a compaction removed. The revision must not go back.
+        # The latest revisions may have been tombstones that were compacted away, and the revision must never decrease.
         self.revision = max(newest, self.compact_revision)
         return leases
 
     def adopt(self, loaded: Store) -> None:
-        """Take over the index of a store that was loaded from the data that the backend has now."""
+        """Adopt the index of a store that was loaded from the backend's current data."""
         self.index, self.revision = loaded.index, loaded.revision
         self.compact_revision, self.finished_compaction = loaded.compact_revision, loaded.finished_compaction
         self._pending_deletes.clear()

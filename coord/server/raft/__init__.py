@@ -1,7 +1,8 @@
-"""The Raft consensus algorithm: one member as a pure state machine.
+"""The Raft consensus algorithm, implemented as a pure state machine.
 
-It has no clock, disk, network, threads or randomness of its own. It is given ticks, proposals and messages, and hands
-out work as `Ready` batches. `node.RaftNode` is the interface; the other modules are, lowest layer first:
+The package uses no clock, disk, network, threads or built-in randomness. It takes ticks, proposals and messages as
+input and returns work as `Ready` batches. `node.RaftNode` is the entry point; the other modules, from the lowest layer
+up, are:
 
 ::
 

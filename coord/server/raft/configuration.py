@@ -1,4 +1,4 @@
-"""The voters and learners of a cluster, and changes to them."""
+"""Cluster configurations (voters and learners) and configuration changes."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from enum import IntEnum
 from coord.server.raft.consensus import ConfState
 from coord.server.raft.log import ChangeRefused
 
-_HEADER = b"\x01\x00\x01\x00"  # the version of the encoding
+_HEADER = b"\x01\x00\x01\x00"  # encoding version
 _CHANGE = struct.Struct("<4sBQ")
 
 
 class ChangeKind(IntEnum):
-    """The change of one member, numbered as in raftpb."""
+    """Configuration change types, numbered as in raftpb."""
 
     ADD_VOTER = 0
     REMOVE = 1
@@ -24,11 +24,11 @@ class ChangeKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """A change of one member. Any majority before it then overlaps with any majority after it.
+    """A single-member change, so that old and new majorities always overlap.
 
     Attributes:
-        kind: What changes. UPDATE concerns only the state machine and has no effect here.
-        id: Id of the member.
+        kind: The change type. UPDATE only affects the state machine and is a no-op here.
+        id: The member ID.
         context: Additional data for the state machine.
     """
 
@@ -37,7 +37,7 @@ class ConfChange:
     context: bytes = b""
 
     def encode(self) -> bytes:
-        """Return the data of the log entry."""
+        """Encode the change as log entry data."""
         return _CHANGE.pack(_HEADER, self.kind, self.id) + self.context
 
     @staticmethod
@@ -45,7 +45,7 @@ class ConfChange:
         """Decode the data of a log entry.
 
         Raises:
-            ChangeRefused: If the data is invalid or of an unknown version.
+            ChangeRefused: If the data is invalid or has an unknown version.
         """
         try:
             header, kind, member = _CHANGE.unpack_from(data)
@@ -66,7 +66,7 @@ class Config:
 
     @staticmethod
     def from_state(state: ConfState) -> Config:
-        """Create the configuration that `state` describes.
+        """Create a configuration from `state`.
 
         Raises:
             ChangeRefused: If the state is inconsistent.
@@ -81,17 +81,17 @@ class Config:
         return self.voters | self.learners
 
     def to_state(self) -> ConfState:
-        """Return the configuration in the form in which it is stored and sent."""
+        """Return the configuration in its storage and wire format."""
         return ConfState(tuple(sorted(self.voters)), tuple(sorted(self.learners)))
 
     def with_change(self, change: ConfChange) -> Config:
         """Return the configuration after `change`.
 
         Raises:
-            ChangeRefused: If the change is not possible from this configuration.
+            ChangeRefused: If the change is invalid for this configuration.
         """
         if change.id == 0:
-            raise ChangeRefused("no member has the id 0")
+            raise ChangeRefused("member ID must not be 0")
         if change.kind is ChangeKind.UPDATE:
             return self
         one = {change.id}

@@ -1,18 +1,18 @@
 """The interface between the replica and its consensus core.
 
-The core is a pure state machine: it is given ticks, proposals and messages, and hands out work in batches (`Ready`).
-For each batch the replica must
+The core is a pure state machine: it takes ticks, proposals and messages as input and returns work in `Ready` batches.
+For each batch, the replica must:
 
-1. make `snapshot`, then `entries` and `hard_state` durable. The entries may overwrite earlier ones: truncate the log
-   from the first one's index. If `must_sync` is false, no fsync is needed: a `hard_state` may then be lost.
-2. send `messages_after_sync` once that is done. `messages` may be sent earlier, while the disk still writes.
-3. apply `committed` in order. These entries are already on this member's disk. Applying them may overlap with later
-   batches, except for step 4.
-4. call `advance` before it takes the next batch, and after `apply_change` was called for the configuration changes in
+1. Persist `snapshot`, then `entries` and `hard_state`. The entries may overwrite existing ones, so truncate the log at
+   the first entry's index. If `must_sync` is false, no fsync is needed and losing `hard_state` is safe.
+2. Send `messages_after_sync` once the batch is persisted. `messages` may be sent in parallel with the disk write.
+3. Apply `committed` in order. These entries are already on the local disk. Applying them may overlap with later
+   batches, subject to step 4.
+4. Call `advance` before taking the next batch, and after calling `apply_change` for the configuration changes in
    `committed`.
 
-A leader counts its own log and a candidate its own vote only after `advance`. So nothing is committed and nobody is
-elected because of data that is not on disk yet.
+A leader counts its own log, and a candidate its own vote, only after `advance`, so commits and elections never depend
+on data that is not yet on disk.
 
 Source: etcd-io/raft doc.go and node.go. The implementation is `coord.server.raft.node`.
 """
@@ -30,7 +30,7 @@ CONF_CHANGE = 1
 
 @dataclass(slots=True)
 class Entry:
-    """One log entry. `data` is opaque; it is empty in the entry with which a new leader starts its term."""
+    """A log entry. `data` is opaque, and empty for the no-op entry that starts a leader's term."""
 
     term: int
     index: int
@@ -40,7 +40,7 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """The state that must survive a restart, besides the entries."""
+    """The state that must be persisted in addition to the log entries."""
 
     term: int = 0
     vote: int = 0
@@ -49,7 +49,7 @@ class HardState:
 
 @dataclass(frozen=True, slots=True)
 class ReadState:
-    """The answer to `read_index`: the read with `token` is linearizable once `index` is applied."""
+    """The result of `read_index`: the read identified by `token` is linearizable once `index` is applied."""
 
     token: bytes
     index: int
@@ -57,7 +57,7 @@ class ReadState:
 
 @dataclass(frozen=True, slots=True)
 class ConfState:
-    """The membership. Learners receive the log but do not vote. Ids are in ascending order."""
+    """The cluster membership, with IDs in ascending order. Learners receive the log but do not vote."""
 
     voters: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
@@ -73,7 +73,7 @@ class SnapshotMetadata:
 
 
 class Role(Enum):
-    """The role of a member in its term."""
+    """A member's role in the current term."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -83,7 +83,7 @@ class Role(Enum):
 
 @dataclass(frozen=True, slots=True)
 class SoftState:
-    """State that is useful for logging and routing but need not survive a restart."""
+    """Volatile state that is useful for logging and routing."""
 
     leader: int
     role: Role
@@ -91,18 +91,19 @@ class SoftState:
 
 @dataclass(slots=True)
 class Ready:
-    """One batch of work. The module documentation gives the order in which to process it.
+    """A batch of work. See the module docstring for the processing order.
 
     Attributes:
-        hard_state: To be made durable; None if it did not change.
-        entries: To be appended to the log and made durable.
-        committed: To be applied.
-        read_states: Reads that may be answered once their index is applied.
-        messages: To be sent, even before the batch is durable.
-        messages_after_sync: To be sent once the batch is durable, because they confirm what is on this member's disk.
-        snapshot: To be installed before the entries are appended.
-        must_sync: Whether an fsync is needed: entries, term or vote changed. A commit index alone may be lost.
-        soft_state: Leader and role; None if neither changed.
+        hard_state: The hard state to persist, or None if unchanged.
+        entries: Entries to append to the log and persist.
+        committed: Entries to apply.
+        read_states: Reads that can be served once their index is applied.
+        messages: Messages that can be sent before the batch is durable.
+        messages_after_sync: Messages to send once the batch is durable, because they acknowledge persisted state.
+        snapshot: A snapshot to install before appending the entries.
+        must_sync: Whether an fsync is needed because the entries, term or vote changed. The commit index alone is safe
+            to lose.
+        soft_state: The leader and role, or None if unchanged.
     """
 
     hard_state: HardState | None = None
@@ -117,11 +118,11 @@ class Ready:
 
 
 class Consensus(Protocol):
-    """The consensus core of one member: single-threaded, without clock, disk or network."""
+    """A member's consensus core: single-threaded, with no clock, disk or network access."""
 
     @property
     def leader(self) -> int:
-        """Member id of the leader, 0 if unknown."""
+        """The leader's member ID, or 0 if unknown."""
         ...
 
     @property
@@ -135,7 +136,7 @@ class Consensus(Protocol):
         ...
 
     def propose(self, data: bytes, kind: int = NORMAL) -> bool:
-        """Propose an entry. Returns False if the proposal was dropped.
+        """Propose an entry. Return False if the proposal was dropped.
 
         A configuration change is dropped while another one is in progress.
         """
@@ -146,7 +147,7 @@ class Consensus(Protocol):
 
         Args:
             kind: "add voter", "add learner", "remove" or "update".
-            member: Id of the member that is changed.
+            member: The ID of the member to change.
             context: Additional data for the state machine.
         """
         ...
@@ -156,42 +157,42 @@ class Consensus(Protocol):
         ...
 
     def defer_changes(self, deferred: bool) -> None:
-        """Report whether committed membership changes wait for `apply_change`."""
+        """Report whether any committed membership changes are waiting for `apply_change`."""
         ...
 
     def apply_change(self, data: bytes) -> None:
-        """Apply a committed configuration change, before `advance`. Do not call it for a change that was refused."""
+        """Apply a committed configuration change. Call before `advance`, and never for a rejected change."""
         ...
 
     def read_index(self, token: bytes) -> bool:
-        """Request a read state for `token`. Returns False if the request was dropped because there is no leader."""
+        """Request a read state for `token`. Return False if the request was dropped because there is no leader."""
         ...
 
     def local_read_index(self) -> int:
-        """Return the index at which a read is linearizable without asking other members, or -1.
+        """Return the index at which a read is linearizable without contacting other members, or -1.
 
-        Only the leader of a cluster with a single voter has one.
+        Only the leader of a single-voter cluster has such an index.
         """
         ...
 
     def committed_after(self, index: int) -> list[Entry]:
-        """Return the committed entries after `index`, which must not be before those that were handed over."""
+        """Return the committed entries after `index`, which must not precede those already handed off."""
         ...
 
     def step(self, message: Any) -> None:
-        """Process a message of another member."""
+        """Process a message from another member."""
         ...
 
     def has_ready(self) -> bool: ...
 
     def ready(self) -> Ready:
-        """Take the next batch. The previous one must have been advanced."""
+        """Return the next batch. `advance` must have been called for the previous one."""
         ...
 
     def take_messages(self) -> Sequence[Any]:
-        """Take the messages that may be sent at once, even while the current batch is still being written."""
+        """Drain the messages that can be sent immediately, even while the current batch is being written."""
         ...
 
     def advance(self) -> None:
-        """Report that the current batch is durable and sent, and that its committed entries are handed over."""
+        """Signal that the current batch has been persisted and sent, and its committed entries handed off."""
         ...

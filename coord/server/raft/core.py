@@ -1,4 +1,4 @@
-"""The state of one member."""
+"""A member's Raft state."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ from coord.server.runtime.invariant import invariant
 
 
 class Core:
-    """The state of one member.
+    """A member's Raft state.
 
     Attributes:
         settings: The member's settings.
-        id: Id of the member.
+        id: The member ID.
         log: Its log.
-        tracker: The configuration, and what a leader knows of each member.
-        term: The latest term it has seen.
-        vote: The member it voted for in this term, 0 for none.
-        leader: The known leader of this term, 0 if unknown.
-        role: Its role in this term.
-        election_elapsed: Ticks since it heard from the leader or started to campaign. On a leader, ticks since the last
-            quorum check.
-        leaderless_ticks: Ticks since it led or heard from a leader. Campaigns do not reset it.
-        heartbeat_elapsed: Ticks since the last heartbeat, on a leader.
-        election_timeout: Value of `election_elapsed` at which it campaigns. Chosen anew at each change of role.
-        term_start: Index of the first entry of this term, on a leader.
-        transferee: The voter to which leadership is being transferred, 0 for none.
-        pending_change: No configuration change is accepted before the entry at this index is applied.
-        uncommitted_size: Bytes that were proposed in this term and are not applied yet.
-        reads: Reads that wait until the leader has confirmed its leadership.
-        broadcast_due: Whether followers must be sent new entries or a new commit index. They are sent when the next
+        tracker: The configuration and, on a leader, each member's progress.
+        term: The latest term this member has seen.
+        vote: The member it voted for in this term, or 0.
+        leader: The leader of this term, or 0 if unknown.
+        role: Its current role.
+        election_elapsed: Ticks since it last heard from the leader or started a campaign. On a leader, ticks since the
+            last quorum check.
+        leaderless_ticks: Ticks since it was leader or last heard from one. Not reset by campaigns.
+        heartbeat_elapsed: Ticks since the last heartbeat (leader only).
+        election_timeout: The value of `election_elapsed` at which it campaigns. Randomized on every role change.
+        term_start: The index of the first entry in this term (leader only).
+        transferee: The target of the leadership transfer in progress, or 0.
+        pending_change: No configuration change is accepted until the entry at this index is applied.
+        uncommitted_size: Bytes proposed in this term but not yet applied.
+        reads: Reads waiting for the leader to confirm its leadership.
+        broadcast_due: Whether followers need new entries or a new commit index. Sending is deferred until the next
             `Ready` is built, so that several proposals and responses share one message.
-        read_states: For the next `Ready`.
-        messages: For the next `Ready`.
-        messages_after_sync: For the next `Ready`.
+        read_states: Read states for the next `Ready`.
+        messages: Messages for the next `Ready`.
+        messages_after_sync: Messages to send once the next `Ready` is durable.
     """
 
     def __init__(self, settings: Settings, storage: Storage) -> None:
@@ -68,7 +68,7 @@ class Core:
         self.read_states: list[ReadState] = []
         self.messages: list[Message] = []
         self.messages_after_sync: list[Message] = []
-        # The stored commit index may be old, because it is not always synced. Applied entries were committed.
+        # The stored commit index is not always synced and may be stale, but applied entries are known to be committed.
         self.log.commit_to(max(state.commit, settings.applied))
         self.log.applied_to(settings.applied)
         invariant(
@@ -80,15 +80,15 @@ class Core:
 
     @property
     def promotable(self) -> bool:
-        """Whether it may become leader: it is a voter, and no received snapshot waits to be installed."""
+        """Whether this member can become leader: it is a voter and has no snapshot pending."""
         return self.id in self.tracker.config.voters and self.log.unstable.snapshot is None
 
     @property
     def committed_in_term(self) -> bool:
-        """Whether this leader has committed an entry of its own term. Only then is its commit index up to date."""
+        """Whether this leader has committed an entry in its term. Until then, its commit index may be stale."""
         return self.log.committed >= self.term_start
 
     def send(self, kind: Kind, to: int, *, term: int | None = None, **fields: Any) -> None:
-        """Add a message to the next `Ready`, with the current term unless another one is given."""
+        """Queue a message for the next `Ready`. The term defaults to the current one."""
         message = Message(kind, to, self.id, self.term if term is None else term, **fields)
         (self.messages_after_sync if kind in AFTER_SYNC else self.messages).append(message)

@@ -15,9 +15,9 @@ from coord.server.raft.roles import become_candidate, become_follower, become_le
 
 
 def start_campaign(core: Core, *, pre_vote: bool, context: bytes = b"") -> None:
-    """Campaign, unless this member is the leader, cannot be one, or has a committed configuration change to apply.
+    """Start a campaign, unless this member is leader, is not promotable or has a configuration change to apply.
 
-    While the change is not applied, votes would be counted by an old configuration.
+    Until the committed change is applied, votes would be counted against the old configuration.
     """
     if core.role is Role.LEADER or not core.promotable or core.log.has_unapplied_change():
         return
@@ -25,11 +25,11 @@ def start_campaign(core: Core, *, pre_vote: bool, context: bytes = b"") -> None:
 
 
 def campaign(core: Core, *, pre_vote: bool, context: bytes = b"") -> None:
-    """Request votes from all voters. With `pre_vote`, only ask whether they would grant them."""
+    """Request votes from all voters. With `pre_vote`, only check whether they would be granted."""
     if pre_vote:
         become_pre_candidate(core)
         kind, term = Kind.PRE_VOTE, core.term + 1
-        # The own pre-vote need not be durable, so it counts at once.
+        # A pre-vote need not be durable, so the member's own counts immediately.
         if _record_vote(core, core.id, granted=True) is VoteResult.WON:
             campaign(core, pre_vote=False)
             return
@@ -43,13 +43,13 @@ def campaign(core: Core, *, pre_vote: bool, context: bytes = b"") -> None:
 
 
 def count_own_vote(core: Core) -> None:
-    """Count a candidate's vote for itself, now that it is on disk."""
+    """Count a candidate's vote for itself once it has been persisted."""
     if core.role is Role.CANDIDATE:
         _count_vote(core, core.id, granted=True)
 
 
 def on_vote_response(core: Core, message: Message) -> None:
-    """Count the response of a voter if it belongs to the current campaign."""
+    """Count a voter's response if it belongs to the current campaign."""
     if message.reject and _learn_commit(core, message):
         return
     if core.role is Role.PRE_CANDIDATE:
@@ -60,14 +60,14 @@ def on_vote_response(core: Core, message: Message) -> None:
 
 
 def _learn_commit(core: Core, message: Message) -> bool:
-    """Take over the commit index of a voter that rejected the request.
+    """Adopt the commit index of a voter that rejected the request.
 
-    A leader that demotes or removes itself can be the only member that knows this change to be committed. If it then
-    loses leadership, the others still request its vote, by the old configuration. It rejects them if its log is longer,
-    and cannot become leader itself. In etcd such a cluster remains without a leader. raft-rs solves it in the same way.
+    A leader that demotes or removes itself may be the only member that knows the change is committed. If it then loses
+    leadership, the others still need its vote under the old configuration. It rejects them if its log is longer, but
+    cannot become leader itself. In etcd, such a cluster stays leaderless; raft-rs uses the same fix as this function.
 
     Returns:
-        True if this ends the campaign, because a configuration change must be applied first.
+        True if the campaign was aborted because a configuration change must be applied first.
     """
     log = core.log
     if message.commit > log.committed and log.matches(message.commit, message.log_term):
@@ -90,15 +90,15 @@ def _count_vote(core: Core, voter: int, *, granted: bool) -> None:
 
 
 def _record_vote(core: Core, voter: int, *, granted: bool) -> VoteResult:
-    core.tracker.votes.setdefault(voter, granted)  # the first response counts
+    core.tracker.votes.setdefault(voter, granted)  # only the first response counts
     return core.tracker.election_result()
 
 
 def on_vote_request(core: Core, message: Message) -> None:
-    """Grant the vote if the candidate's log is up to date and no other candidate has the vote of this term.
+    """Grant the vote if the candidate's log is up to date and this member has not voted for another.
 
-    Learners vote, too. A learner may be a voter in a newer configuration that it has not received yet, and its vote may
-    be needed to elect the leader that sends it this configuration.
+    Learners vote too. A learner may be a voter in a newer configuration that it has not received yet, and its vote may
+    be needed to elect the leader that will send it that configuration.
     """
     pre_vote = message.kind is Kind.PRE_VOTE
     free = core.vote == message.sender or (not core.vote and not core.leader) or (pre_vote and message.term > core.term)
@@ -107,8 +107,8 @@ def on_vote_request(core: Core, message: Message) -> None:
         commit = core.log.committed
         core.send(response, message.sender, reject=True, commit=commit, log_term=core.log.term(commit))
         return
-    # A pre-vote is for the next term, not for this member's term. The response must carry the next term, or the
-    # candidate would ignore it as outdated.
+    # A pre-vote is for the next term, not this member's current one. The response must carry that term, or the
+    # candidate would discard it as stale.
     core.send(response, message.sender, term=message.term)
     if not pre_vote:
         core.election_elapsed = 0
@@ -116,12 +116,12 @@ def on_vote_request(core: Core, message: Message) -> None:
 
 
 def heard_leader_recently(core: Core) -> bool:
-    """Return whether vote requests must be ignored, because a leader was active within the election timeout."""
+    """Return whether to ignore vote requests because a leader was active within the election timeout."""
     return core.settings.check_quorum and core.leader != 0 and core.election_elapsed < core.settings.election_tick
 
 
 def is_transfer(message: Message) -> bool:
-    """Return whether the vote request belongs to a transfer that the leader has started."""
+    """Return whether the vote request is part of a leadership transfer."""
     return message.context == TRANSFER
 
 
@@ -131,9 +131,8 @@ def is_transfer(message: Message) -> bool:
 def transfer(core: Core, to: int) -> None:
     """Transfer leadership to the voter `to`. A follower forwards the request to the leader.
 
-    The leader rejects proposals during the transfer, so that `to` can catch up. The transfer is given up after an
-    election timeout; repeating the request does not extend it. The leader cancels a transfer if `to` is the leader
-    itself.
+    The leader drops proposals during the transfer so that `to` can catch up. The transfer is aborted after an election
+    timeout, and retrying the request does not extend it. Passing the leader's own ID cancels the transfer.
     """
     if core.role is not Role.LEADER:
         if core.leader:
@@ -154,16 +153,16 @@ def transfer(core: Core, to: int) -> None:
 
 
 def on_transfer(core: Core, message: Message) -> None:
-    """Handle a transfer request that another member forwarded."""
+    """Handle a transfer request forwarded by another member."""
     transfer(core, message.hint)
 
 
 def finish_transfer(core: Core, member: int) -> None:
-    """Let `member` campaign if leadership is being transferred to it and it has caught up."""
+    """Tell `member` to campaign if it is the transferee and has caught up."""
     if member == core.transferee and core.tracker.progress[member].match == core.log.last_index:
         core.send(Kind.TIMEOUT_NOW, member)
 
 
 def on_timeout_now(core: Core, message: Message) -> None:
-    """Campaign at once at the leader's request, without pre-vote."""
+    """Campaign immediately at the leader's request, skipping pre-vote."""
     start_campaign(core, pre_vote=False, context=TRANSFER)

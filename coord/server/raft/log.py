@@ -1,4 +1,4 @@
-"""The replicated log of one member: entries on disk and entries that are still being written, seen as one log."""
+"""The replicated log: a unified view of stable entries and entries that are still being written."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from coord.server.runtime.invariant import invariant
 
 
 class RaftError(Exception):
-    """Base class of the exceptions of this package."""
+    """Base class for the exceptions in this package."""
 
 
 class Compacted(RaftError):
-    """The requested entries were compacted: they exist only in a snapshot."""
+    """The requested entries have been compacted into a snapshot."""
 
 
 class Unavailable(RaftError):
@@ -21,23 +21,23 @@ class Unavailable(RaftError):
 
 
 class SnapshotUnavailable(RaftError):
-    """No snapshot is available at the moment. The request can be repeated later."""
+    """The snapshot is temporarily unavailable. The request can be retried later."""
 
 
 class SnapshotOutOfDate(RaftError):
-    """A snapshot at this index or a later one exists already."""
+    """A snapshot already exists at this index or a later one."""
 
 
 class ChangeRefused(RaftError):
-    """A configuration change is not possible from the current configuration."""
+    """The change is invalid for the current configuration."""
 
 
 class Log:
-    """One member's log. Always: applied <= committed <= last index.
+    """A member's log. Invariant: applied <= committed <= last index.
 
     Attributes:
         committed: Index of the last committed entry. Entries up to it never change.
-        applied: Index of the last entry that was handed out as committed and acknowledged by `advance`.
+        applied: Index of the last entry that was returned as committed and acknowledged by `advance`.
         deferred_change: True while the caller has yet to apply a configuration change at or below `applied`.
     """
 
@@ -68,20 +68,20 @@ class Log:
 
     @property
     def stable_index(self) -> int:
-        """Index of the last entry that is on disk."""
+        """The index of the last persisted entry."""
         return self.unstable.offset - 1
 
     def term(self, index: int) -> int:
         """Return the term of the entry at `index`.
 
         Raises:
-            Compacted: If the log begins after it.
-            Unavailable: If the log ends before it.
+            Compacted: If the entry has been compacted.
+            Unavailable: If `index` is past the end of the log.
         """
         unstable = self.unstable
         offset = index - unstable.offset
         if offset >= len(unstable.entries):
-            raise Unavailable(index)  # the disk may still have an entry there, of a tail that was replaced
+            raise Unavailable(index)  # storage may still hold an entry there from a truncated suffix
         if offset >= 0:
             return unstable.entries[offset].term
         if unstable.snapshot is None:
@@ -91,24 +91,24 @@ class Log:
         return unstable.snapshot.term
 
     def matches(self, index: int, term: int) -> bool:
-        """Return whether the log has an entry of `term` at `index`."""
+        """Return whether the log has an entry with `term` at `index`."""
         try:
             return self.term(index) == term
         except RaftError:
             return False
 
     def up_to_date(self, index: int, term: int) -> bool:
-        """Return whether a log that ends with (`index`, `term`) is at least as up-to-date as this one."""
+        """Return whether a log ending at (`index`, `term`) is at least as up to date as this one."""
         last_term = self.last_term
         return term > last_term or (term == last_term and index >= self.last_index)
 
     def entries(self, low: int, high: int, max_size: int) -> list[Entry]:
-        """Return entries from `low` up to, but not including, `high`, with at most `max_size` bytes of data.
+        """Return the entries in [`low`, `high`), limited to `max_size` bytes of data.
 
         At least one entry is returned unless the range is empty.
 
         Raises:
-            Compacted: If the log begins after `low`.
+            Compacted: If the entry at `low` has been compacted.
         """
         if low >= high:
             return []
@@ -124,18 +124,18 @@ class Log:
         return limit_size(found + unstable.entries[: high - offset], max_size)
 
     def snapshot(self) -> SnapshotMetadata:
-        """Return the newest snapshot.
+        """Return the latest snapshot.
 
         Raises:
-            SnapshotUnavailable: If there is none at the moment.
+            SnapshotUnavailable: If the snapshot is temporarily unavailable.
         """
         return self.unstable.snapshot or self.storage.snapshot()
 
     def find_conflict(self, index: int, term: int) -> tuple[int, int]:
         """Return (index, term) of the last entry at or before `index` whose term is at most `term`.
 
-        Terms never decrease along a log. So a log that has `term` at `index` cannot match this one after the returned
-        entry. This way one message skips a whole term instead of a single entry. The returned term is 0 if the entry is
+        Terms never decrease within a log, so a log with `term` at `index` cannot match this one past the returned
+        entry. This lets one message skip a whole term instead of a single entry. The returned term is 0 if the entry is
         compacted or missing.
         """
         while index > 0:
@@ -151,7 +151,7 @@ class Log:
     # --- appending
 
     def append(self, entries: list[Entry]) -> None:
-        """Append entries. Existing entries from the first one's index on are replaced."""
+        """Append entries, first truncating the log at the first one's index."""
         if entries:
             invariant(
                 entries[0].index > self.committed, "committed entries change", index=entries[0].index, by=self.committed
@@ -159,13 +159,13 @@ class Log:
             self.unstable.append(entries)
 
     def accept(self, index: int, term: int, entries: list[Entry], commit: int) -> int | None:
-        """Append a leader's entries if this log matches at (`index`, `term`), the entry before them.
+        """Append the leader's entries if this log matches at the preceding entry, (`index`, `term`).
 
-        Existing entries are replaced only from the first conflict on. Otherwise a delayed message would remove entries
-        that later messages have added.
+        The log is truncated only at the first conflict. Otherwise a delayed message would remove entries appended by
+        later messages.
 
         Returns:
-            The last index that is known to match, or None if the logs do not match.
+            The last index known to match, or None if the logs do not match.
         """
         if not self.matches(index, term):
             return None
@@ -177,7 +177,7 @@ class Log:
         return last_new
 
     def _first_new(self, entries: list[Entry]) -> int:
-        """Return the position of the first of `entries` that this log does not have."""
+        """Return the position of the first entry in `entries` that is not in this log."""
         last = self.last_index
         for position, entry in enumerate(entries):
             if entry.index > last or not self.matches(entry.index, entry.term):
@@ -185,31 +185,31 @@ class Log:
         return len(entries)
 
     def restore(self, snapshot: SnapshotMetadata) -> None:
-        """Replace the log by a received snapshot."""
+        """Replace the log with a received snapshot."""
         self.committed = snapshot.index
         self.unstable.restore(snapshot)
 
     # --- committing and applying
 
     def commit_to(self, index: int) -> None:
-        """Raise the commit index to `index`. It never decreases."""
+        """Advance the commit index to `index`. It never decreases."""
         if index > self.committed:
             last = self.last_index
             invariant(index <= last, "a committed entry is missing", commit=index, last=last)
             self.committed = index
 
     def max_appliable_index(self) -> int:
-        """Return the index of the last entry that may be applied: it is committed and on this member's disk."""
+        """Return the index of the last entry that is both committed and persisted locally, and so can be applied."""
         return 0 if self.unstable.snapshot is not None else min(self.committed, self.unstable.offset - 1)
 
     def next_committed(self) -> list[Entry]:
-        """Return the next entries to apply, as many as fit into one `Ready`."""
+        """Return the next entries to apply, up to the size limit of a `Ready`."""
         if self.committed == self.applied or (high := self.max_appliable_index()) <= self.applied:
             return []
         return self.entries(self.applied + 1, high + 1, self.max_committed_size)
 
     def applied_to(self, index: int) -> None:
-        """Record that the entries up to `index` are applied."""
+        """Mark the entries up to `index` as applied."""
         if index > self.applied:
             invariant(index <= self.committed, "an uncommitted entry was applied", applied=index, commit=self.committed)
             self.applied = index
@@ -226,9 +226,9 @@ class Log:
 
 
 class Unstable:
-    """The end of the log, from index `offset` on, and a received snapshot, neither of which is known to be on disk.
+    """The log suffix starting at `offset`, and any received snapshot, that have not been persisted yet.
 
-    These entries replace any entries on disk with the same indexes.
+    These entries supersede any stored entries with the same indexes.
     """
 
     __slots__ = ("entries", "offset", "snapshot")
@@ -239,7 +239,7 @@ class Unstable:
         self.snapshot: SnapshotMetadata | None = None
 
     def append(self, entries: list[Entry]) -> None:
-        """Append entries. Existing entries from the first one's index on are replaced."""
+        """Append entries, first truncating the log at the first one's index."""
         keep = entries[0].index - self.offset
         if keep == len(self.entries):
             self.entries.extend(entries)
@@ -251,9 +251,9 @@ class Unstable:
             self.entries = list(entries)
 
     def stable_to(self, index: int, term: int) -> None:
-        """Record that the log is on disk up to the entry at `index` with `term`.
+        """Mark the log as persisted up to the entry at `index` with `term`.
 
-        If that entry was replaced while it was being written, the new one has another term and stays.
+        If that entry was overwritten during the write, its replacement has a different term and remains unstable.
         """
         offset = index - self.offset
         if 0 <= offset < len(self.entries) and self.entries[offset].term == term:
@@ -261,12 +261,12 @@ class Unstable:
             self.offset = index + 1
 
     def snapshot_installed(self, index: int) -> None:
-        """Record that the snapshot at `index` is durable. A newer one may have been received meanwhile."""
+        """Mark the snapshot at `index` as persisted. A newer one may have arrived in the meantime."""
         if self.snapshot is not None and self.snapshot.index == index:
             self.snapshot = None
 
     def restore(self, snapshot: SnapshotMetadata) -> None:
-        """Replace everything by a received snapshot."""
+        """Replace the contents with a received snapshot."""
         self.offset = snapshot.index + 1
         self.entries = []
         self.snapshot = snapshot
@@ -275,57 +275,57 @@ class Unstable:
 class Storage(Protocol):
     """The durable part of the log.
 
-    The core only reads it. The caller writes it while it processes a `Ready`: first the snapshot, then the entries,
+    The core only reads it. The caller writes to it while processing a `Ready`: first the snapshot, then the entries,
     then the hard state.
     """
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """Return the hard state, and the membership as of the last applied entry."""
+        """Return the hard state and the membership as of the last applied entry."""
         ...
 
     def first_index(self) -> int:
-        """Return the index of the first entry. Of the entry before it, only the term is known."""
+        """Return the index of the first entry. Only the term of the preceding entry is retained."""
         ...
 
     def last_index(self) -> int: ...
 
     def term(self, index: int) -> int:
-        """Return the term of an entry between the one before `first_index` and `last_index`.
+        """Return the term of an entry in the range [`first_index` - 1, `last_index`].
 
         Raises:
-            Compacted: If the log begins after it.
-            Unavailable: If the log ends before it.
+            Compacted: If the entry has been compacted.
+            Unavailable: If `index` is past the end of the log.
         """
         ...
 
     def entries(self, low: int, high: int, max_size: int) -> list[Entry]:
-        """Return entries from `low` up to, but not including, `high`, with at most `max_size` bytes of data.
+        """Return the entries in [`low`, `high`), limited to `max_size` bytes of data.
 
         At least one entry is returned unless the range is empty.
 
         Raises:
-            Compacted: If the log begins after `low`.
+            Compacted: If the entry at `low` has been compacted.
             Unavailable: If the log ends before `high`.
         """
         ...
 
     def snapshot(self) -> SnapshotMetadata:
-        """Return the newest snapshot that can be sent. No entry after it is compacted.
+        """Return the latest snapshot that can be sent. All entries after it are still in the log.
 
         Raises:
-            SnapshotUnavailable: If there is none at the moment.
+            SnapshotUnavailable: If the snapshot is temporarily unavailable.
         """
         ...
 
 
 class MemoryStorage:
-    """A log in memory. It serves reads when the log on disk is only written, and members without a disk in tests."""
+    """An in-memory log. It serves reads in front of the write-only WAL, and backs diskless members in tests."""
 
     def __init__(self, conf: ConfState | None = None) -> None:
-        """Create an empty log with `conf` as the first configuration."""
+        """Create an empty log with `conf` as the initial configuration."""
         self.hard_state = HardState()
         self._snapshot = SnapshotMetadata(0, 0, conf or ConfState())
-        # The first entry stands for all compacted ones. Only its index and term are valid.
+        # The first entry is a placeholder for the compacted prefix. Only its index and term are valid.
         self._entries = [Entry(0, 0, NORMAL, b"")]
         self._bytes = 0  # size of the other entries
 
@@ -358,9 +358,9 @@ class MemoryStorage:
         return self._snapshot
 
     def compaction_index(self, last: int, size: int) -> int:
-        """Return the index to compact to so that the remaining entries take at most `size` bytes.
+        """Return the compaction index that leaves at most `size` bytes of entries.
 
-        It is at most `last`, even if the entries after `last` are larger than that.
+        The result never exceeds `last`, even if the entries after `last` are larger than `size`.
         """
         first, excess, position = self._entries[0].index, self._bytes - size, 0
         while excess > 0 and first + position < last:
@@ -373,7 +373,7 @@ class MemoryStorage:
         self.hard_state = state
 
     def append(self, entries: list[Entry]) -> None:
-        """Append entries. Existing entries from the first one's index on are replaced."""
+        """Append entries, first truncating the log at the first one's index."""
         first = self._entries[0].index
         if entries and entries[0].index <= first:  # compacted meanwhile
             entries = entries[first - entries[0].index + 1 :]
@@ -388,10 +388,10 @@ class MemoryStorage:
         self._entries.extend(entries)
 
     def create_snapshot(self, index: int, conf: ConfState) -> SnapshotMetadata:
-        """Make the state after the entry at `index`, with the membership `conf`, the newest snapshot.
+        """Record a snapshot at `index` with the membership `conf`.
 
         Raises:
-            SnapshotOutOfDate: If there is a snapshot at this index or a later one.
+            SnapshotOutOfDate: If a snapshot already exists at this index or a later one.
         """
         if index <= self._snapshot.index:
             raise SnapshotOutOfDate(index)
@@ -402,7 +402,7 @@ class MemoryStorage:
         """Remove the entries up to and including `index`.
 
         Raises:
-            Compacted: If they were removed before.
+            Compacted: If they have already been removed.
             Unavailable: If the log ends before `index`.
         """
         offset = index - self._entries[0].index
@@ -414,10 +414,10 @@ class MemoryStorage:
         del self._entries[:offset]
 
     def install(self, snapshot: SnapshotMetadata) -> None:
-        """Replace the log by a received snapshot.
+        """Replace the log with a received snapshot.
 
         Raises:
-            SnapshotOutOfDate: If there is a snapshot at this index or a later one.
+            SnapshotOutOfDate: If a snapshot already exists at this index or a later one.
         """
         if snapshot.index <= self._snapshot.index:
             raise SnapshotOutOfDate(snapshot.index)
@@ -427,7 +427,7 @@ class MemoryStorage:
 
 
 def limit_size(entries: list[Entry], max_size: int) -> list[Entry]:
-    """Return the first entries with at most `max_size` bytes of data in total, but at least one if there is one."""
+    """Return the longest prefix with at most `max_size` bytes of data, but never drop the first entry."""
     size = 0
     for count, entry in enumerate(entries):
         size += len(entry.data)

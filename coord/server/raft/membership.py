@@ -1,7 +1,7 @@
-"""Configuration changes: one at a time, and active as soon as they are applied.
+"""Configuration changes, which are made one at a time and take effect when applied.
 
-Unlike in the Raft paper, a change becomes active when its entry is applied, not when it is appended. This is safe only
-because a second change is not accepted before the first one is applied.
+Unlike in the Raft paper, a change takes effect when its entry is applied, not when it is appended. This is safe only
+because no further change is accepted until the previous one has been applied.
 
 Source: thesis §4; etcd-io/raft raft.go and confchange.
 """
@@ -16,9 +16,9 @@ from coord.server.raft.log import ChangeRefused
 
 
 def propose(core: Core, data: bytes) -> bool:
-    """Append an encoded configuration change to the leader's log. Returns False if it was dropped.
+    """Append an encoded configuration change to the leader's log. Return False if it was dropped.
 
-    If the change is not possible now, an empty entry is appended instead.
+    If the change is not currently allowed, an empty entry is appended instead.
     """
     try:
         ConfChange.decode(data)
@@ -33,33 +33,33 @@ def propose(core: Core, data: bytes) -> bool:
 
 
 def can_propose(core: Core) -> bool:
-    """Return whether no other change is pending."""
+    """Return True if no other change is pending."""
     return core.pending_change <= core.log.applied and not core.log.deferred_change
 
 
 def apply(core: Core, change: ConfChange) -> ConfState:
-    """Activate the configuration after `change`.
+    """Apply `change` and switch to the resulting configuration.
 
     Raises:
-        ChangeRefused: If the change is not possible from the current configuration.
+        ChangeRefused: If the change is invalid for the current configuration.
     """
     return set_config(core, core.tracker.config.with_change(change))
 
 
 def set_config(core: Core, config: Config) -> ConfState:
-    """Activate `config`. On a leader, this can commit entries, confirm reads or end a leadership transfer."""
+    """Switch to `config`. On a leader, this may commit entries, confirm reads or abort a leadership transfer."""
     tracker = core.tracker
     tracker.set_config(config, core.log.last_index)
     if core.role is not Role.LEADER:
         return config.to_state()
-    # By default a removed leader continues without counting itself, because its followers have yet to commit the
+    # By default, a removed leader keeps leading without counting itself, because its followers have yet to commit the
     # removal.
     if core.id not in config.voters and core.settings.step_down_on_removal:
         roles.become_follower(core, core.term, 0)
         return config.to_state()
     replication.commit(core)
     core.broadcast_due = True
-    reading.answer_confirmed(core)  # the members whose responses were missing may be gone
+    reading.answer_confirmed(core)  # the members that had not responded may have been removed
     if core.transferee not in config.voters:
         core.transferee = 0
     return config.to_state()

@@ -1,4 +1,4 @@
-"""The messages that members exchange."""
+"""Messages exchanged between members."""
 
 from dataclasses import dataclass, field
 from enum import IntEnum
@@ -7,7 +7,7 @@ from coord.server.raft.consensus import Entry, SnapshotMetadata
 
 
 class Kind(IntEnum):
-    """Kinds of messages, numbered as in raftpb. Kinds that never leave a member are missing."""
+    """Message types, numbered as in raftpb. Local message types are omitted."""
 
     PROP = 2
     APP = 3
@@ -26,17 +26,17 @@ class Kind(IntEnum):
 
 
 FORWARDED = frozenset((Kind.PROP, Kind.READ_INDEX))
-"""Requests that a follower forwards to the leader. Raft ignores their term, and leaves `PROP` to its caller."""
+"""Requests that a follower forwards to the leader. Raft ignores their term and leaves `PROP` to the caller."""
 
 RESPONSES = frozenset((Kind.APP_RESP, Kind.VOTE_RESP, Kind.HEARTBEAT_RESP, Kind.PRE_VOTE_RESP))
-"""Responses are accepted only from current members. A removed member may still send them, even with a later term."""
+"""Responses are accepted only from current members. A removed member may still send them, even with a higher term."""
 
 AFTER_SYNC = frozenset((Kind.APP_RESP, Kind.VOTE, Kind.VOTE_RESP, Kind.PRE_VOTE, Kind.PRE_VOTE_RESP))
-"""Messages that may be sent only after the state they describe is durable. This includes rejections.
+"""Messages that can be sent only after the state they describe is durable, including rejections.
 
-Vote requests are among them, although etcd sends them at once when its storage is asynchronous. Otherwise a candidate
-could crash before its log is durable and restart with a shorter one, while a vote granted for the longer log is still
-on its way.
+Vote requests are included, although etcd sends them immediately with asynchronous storage writes. Otherwise a candidate
+could crash before its log is durable and restart with a shorter one while a vote granted for the longer log is still in
+flight.
 """
 
 TRANSFER = b"transfer"
@@ -45,14 +45,14 @@ TRANSFER = b"transfer"
 
 @dataclass(slots=True)
 class Message:
-    """A message between members. It must not be changed after it was sent.
+    """A message between members. It must not be modified once sent.
 
     Attributes:
-        kind: The kind of the message.
-        to: Id of the receiver.
-        sender: Id of the member that created the message. A forwarded `READ_INDEX` keeps it, so that the response goes
-            there directly.
-        term: The sender's term; 0 for `READ_INDEX`. A pre-vote request carries the term after the sender's.
+        kind: The message type.
+        to: The recipient's ID.
+        sender: The ID of the originating member. It is preserved when a `READ_INDEX` is forwarded, so that the leader
+            can respond directly.
+        term: The sender's term, or 0 for `READ_INDEX`. A pre-vote request carries the sender's next term.
         log_term: Term of the entry at `index` (`APP`, `VOTE`, `PRE_VOTE`), at `hint` (rejecting `APP_RESP`) or at
             `commit` (rejecting `VOTE_RESP` and `PRE_VOTE_RESP`).
         index: `APP`: index of the entry before `entries`. `APP_RESP`: last matching index, or the rejected one.
@@ -60,11 +60,11 @@ class Message:
         commit: The leader's commit index. In a `HEARTBEAT` it never exceeds what the receiver is known to have. In a
             rejecting `VOTE_RESP` or `PRE_VOTE_RESP` it is the voter's commit index.
         reject: Whether the response is a rejection.
-        hint: `APP_RESP`: index that the leader should try next. `TRANSFER_LEADER`: id of the new leader.
-        entries: Entries of `APP` and `PROP`.
-        snapshot: Snapshot of `SNAP`. Its data is transferred separately.
-        context: `HEARTBEAT` and `HEARTBEAT_RESP`: number of the read round. `READ_INDEX` and `READ_INDEX_RESP`: token
-            of the reader. `VOTE`: `TRANSFER` or empty.
+        hint: `APP_RESP`: index that the leader should try next. `TRANSFER_LEADER`: ID of the transferee.
+        entries: The entries in an `APP` or `PROP`.
+        snapshot: The snapshot metadata in a `SNAP`. The data is transferred separately.
+        context: `HEARTBEAT` and `HEARTBEAT_RESP`: the read round number. `READ_INDEX` and `READ_INDEX_RESP`: the read
+            token. `VOTE`: `TRANSFER` or empty.
     """
 
     kind: Kind

@@ -1,4 +1,4 @@
-"""The interface of the Raft implementation: one member of a cluster."""
+"""The entry point of the Raft implementation: a single cluster member."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ class Status:
 
 
 class RaftNode:
-    """The consensus core of one member. `coord.server.raft.consensus` describes how to process its `Ready` batches.
+    """A member's consensus core. See `coord.server.raft.consensus` for how to process its `Ready` batches.
 
-    It reads `storage` but never writes it: the caller does so before `advance`. Messages are created when the next
-    `Ready` is built, so that several proposals and responses share them. So pass in everything that is available before
-    you ask for the next batch.
+    The node only reads `storage`; the caller writes to it before calling `advance`. Messages are created when the next
+    `Ready` is built so that several proposals and responses can share them. For the best batching, feed in all
+    available input before requesting the next batch.
     """
 
     def __init__(self, settings: Settings, storage: Storage) -> None:
@@ -46,12 +46,12 @@ class RaftNode:
 
         Raises:
             ChangeRefused: If the stored membership is inconsistent.
-            InvariantBroken: If the stored state contradicts itself or `settings.applied`.
+            InvariantBroken: If the stored state is inconsistent or conflicts with `settings.applied`.
         """
         self._core = Core(settings, storage)
         self._last_hard_state, _ = storage.initial_state()
         self._last_soft_state = SoftState(0, Role.FOLLOWER)
-        self._current_ready: Ready | None = None  # taken and not advanced
+        self._current_ready: Ready | None = None  # returned by `ready`, awaiting `advance`
         roles.reset_election_timeout(self._core)
 
     # --- status
@@ -78,12 +78,12 @@ class RaftNode:
 
     @property
     def sole_voter(self) -> bool:
-        """Whether it is the only voter, so that no other member can become leader."""
+        """Whether this is the only voter, in which case no other member can become leader."""
         return self._core.tracker.sole_voter == self._core.id
 
     @property
     def sole_member(self) -> bool:
-        """Whether it is the only member."""
+        """Whether this is the only member."""
         return self._core.tracker.sole_member == self._core.id
 
     def status(self) -> Status:
@@ -110,10 +110,10 @@ class RaftNode:
         receiving.tick(self._core)
 
     def step(self, message: Message) -> None:
-        """Process a message of another member. Responses from a removed member are ignored.
+        """Process a message from another member. Responses from removed members are ignored.
 
-        A snapshot is also ignored while committed entries are handed out and not advanced. Configuration changes among
-        them must not be applied on top of the snapshot's membership. The leader sends the snapshot again.
+        Snapshots are also ignored while a batch of committed entries is awaiting `advance`, because its configuration
+        changes must not be applied on top of the snapshot's membership. The leader will resend the snapshot.
         """
         ready = self._current_ready
         if message.kind is Kind.SNAP and (self._core.log.deferred_change or (ready is not None and ready.committed)):
@@ -124,27 +124,27 @@ class RaftNode:
         return receiving.propose(self._core, kind, data)
 
     def propose_conf_change(self, change: ConfChange) -> bool:
-        """Propose a configuration change. Returns False if it was dropped.
+        """Propose a configuration change. Return False if it was dropped.
 
-        A change that overlaps with another one is replaced by an empty entry. A committed change becomes active with
-        `apply_conf_change`.
+        If another change is pending, an empty entry is appended instead. A committed change takes effect when
+        `apply_conf_change` is called.
         """
         return receiving.propose(self._core, CONF_CHANGE, change.encode())
 
     def apply_conf_change(self, change: ConfChange) -> ConfState:
-        """Activate a committed change, before the `advance` of the `Ready` that contained it, unless it is deferred.
+        """Apply a committed change. Unless it is deferred, call this before `advance` for its `Ready`.
 
-        Do not call this for a change that the state machine refuses.
+        Do not call this for a change that the state machine rejects.
 
         Raises:
-            ChangeRefused: If the change is not possible from the current configuration.
+            ChangeRefused: If the change is invalid for the current configuration.
         """
         return membership.apply(self._core, change)
 
     def defer_changes(self, deferred: bool) -> None:
-        """Report whether committed changes were handed out that are applied only after `advance`.
+        """Report whether the caller holds committed changes that it will apply only after `advance`.
 
-        Meanwhile this member does not campaign, and accepts neither another change nor a snapshot.
+        While it does, this member does not campaign and accepts no further changes or snapshots.
         """
         self._core.log.deferred_change = deferred
 
@@ -157,7 +157,7 @@ class RaftNode:
         return core.log.committed if leads_alone and core.committed_in_term else -1
 
     def transfer_leadership(self, to: int) -> None:
-        """Transfer leadership to the voter `to`, or ask the leader to. With the leader's own id, cancel a transfer."""
+        """Transfer leadership to the voter `to`, or ask the leader to. The leader's own ID cancels a transfer."""
         election.transfer(self._core, to)
 
     def campaign(self) -> None:
@@ -165,7 +165,7 @@ class RaftNode:
         election.start_campaign(self._core, pre_vote=self._core.settings.pre_vote)
 
     def forget_leader(self) -> None:
-        """Let a follower that knows its leader to be gone vote at once."""
+        """Allow a follower to vote immediately when it knows that its leader is down."""
         core = self._core
         if core.role is Role.FOLLOWER:
             core.leader = 0
@@ -176,7 +176,7 @@ class RaftNode:
             receiving.on_unreachable(self._core, member)
 
     def report_snapshot(self, member: int, *, ok: bool) -> None:
-        """Report whether `member` received the whole snapshot. This must be called in both cases."""
+        """Report whether `member` received the whole snapshot. Must be called on both success and failure."""
         if self._core.role is Role.LEADER:
             receiving.on_snapshot_status(self._core, member, ok=ok)
 
@@ -186,7 +186,7 @@ class RaftNode:
         if self._current_ready is not None:
             return False
         core, log = self._core, self._core.log
-        if log.unstable.entries or log.committed != self._last_hard_state.commit:  # the most frequent reasons first
+        if log.unstable.entries or log.committed != self._last_hard_state.commit:  # most common cases first
             return True
         if core.broadcast_due or core.reads.queued:
             self._build_messages()
@@ -203,10 +203,10 @@ class RaftNode:
         )
 
     def ready(self) -> Ready:
-        """Take the next batch.
+        """Return the next batch.
 
         Raises:
-            InvariantBroken: If the previous batch was not advanced.
+            InvariantBroken: If `advance` was not called for the previous batch.
         """
         invariant(self._current_ready is None, "ready was called before the previous batch was advanced")
         core, log, last = self._core, self._core.log, self._last_hard_state
@@ -232,17 +232,17 @@ class RaftNode:
         return ready
 
     def take_messages(self) -> list[Message]:
-        """Take the messages that may be sent at once, even while the current batch is still being written.
+        """Drain the messages that can be sent immediately, even while the current batch is being written.
 
-        A slow disk must not delay heartbeats, or the others would elect a new leader. The next `Ready` does not contain
-        these messages again.
+        A slow disk must not delay heartbeats, or the followers would elect a new leader. These messages are not
+        included in the next `Ready`.
         """
         self._build_messages()
         messages, self._core.messages = self._core.messages, []
         return messages
 
     def advance(self) -> None:
-        """Report that the current batch is durable and sent, and that its committed entries are handed over.
+        """Signal that the current batch has been persisted and sent, and its committed entries handed off.
 
         Raises:
             InvariantBroken: If there is no current batch.
@@ -267,7 +267,7 @@ class RaftNode:
             election.count_own_vote(core)
 
     def _build_messages(self) -> None:
-        """Create the messages that were delayed so that several proposals and responses share them."""
+        """Create the messages that were deferred for batching."""
         core = self._core
         if core.broadcast_due:
             core.broadcast_due = False

@@ -1,4 +1,4 @@
-"""Linearizable reads that wait for a quorum to confirm the leader."""
+"""Linearizable reads waiting for a quorum to confirm leadership."""
 
 from collections import deque
 from collections.abc import Iterable
@@ -12,7 +12,7 @@ _CONTEXT_BYTES = 8
 
 @dataclass(frozen=True, slots=True)
 class ReadRequest:
-    """A read with `token`, requested by member `sender`."""
+    """A read request from member `sender`, identified by `token`."""
 
     sender: int
     token: bytes
@@ -20,7 +20,7 @@ class ReadRequest:
 
 @dataclass(slots=True)
 class ReadRound:
-    """Requests that are answered with `index` once a quorum has responded to the heartbeats of this round."""
+    """Requests that get the read index `index` once a quorum acknowledges this round of heartbeats."""
 
     number: int
     index: int
@@ -28,54 +28,54 @@ class ReadRound:
 
 
 class PendingReads:
-    """Reads that wait until the leader has confirmed its leadership with a round of heartbeats.
+    """Reads waiting for the leader to confirm its leadership with a round of heartbeats.
 
-    Heartbeats carry the number of the round. This member never uses a number twice, so a response to an earlier round
-    cannot confirm a later one. etcd sent the reader's token instead. When a read was retried with the same token after
-    a pause, responses from before the pause confirmed it, although another leader had committed more since (#20418).
+    Heartbeats carry the round number. Numbers are never reused, so a response to an earlier round cannot confirm a
+    later one. etcd used to send the read token instead: when a read was retried with the same token after a pause,
+    stale responses confirmed it even though a new leader had committed more entries since (#20418).
 
     Attributes:
-        queued: Requests that belong to no round yet.
-        rounds: Rounds that are not confirmed yet, oldest first.
+        queued: Requests not yet assigned to a round.
+        rounds: Unconfirmed rounds, oldest first.
     """
 
     __slots__ = ("_number", "_responses", "queued", "rounds")
 
     def __init__(self) -> None:
         self._number = 0
-        self._responses: dict[int, int] = {}  # the latest round that each member has responded to
+        self._responses: dict[int, int] = {}  # the latest round acknowledged by each member
         self.queued: list[ReadRequest] = []
         self.rounds: deque[ReadRound] = deque()
 
     def reset(self) -> None:
-        """Drop all requests. Round numbers continue."""
+        """Drop all requests without resetting the round number."""
         self.queued = []
         self.rounds.clear()
         self._responses = {}
 
     @property
     def context(self) -> bytes:
-        """The context of the next heartbeats: the number of the last round, or empty if none is pending."""
+        """The context for the next heartbeats: the latest round number, or empty if no round is pending."""
         return self.rounds[-1].number.to_bytes(_CONTEXT_BYTES, "little") if self.rounds else b""
 
     def begin_round(self, index: int) -> None:
-        """Start a round for the queued requests. They will be answered with `index`."""
+        """Start a round for the queued requests, with `index` as their read index."""
         self._number += 1
         self.rounds.append(ReadRound(self._number, index, self.queued))
         self.queued = []
 
     def record_response(self, member: int, context: bytes) -> None:
-        """Record that `member` responded to the heartbeat with `context`. This confirms earlier rounds, too."""
+        """Record that `member` acknowledged the heartbeat with `context`, and therefore all earlier rounds."""
         number = int.from_bytes(context, "little")
         if self._responses.get(member, 0) < number <= self._number:
             self._responses[member] = number
 
     def last_response(self, member: int) -> int:
-        """The number of the latest round that `member` has responded to."""
+        """The latest round acknowledged by `member`."""
         return self._responses.get(member, 0)
 
     def take_confirmed(self, config: Config, leader: int) -> Iterable[ReadRound]:
-        """Remove and yield the rounds that a quorum of `config` has responded to. The leader counts itself."""
+        """Pop and yield the rounds acknowledged by a quorum of `config`, counting the leader itself."""
         if not self.rounds:
             return
         self._responses[leader] = self._number

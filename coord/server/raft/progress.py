@@ -1,4 +1,4 @@
-"""The leader's view of one follower's log, and flow control."""
+"""The leader's view of a follower's log, and flow control."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from enum import Enum
 
 
 class ProgressState(Enum):
-    """How the leader replicates to a member.
+    """The replication state of a follower.
 
-    PROBE sends one message with entries at a time, to find out where the logs match. REPLICATE sends entries ahead of
-    the responses, within a window. SNAPSHOT sends nothing until the member has installed a snapshot.
+    PROBE sends one append at a time to find where the logs match. REPLICATE pipelines appends up to the inflight limit.
+    SNAPSHOT sends nothing until the follower has installed a snapshot.
     """
 
     PROBE = "probe"
@@ -19,17 +19,17 @@ class ProgressState(Enum):
 
 
 class Progress:
-    """What the leader knows of one member's log. `match` is always less than `next`.
+    """The leader's view of a member's log. `match` is always less than `next`.
 
     Attributes:
         match: Last index at which the member's log is known to match the leader's.
-        next: Index of the next entry to send. In `REPLICATE` it runs ahead of the responses.
-        state: How the leader replicates to the member.
-        pending_snapshot: Index of the snapshot that was sent, in `SNAPSHOT`.
+        next: Index of the next entry to send. In `REPLICATE`, it is advanced optimistically.
+        state: The replication state.
+        pending_snapshot: Index of the snapshot being sent, in `SNAPSHOT`.
         recent_active: Whether the member has responded since the last quorum check.
-        paused: Whether to send nothing until the member responds, be it to a heartbeat.
-        inflights: Messages that the member has not acknowledged, in `REPLICATE`.
-        sent_commit: Largest commit index that was sent to the member.
+        paused: Whether appends are paused until the member responds to any message, including a heartbeat.
+        inflights: Unacknowledged appends, in `REPLICATE`.
+        sent_commit: The highest commit index sent to the member.
     """
 
     __slots__ = ("inflights", "match", "next", "paused", "pending_snapshot", "recent_active", "sent_commit", "state")
@@ -46,7 +46,7 @@ class Progress:
 
     @property
     def blocked(self) -> bool:
-        """Whether no entries may be sent now."""
+        """Whether sending entries is currently throttled."""
         return self.paused or self.state is ProgressState.SNAPSHOT
 
     def _enter(self, state: ProgressState) -> None:
@@ -56,25 +56,25 @@ class Progress:
         self.inflights.reset()
 
     def probe(self) -> None:
-        """Start to probe where the logs match, after the snapshot if one was sent."""
+        """Start probing for the match index, from after the snapshot if one was sent."""
         self.next = max(self.match, self.pending_snapshot) + 1
         self._enter(ProgressState.PROBE)
         self._limit_sent_commit()
 
     def replicate(self) -> None:
-        """Start to send entries ahead of responses. The logs match up to `match`."""
+        """Start pipelining entries after `match`."""
         self._enter(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def snapshot(self, index: int) -> None:
-        """Record that the snapshot at `index` was sent, and wait until it is installed."""
+        """Record that the snapshot at `index` was sent, and pause until it is installed."""
         self._enter(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self.next = index + 1
         self.sent_commit = index
 
     def sent(self, count: int, size: int) -> None:
-        """Record that a message with `count` entries of `size` bytes was sent."""
+        """Record that a message with `count` entries totalling `size` bytes was sent."""
         if self.state is ProgressState.REPLICATE:
             if count:
                 self.next += count
@@ -88,7 +88,7 @@ class Progress:
         return committed > self.sent_commit and self.sent_commit < self.next - 1
 
     def acknowledge(self, index: int) -> bool:
-        """Record that the member's log matches up to `index`. Returns False if that was known."""
+        """Record that the member's log matches up to `index`. Return False if this was already known."""
         if index <= self.match:
             return False
         self.match = index
@@ -97,14 +97,14 @@ class Progress:
         return True
 
     def reject(self, rejected: int, hint: int) -> bool:
-        """Record that the member rejected entries after index `rejected`, and go back.
+        """Record that the member rejected the entries after index `rejected`, and move `next` back.
 
         Args:
             rejected: Index at which the logs do not match.
             hint: Last index at which they may match.
 
         Returns:
-            False if the response is outdated.
+            False if the response is stale.
         """
         if self.state is ProgressState.REPLICATE:
             if rejected <= self.match:
@@ -119,15 +119,15 @@ class Progress:
         return True
 
     def _limit_sent_commit(self) -> None:
-        """Entries will be sent again, and the commit index with them."""
+        """The entries will be resent along with the commit index."""
         self.sent_commit = min(self.sent_commit, self.next - 1)
 
 
 class Inflights:
-    """Messages with entries that a follower has not acknowledged yet, oldest first.
+    """The appends that a follower has not yet acknowledged, oldest first.
 
-    The window is limited by the number of messages and by the size of their entries. The last message may exceed the
-    size limit, because the decision to send it is made before its size is known.
+    The window limits both the number of messages and the total size of their entries. The last message may exceed the
+    size limit, because its size is not known when the leader decides to send it.
     """
 
     __slots__ = ("_messages", "max_messages", "max_size", "size")
@@ -146,12 +146,12 @@ class Inflights:
         return len(self._messages) >= self.max_messages or 0 < self.max_size <= self.size
 
     def add(self, index: int, size: int) -> None:
-        """Add a message whose last entry has this index."""
+        """Add a message whose last entry is at `index`."""
         self._messages.append((index, size))
         self.size += size
 
     def free_to(self, index: int) -> None:
-        """Remove the messages up to `index`, which the follower has acknowledged."""
+        """Free the acknowledged messages, up to `index`."""
         messages = self._messages
         while messages and messages[0][0] <= index:
             self.size -= messages.popleft()[1]

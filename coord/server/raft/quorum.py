@@ -13,7 +13,7 @@ class VoteResult(Enum):
 
 
 def quorum_index(voters: Collection[int], indexes: Mapping[int, int]) -> int:
-    """Return the largest index that a majority of `voters` has reached. A missing index counts as 0."""
+    """Return the highest index that a majority of `voters` has reached. A missing index counts as 0."""
     if len(voters) == 1:
         (only,) = voters
         return indexes.get(only, 0)
@@ -22,7 +22,7 @@ def quorum_index(voters: Collection[int], indexes: Mapping[int, int]) -> int:
 
 
 def vote_result(voters: Collection[int], votes: Mapping[int, bool]) -> VoteResult:
-    """Return the result of `votes`."""
+    """Tally `votes`."""
     needed = len(voters) // 2 + 1
     granted = sum(votes.get(voter, False) for voter in voters)
     missing = sum(voter not in votes for voter in voters)

@@ -1,7 +1,7 @@
-"""Linearizable reads with a read index.
+"""Linearizable reads using ReadIndex.
 
-A read may be answered once the state machine has applied the leader's commit index of the time of the request. Before
-the leader hands out this index, a quorum must confirm that it is still the leader.
+A read can be served once the state machine has caught up with the commit index that the leader had when the request
+arrived. Before the leader returns this index, a quorum must confirm that it is still the leader.
 
 Source: thesis §6.4; etcd-io/raft read_only.go.
 """
@@ -15,13 +15,13 @@ from coord.server.raft.pending_reads import ReadRequest
 
 
 def read(core: Core, request: ReadRequest) -> bool:
-    """Request a read state. Returns False if no leader is known."""
+    """Request a read state. Return False if there is no known leader."""
     if core.role is Role.LEADER:
         core.reads.queued.append(request)
         return True
     if not core.leader:
         return False
-    # The message keeps the id of the member that reads, so that the leader responds to it directly.
+    # The message keeps the requester's ID so that the leader can respond to it directly.
     core.messages.append(Message(Kind.READ_INDEX, core.leader, request.sender, context=request.token))
     return True
 
@@ -29,8 +29,8 @@ def read(core: Core, request: ReadRequest) -> bool:
 def begin_round(core: Core) -> None:
     """Start one round of heartbeats for all queued reads.
 
-    No read is answered before an entry of this term is committed. Until then the leader may not know everything that
-    its predecessor has acknowledged. This also applies to a sole voter, which answers at once in etcd.
+    No read is served until an entry from the current term is committed, because until then the leader may not know
+    everything that its predecessor acknowledged. Unlike in etcd, this also applies to a sole voter.
     """
     reads, index = core.reads, core.log.committed
     if not reads.queued or not core.committed_in_term:
@@ -49,27 +49,27 @@ def send_heartbeats(core: Core) -> None:
     context = core.reads.context
     for member, progress in core.tracker.progress.items():
         if member != core.id:
-            # Entries after `match` may differ on the follower, so it must not commit them.
+            # The follower's entries after `match` may differ from the leader's, so it must not commit them.
             commit = min(progress.match, core.log.committed)
             core.send(Kind.HEARTBEAT, member, commit=commit, context=context)
             progress.sent_commit = commit
 
 
 def on_heartbeat_context(core: Core, member: int, context: bytes) -> None:
-    """Handle the response of `member` to a heartbeat with `context`."""
+    """Handle a response from `member` to a heartbeat with `context`."""
     core.reads.record_response(member, context)
     answer_confirmed(core)
 
 
 def answer_confirmed(core: Core) -> None:
-    """Answer the reads whose round a quorum has responded to."""
+    """Respond to the reads whose round a quorum has acknowledged."""
     for confirmed in core.reads.take_confirmed(core.tracker.config, core.id):
         for request in confirmed.requests:
             _answer(core, request, confirmed.index)
 
 
 def on_response(core: Core, message: Message) -> None:
-    """Handle the leader's response to a read of this member."""
+    """Handle the leader's response to a local read request."""
     core.read_states.append(ReadState(message.context, message.index))
 
 

@@ -1,6 +1,6 @@
-"""Handling of messages, proposals and ticks.
+"""Handles messages, proposals and ticks.
 
-A message is first checked for its term, then passed to the handler for its kind and this member's role.
+Each message's term is checked first. The message is then dispatched by its type and this member's role.
 
 Source: the Raft paper §5.1, §5.3 and §7; etcd-io/raft raft.go.
 """
@@ -23,7 +23,7 @@ _FROM_LEADER = frozenset((Kind.APP, Kind.HEARTBEAT, Kind.SNAP))
 
 
 def receive(core: Core, message: Message) -> None:
-    """Handle `message`. It is ignored if it is for another member, or a response from a member that was removed."""
+    """Handle `message`, ignoring messages for other members and responses from removed members."""
     kind = message.kind
     if message.to != core.id or (kind in RESPONSES and message.sender not in core.tracker.progress):
         return
@@ -35,10 +35,10 @@ def receive(core: Core, message: Message) -> None:
 
 
 def _accept_term(core: Core, message: Message) -> bool:
-    """Compare the term of `message` with this member's term, and follow into a later one.
+    """Compare the term of `message` with the current term, and become a follower if it is higher.
 
     Returns:
-        False if the message is to be ignored.
+        False if the message should be ignored.
     """
     if message.term < core.term:
         _answer_earlier_term(core, message)
@@ -47,10 +47,10 @@ def _accept_term(core: Core, message: Message) -> bool:
 
 
 def _accept_later_term(core: Core, message: Message) -> bool:
-    """Follow into the later term of `message`. Returns False if the message is to be ignored.
+    """Become a follower in the higher term of `message`. Return False if the message should be ignored.
 
-    A member that hears from a leader ignores vote requests. Otherwise a member that was removed or partitioned would
-    depose a working leader.
+    A member with an active leader ignores vote requests. Otherwise a removed or partitioned member could depose a
+    healthy leader.
     """
     kind = message.kind
     if (
@@ -68,11 +68,11 @@ def _accept_later_term(core: Core, message: Message) -> bool:
 
 
 def _answer_earlier_term(core: Core, message: Message) -> None:
-    """Tell the sender about the later term if it would not learn of it otherwise.
+    """Notify the sender of the higher term if it would not learn of it otherwise.
 
-    The term of a member can grow while it is partitioned. Later it ignores the leader, whose term is earlier, and the
-    others ignore its vote requests. So it responds to the leader, which then steps down. Likewise, a pre-candidate of
-    an earlier term could wait forever if no other member can win an election.
+    A partitioned member may increase its term. When it rejoins, it ignores the leader, whose term is lower, and the
+    others ignore its vote requests. Responding forces the leader to step down. Likewise, a pre-candidate with a lower
+    term could wait forever if no other member can win an election.
     """
     settings = core.settings
     if message.kind in (Kind.HEARTBEAT, Kind.APP) and (settings.check_quorum or settings.pre_vote):
@@ -85,7 +85,7 @@ def _answer_earlier_term(core: Core, message: Message) -> None:
 
 
 def propose(core: Core, kind: int, data: bytes) -> bool:
-    """Append an entry to the leader's log. Returns False if the proposal was dropped, as it is by any other member."""
+    """Append an entry to the leader's log. Return False if the proposal was dropped, as it is on non-leaders."""
     if core.role is not Role.LEADER or core.transferee or core.id not in core.tracker.progress:
         return False
     return membership.propose(core, data) if kind == CONF_CHANGE else replication.append(core, kind, data)
@@ -99,14 +99,14 @@ def _on_read_index(core: Core, message: Message) -> None:
 
 
 def follow(core: Core, message: Message) -> None:
-    """Follow the sender of `message`, which is the leader of this term.
+    """Recognize the sender of `message` as the leader of this term.
 
     Raises:
         InvariantBroken: If another member is the leader of this term.
     """
     core.leaderless_ticks = 0
     if core.role is Role.FOLLOWER:
-        # A sender outside the configuration may only have claimed to lead.
+        # A sender outside the configuration may have falsely claimed to be the leader.
         sole = core.leader == message.sender or core.leader not in core.tracker.progress
         invariant(sole, "a term has two leaders", term=core.term, one=core.leader)
         core.leader = message.sender
@@ -117,7 +117,7 @@ def follow(core: Core, message: Message) -> None:
 
 
 def on_append(core: Core, message: Message) -> None:
-    """Append the leader's entries. If the logs do not match before them, respond where they may match."""
+    """Append the leader's entries, or reject them with a hint if the preceding entry does not match."""
     follow(core, message)
     log = core.log
     if message.index < log.committed:
@@ -132,7 +132,7 @@ def on_append(core: Core, message: Message) -> None:
 
 
 def on_heartbeat(core: Core, message: Message) -> None:
-    """Take over the commit index and respond."""
+    """Update the commit index and respond."""
     follow(core, message)
     core.log.commit_to(message.commit)
     core.send(Kind.HEARTBEAT_RESP, message.sender, context=message.context)
@@ -146,10 +146,10 @@ def on_snapshot(core: Core, message: Message) -> None:
 
 
 def restore(core: Core, snapshot: SnapshotMetadata) -> bool:
-    """Replace log and configuration by `snapshot`.
+    """Replace the log and configuration with `snapshot`.
 
     Returns:
-        False if the snapshot is not needed, or this member does not belong to its configuration.
+        False if the snapshot is not needed or this member is not in its configuration.
     """
     log = core.log
     config = Config.from_state(snapshot.conf)
@@ -168,7 +168,7 @@ def restore(core: Core, snapshot: SnapshotMetadata) -> bool:
 
 
 def on_append_response(core: Core, message: Message) -> None:
-    """Update the progress of a follower, commit, and send it more entries."""
+    """Update a follower's progress, advance the commit index and send more entries."""
     progress = core.tracker.progress.get(message.sender)
     if progress is None:
         return
@@ -176,7 +176,7 @@ def on_append_response(core: Core, message: Message) -> None:
     if message.reject:
         _on_rejection(core, message, progress)
     elif progress.acknowledge(message.index) or (
-        # Nothing new was acknowledged, but the response shows that the log of a probed member matches.
+        # Nothing new was acknowledged, but the response shows that the probed member's log matches.
         progress.match == message.index and progress.state is ProgressState.PROBE
     ):
         _resume(core, message.index, progress)
@@ -201,12 +201,13 @@ def _resume(core: Core, index: int, progress: Progress) -> None:
     elif progress.state is ProgressState.REPLICATE:
         progress.inflights.free_to(index)
     elif progress.match + 1 >= core.log.first_index:
-        # The member may have installed another snapshot than the last one, but the leader has all entries after it.
+        # The member may have installed a different snapshot from the pending one, but the leader has all the entries
+        # after it.
         progress.replicate()
 
 
 def on_heartbeat_response(core: Core, message: Message) -> None:
-    """Send a follower what it lacks, and count its response for pending reads."""
+    """Send a follower any missing entries, and count its response towards pending reads."""
     progress = core.tracker.progress.get(message.sender)
     if progress is None:
         return
@@ -219,16 +220,16 @@ def on_heartbeat_response(core: Core, message: Message) -> None:
 
 
 def on_unreachable(core: Core, member: int) -> None:
-    """Probe `member` again. The last message to it was lost, so other unacknowledged ones probably were, too."""
+    """Go back to probing `member`. The last message to it was lost, so other inflight messages probably were too."""
     progress = core.tracker.progress.get(member)
     if progress is not None and progress.state is ProgressState.REPLICATE:
         progress.probe()
 
 
 def on_snapshot_status(core: Core, member: int, *, ok: bool) -> None:
-    """Probe `member` again after the transfer of a snapshot has succeeded or failed.
+    """Go back to probing `member` after a snapshot transfer succeeds or fails.
 
-    In both cases the leader waits for a response before it sends more entries.
+    Either way, the leader waits for a response before sending more entries.
     """
     progress = core.tracker.progress.get(member)
     if progress is None or progress.state is not ProgressState.SNAPSHOT:
@@ -277,7 +278,7 @@ _HANDLERS: dict[Role, dict[Kind, _Handler]] = {
 
 
 def tick(core: Core) -> None:
-    """Advance the logical clock by one tick: the leader sends heartbeats, the others campaign after a timeout."""
+    """Advance the logical clock by one tick, driving heartbeats on the leader and elections on other members."""
     if core.role is Role.LEADER:
         _tick_leader(core)
         return
@@ -294,7 +295,7 @@ def _tick_leader(core: Core) -> None:
     core.election_elapsed += 1
     if core.election_elapsed >= settings.election_tick:
         core.election_elapsed = 0
-        core.transferee = 0  # a transfer is given up after an election timeout
+        core.transferee = 0  # abort the transfer after an election timeout
         if settings.check_quorum:
             check_quorum(core)
             if core.role is not Role.LEADER:
@@ -305,7 +306,7 @@ def _tick_leader(core: Core) -> None:
 
 
 def check_quorum(core: Core) -> None:
-    """Step down if no quorum has responded since the last check."""
+    """Step down unless a quorum has responded since the last check."""
     if not core.tracker.quorum_active():
         become_follower(core, core.term, 0)
     for member, progress in core.tracker.progress.items():

@@ -1,4 +1,4 @@
-"""How the leader appends entries, sends them to the followers, and commits them.
+"""Log replication: the leader appends entries, sends them to followers and commits them.
 
 Source: the Raft paper §5.3 and §5.4; etcd-io/raft raft.go, tracker/progress.go.
 """
@@ -14,9 +14,9 @@ from coord.server.runtime.invariant import invariant
 
 
 def append(core: Core, kind: int, data: bytes) -> bool:
-    """Append one entry to the leader's log. Returns False if too much data is pending.
+    """Append an entry to the leader's log. Return False if too much data is pending.
 
-    Empty entries are always accepted, and so is an entry of any size if no other data is pending.
+    Empty entries are always accepted, as is an entry of any size when nothing else is pending.
     """
     limit = core.settings.max_uncommitted_size
     if limit:
@@ -34,7 +34,7 @@ def append(core: Core, kind: int, data: bytes) -> bool:
 def release_uncommitted(core: Core, entries: list[Entry]) -> None:
     """Subtract applied entries from the uncommitted size.
 
-    Entries of earlier terms were never counted, so the result is limited to 0.
+    Entries from earlier terms were never counted, so the result is clamped at 0.
     """
     left = core.uncommitted_size
     if left:
@@ -51,14 +51,14 @@ def broadcast(core: Core) -> None:
 
 
 def send_entries(core: Core, member: int, progress: Progress) -> None:
-    """Send a follower as many entries as its window allows. If it lacks only the commit index, send that."""
+    """Send a follower as many entries as its window allows, or just the commit index if it has them all."""
     send_append(core, member, progress, allow_empty=progress.lacks_commit(core.log.committed))
     while send_append(core, member, progress, allow_empty=False):
         pass
 
 
 def send_append(core: Core, member: int, progress: Progress, *, allow_empty: bool) -> bool:
-    """Send a follower one message with entries, or a snapshot if it needs one. Returns False if nothing was sent."""
+    """Send a follower one append, or a snapshot if it needs one. Return False if nothing was sent."""
     if progress.blocked:
         return False
     log, settings = core.log, core.settings
@@ -66,11 +66,11 @@ def send_append(core: Core, member: int, progress: Progress, *, allow_empty: boo
     entries: list[Entry] = []
     try:
         previous_term = log.term(previous)
-        # Send an empty message even if the window is full. If all messages in the window were lost, only this one
-        # brings a response.
+        # Send an empty append even if the window is full. If all inflight messages were lost, nothing else would
+        # trigger a response.
         if progress.state is not ProgressState.REPLICATE or not progress.inflights.full:
             entries = log.entries(progress.next, log.last_index + 1, settings.max_message_size)
-    except RaftError:  # the needed entries are compacted and exist only in a snapshot
+    except RaftError:  # the required entries have been compacted into a snapshot
         return _send_snapshot(core, member, progress)
     if not entries and not allow_empty:
         return False
@@ -95,10 +95,10 @@ def _send_snapshot(core: Core, member: int, progress: Progress) -> bool:
 
 
 def commit(core: Core) -> None:
-    """Commit the entries that a quorum has.
+    """Commit the entries that are replicated on a quorum.
 
-    Only entries of the current term are committed by counting replicas; earlier entries are committed with them. An
-    entry of an earlier term can still be overwritten although a majority has it (figure 8 of the paper).
+    Only entries from the current term are committed by counting replicas; earlier entries are committed indirectly. An
+    entry from an earlier term can still be overwritten even if it is stored on a majority (Figure 8 of the paper).
     """
     index = core.tracker.committed()
     if index > core.log.committed and index >= core.term_start:
@@ -107,7 +107,7 @@ def commit(core: Core) -> None:
 
 
 def acknowledge_self(core: Core) -> None:
-    """Count the leader's own entries that are on disk, like the response of a follower."""
+    """Count the leader's own persisted entries as if a follower had acknowledged them."""
     progress = core.tracker.progress.get(core.id)
     if progress is not None and progress.acknowledge(core.log.stable_index):
         commit(core)

@@ -1,4 +1,4 @@
-"""Changes of role and term."""
+"""Role and term transitions."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from coord.server.runtime.invariant import invariant
 
 
 def become_follower(core: Core, term: int, leader: int) -> None:
-    """Become a follower of `leader`, 0 if unknown, in `term`."""
+    """Become a follower of `leader` (0 if unknown) in `term`."""
     _reset(core, term)
     core.leader = leader
     core.role = Role.FOLLOWER
 
 
 def become_pre_candidate(core: Core) -> None:
-    """Prepare to ask whether an election can be won. Term and vote do not change.
+    """Become a pre-candidate. The term and vote do not change.
 
     Raises:
         InvariantBroken: If this member is the leader.
@@ -30,7 +30,7 @@ def become_pre_candidate(core: Core) -> None:
 
 
 def become_candidate(core: Core) -> None:
-    """Start the next term as a candidate and vote for itself.
+    """Become a candidate: increment the term and vote for this member.
 
     Raises:
         InvariantBroken: If this member is the leader.
@@ -42,9 +42,9 @@ def become_candidate(core: Core) -> None:
 
 
 def become_leader(core: Core) -> None:
-    """Become the leader and append an empty entry, which is needed to commit entries of earlier terms.
+    """Become the leader and append an empty entry, which is needed to commit entries from earlier terms.
 
-    These entries may contain a configuration change. So no other change is accepted before all of them are applied.
+    Those entries may include a configuration change, so no new change is accepted until all of them are applied.
 
     Raises:
         InvariantBroken: If this member was not a candidate.
@@ -64,12 +64,12 @@ def become_leader(core: Core) -> None:
 
 
 def reset_election_timeout(core: Core) -> None:
-    """Choose a random election timeout, so that members rarely campaign at the same time."""
+    """Randomize the election timeout to make split votes unlikely."""
     core.election_timeout = core.settings.election_tick + core.settings.randrange(core.settings.election_tick)
 
 
 def _reset(core: Core, term: int) -> None:
-    """Reset the state that belongs to a role or term. Pending reads and transfers are dropped."""
+    """Reset the per-role and per-term state, dropping pending reads and transfers."""
     if core.term != term:
         core.term = term
         core.vote = 0

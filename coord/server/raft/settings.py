@@ -1,4 +1,4 @@
-"""The settings of one member."""
+"""Per-member Raft settings."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -6,26 +6,26 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Settings of one member. Sizes are bytes of entry data; 0 means no limit unless stated otherwise.
+    """A member's Raft settings. Sizes are in bytes of entry data; 0 means no limit unless stated otherwise.
 
     Attributes:
-        id: Id of the member, not 0.
-        randrange: ``randrange(n)`` returns a random number of 0..n-1. It is a parameter so that runs are reproducible.
-        election_tick: Ticks without a leader after which a member campaigns. The actual timeout is random, between
-            this value and twice this value.
-        heartbeat_tick: Ticks between heartbeats of the leader.
-        pre_vote: Ask whether an election can be won before starting it. A member that was partitioned then does not
-            disturb the cluster with a higher term.
-        check_quorum: A leader that hears from no quorum for `election_tick` steps down. Members that heard from a
-            leader within that time ignore vote requests.
-        max_message_size: Size of the entries in one message. A single entry is always sent.
-        max_committed_size: Size of the committed entries in one `Ready`; 0 means `max_message_size`. A single entry is
-            always returned.
-        max_uncommitted_size: Size of the leader's proposals that are not applied yet.
-        max_inflight_messages: Number of unacknowledged messages with entries for each follower.
-        max_inflight_size: Size of the entries in these messages.
+        id: The member ID. Must not be 0.
+        randrange: ``randrange(n)`` returns a random integer in [0, n). Injected to make runs reproducible.
+        election_tick: Ticks without a leader before a member campaigns. The actual timeout is randomized between this
+            value and twice this value.
+        heartbeat_tick: Ticks between leader heartbeats.
+        pre_vote: Check whether an election can be won before starting it, so that a member rejoining after a partition
+            does not disrupt the cluster with a higher term.
+        check_quorum: Step down as leader after `election_tick` ticks without hearing from a quorum. Members that have
+            heard from a leader within that time ignore vote requests.
+        max_message_size: Maximum size of the entries in one message. At least one entry is always sent.
+        max_committed_size: Maximum size of the committed entries in one `Ready`; 0 means `max_message_size`. At least
+            one entry is always returned.
+        max_uncommitted_size: Maximum size of the leader's unapplied proposals.
+        max_inflight_messages: Maximum number of unacknowledged appends per follower.
+        max_inflight_size: Maximum size of the entries in those appends.
         step_down_on_removal: Whether a leader steps down when it applies its own removal or demotion.
-        validate_changes: Reject overlapping configuration changes. Disable it only if the caller ensures this.
+        validate_changes: Reject overlapping configuration changes. Disable this only if the caller prevents them.
         applied: Index of the last entry that the state machine has applied.
     """
 
@@ -48,7 +48,7 @@ class Settings:
         """Validate the settings.
 
         Raises:
-            ValueError: If a setting is out of range or contradicts another one.
+            ValueError: If a setting is out of range or conflicts with another.
         """
         problems = {
             "id must be positive": self.id <= 0,

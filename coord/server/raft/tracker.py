@@ -1,4 +1,4 @@
-"""The cluster configuration, and what the leader knows of each member."""
+"""Tracks the cluster configuration and each member's progress."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from coord.server.raft.quorum import VoteResult, quorum_index, vote_result
 
 
 class Tracker:
-    """The active configuration with the progress and the votes of its members.
+    """The active configuration, with its members' progress and votes.
 
     Attributes:
         config: The active configuration.
-        progress: Progress of every member, in ascending order of ids.
+        progress: The progress of each member, ordered by ID.
         votes: Responses to this member's current campaign.
-        sole_voter: Id of the only voter, 0 if there are several.
-        sole_member: Id of the only member, 0 if there are others, learners included.
+        sole_voter: The ID of the only voter, or 0 if there are several.
+        sole_member: The ID of the only member, or 0 if there are several (including learners).
     """
 
     __slots__ = ("_max_messages", "_max_size", "config", "progress", "sole_member", "sole_voter", "votes")
@@ -30,7 +30,7 @@ class Tracker:
         self.sole_member = 0
 
     def set_config(self, config: Config, last_index: int) -> None:
-        """Activate `config`. New members count as active, because they had no chance to respond yet."""
+        """Switch to `config`. New members count as active because they have not had a chance to respond yet."""
         known = self.progress
         self.config = config
         self.progress = {
@@ -44,19 +44,19 @@ class Tracker:
         return Progress(next_index, Inflights(self._max_messages, self._max_size), recent_active=recent_active)
 
     def reset(self, last_index: int) -> None:
-        """Forget progress and votes at the start of a new term."""
+        """Reset progress and votes at the start of a new term."""
         self.votes = {}
         self.progress = {member: self._new_progress(last_index + 1, recent_active=False) for member in self.progress}
 
     def committed(self) -> int:
-        """Return the last index that a quorum has in its logs."""
+        """Return the highest index replicated on a quorum."""
         if self.sole_voter:
             return self.progress[self.sole_voter].match
         matches = {member: progress.match for member, progress in self.progress.items()}
         return quorum_index(self.config.voters, matches)
 
     def election_result(self) -> VoteResult:
-        """Return the result of the votes received so far."""
+        """Tally the votes received so far."""
         return vote_result(self.config.voters, self.votes)
 
     def quorum_active(self) -> bool:

@@ -1,8 +1,9 @@
-"""Which messages a member accepts from a sender that its configuration does not contain.
+"""Filters messages from senders outside the current configuration.
 
-A member that missed a membership change must follow a leader, or vote for a candidate, that it does not know. But such
-a sender may be no member at all. So it is heard only when no known member has led for a while, and its messages are
-checked first: the other modules treat an impossible message as a defect and end the server.
+A member that missed a membership change may have to follow a leader, or vote for a candidate, that it does not know.
+However, such a sender might not be a member at all. Its messages are therefore accepted only when there has been no
+known leader for a while, and are validated first, because the other modules treat an impossible message as a bug and
+stop the server.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from coord.server.raft.log import ChangeRefused
 from coord.server.raft.messages import Kind, Message
 
 _LEADERLESS_TIMEOUTS: Final = 3
-"""Election timeouts without a leader after which unknown senders are heard. An ordinary election needs fewer."""
+"""The number of leaderless election timeouts before unknown senders are accepted. A normal election takes fewer."""
 
 _MAX_TERM_STEP: Final = 1 << 32
-"""Terms have 64 bits, and must not be driven to the end of that range."""
+"""Terms are 64-bit and must not be pushed to the point of overflow."""
 
 
 def accepts(core: Core, message: Message) -> bool:
-    """Return whether `message`, whose sender is not in the configuration, may be handled."""
+    """Return whether to accept `message` from a sender outside the configuration."""
     if message.to != core.id or message.sender in (0, core.id) or message.term > core.term + _MAX_TERM_STEP:
         return False
     if message.sender != core.leader and core.leaderless_ticks < _LEADERLESS_TIMEOUTS * core.settings.election_tick:
@@ -43,7 +44,7 @@ def accepts(core: Core, message: Message) -> bool:
 
 
 def _entries_follow(message: Message) -> bool:
-    """Return whether the indexes are consecutive, and the terms rise from `log_term` to at most the sender's."""
+    """Return whether indexes are consecutive and terms ascend from `log_term` to at most the sender's term."""
     terms = [max(message.log_term, 1), *(entry.term for entry in message.entries), message.term]
     consecutive = all(entry.index == index for index, entry in enumerate(message.entries, message.index + 1))
     return consecutive and terms == sorted(terms)
