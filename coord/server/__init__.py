@@ -1,6 +1,6 @@
-"""The bundled server, compatible with etcd 3.7: a single member, or a Raft cluster.
+"""The bundled server, compatible with etcd 3.7. Runs as a single member or as a Raft cluster.
 
-Each part imports only from those below it.
+Each layer imports only from the layers below it.
 
 ::
 

@@ -1,7 +1,7 @@
 """``python -m coord.server``: the server with etcd's command line.
 
-Exit codes: 0 for --version and --help, 2 for invalid flags, 1 for invalid settings and for a failed start. After a
-signal the server stops cleanly, and the process ends by that signal.
+Exit codes: 0 for --version and --help, 2 for invalid flags, 1 for invalid settings and for a failed start. On a signal,
+the server shuts down gracefully and then re-raises the signal.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ _CONFIG_FILE = "config-file"
 
 
 def run(argv: Sequence[str] | None = None) -> int:
-    """Run a server as configured by the command line and the environment; returns the exit code.
+    """Run a server configured from the command line and the environment, and return the exit code.
 
-    After a signal this does not return, see `coord.server.run.process.serve`.
+    Does not return if stopped by a signal; see `coord.server.run.process.serve`.
     """
     words = list(sys.argv[1:] if argv is None else argv)
     if words and words[0] in proxy.COMMANDS:
@@ -43,7 +43,7 @@ def run(argv: Sequence[str] | None = None) -> int:
     try:
         config = configure(words, os.environ)
     except flags.FlagError as error:
-        # The full help has a hundred lines and would push the error off the screen.
+        # The full help is a hundred lines long and would push the error off the screen.
         sys.stderr.write(f"{error}\nUsage: coord server [flags]; coord server --help lists them\n")
         return 2
     except ConfigError as error:
@@ -58,7 +58,7 @@ def run(argv: Sequence[str] | None = None) -> int:
 
 
 def configure(words: Sequence[str], environ: Mapping[str, str]) -> ServerConfig:
-    """Return the configuration from a command line and an environment. A configuration file replaces both, as in etcd.
+    """Build the configuration from flags and environment variables. A configuration file overrides both, as in etcd.
 
     Raises:
         FlagError: A flag is invalid.

@@ -1,4 +1,4 @@
-"""Opens a data directory and assembles a member from its parts."""
+"""Opens a data directory and assembles a member from its components."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ from coord.server.version import DATA_VERSION
 
 
 class _Storage(NamedTuple):
-    """The opened parts of a data directory."""
+    """The opened components of a data directory."""
 
     directory: DataDir
     backend: LmdbBackend
@@ -79,14 +79,14 @@ def open_member(
         config: The configuration.
         loop: The event loop.
         environment: Replaces the real clocks, disk and connections.
-        memory: Store nothing on the disk.
-        log: Sizes for the log.
+        memory: Store nothing on disk.
+        log: Log size settings.
         joining: The running cluster to join. Only used to create the data directory.
-        on_fatal: Called on the loop when the server cannot continue. By default the process ends with status 1.
+        on_fatal: Called on the loop when the server cannot continue. By default the process exits with status 1.
 
     Raises:
-        BootRefused: If the directory is damaged or in use, has another format or belongs to another member, or its
-            parts do not match.
+        BootRefused: If the directory is corrupt, in use or inconsistent, has an unsupported format, or belongs to
+            another member.
         OSError: If the directory cannot be created or read.
     """
     end = end_process if on_fatal is None else on_fatal
@@ -107,7 +107,7 @@ def open_member(
 
 
 def end_process(error: BaseException) -> None:
-    """End the process at once, so that no client gets an answer from a state that cannot be trusted."""
+    """Exit immediately, so that no client gets a response from a state that cannot be trusted."""
     sys.stderr.write(f"coord: the server cannot continue: {error}\n")
     sys.stderr.flush()
     os._exit(1)
@@ -157,7 +157,7 @@ def _assemble(
     storage: _Storage | None,
     end: Callable[[BaseException], None],
 ) -> Member:
-    """Create the parts of a member. They call each other, so the closures refer to parts that are created later."""
+    """Create a member's components. They call each other, so the closures refer to components created later."""
 
     def fatal(error: BaseException) -> None:
         replica.fatal(error)
@@ -206,8 +206,8 @@ def _assemble(
         incoming = IncomingSnapshot(environment.files, directory.incoming, encode_identity(identity), map_size)
         disk = Disk(directory, storage.backend, flusher, incoming)
     limits = Limits(config.request_timeout_s, config.max_request_bytes, slow_apply=config.warning_apply_ms / 1000)
-    # Free pages do not count: the database reuses them before it grows. Its file never shrinks, so otherwise a server
-    # that was full once would stay full, whatever is deleted and compacted.
+    # Free pages do not count, because the database reuses them before growing. The file never shrinks, so a server that
+    # was once full would otherwise stay full no matter how much is deleted and compacted.
     quota = Quota(config.quota_bytes, max_cost(config.max_request_bytes), lambda: backend.size_in_use, raise_alarm)
     admission = Admission(
         log_writer,

@@ -53,7 +53,7 @@ _NOT_FLUSHED = Status(UNAVAILABLE, "the disk is full, so a snapshot would lack t
 
 @dataclass(slots=True)
 class Disk:
-    """Parts that exist only in a member with a data directory."""
+    """Components that exist only in a member with a data directory."""
 
     directory: DataDir
     backend: LmdbBackend
@@ -62,19 +62,19 @@ class Disk:
 
 
 class Member:
-    """An opened member; `start` makes it serve requests.
+    """An opened member. Call `start` to serve requests.
 
     Attributes:
         config: The configuration.
-        identity: Cluster and member id.
+        identity: Cluster and member ID.
         replica: Handles writes, and the barrier for linearizable reads.
         state: The state machine, for reads.
-        backend: The stored data; knows sizes and durable positions.
+        backend: The stored data; tracks sizes and durable positions.
         metrics: Counters and histograms.
         clock: The clock for leases.
         network: The connections to the other members.
         snapshot_sender: Sends snapshots to other members.
-        snapshot_receiver: Fetches and installs those of other members; None without a data directory.
+        snapshot_receiver: Fetches and installs snapshots from other members; None without a data directory.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class Member:
         self.network = network
         self._alarm = NoSpaceAlarm(self.identity.member_id, replica.propose)
         self._clears_alarm = False
-        self._reading: dict[asyncio.Task[object], asyncio.Timeout] = {}  # those that use `open_state`
+        self._reading: dict[asyncio.Task[object], asyncio.Timeout] = {}  # current users of `open_state`
         self.snapshot_sender = SnapshotSender(network, self.database_reader, lambda: backend.size_in_use)
         self.snapshot_receiver: SnapshotReceiver | None = None
         if disk is not None:
@@ -110,8 +110,8 @@ class Member:
                 partial(install, replica, disk.directory, disk.backend, disk.flusher, self._end_readers),
             )
         self.clock = clock
-        # The last term in which this member led. `replica.term` may already be the next leader's while a slow disk
-        # delays the change of role here. Proposals about leases must not be valid in that term.
+        # The last term in which this member was the leader. `replica.term` may already be the next leader's term if a
+        # slow disk delays the local role change. Lease proposals must not be valid in that term.
         self._leader_term = 0
         self._expiry = LeaseExpiry(state.lessor, replica.propose, clock.now, lambda: self._leader_term, self.metrics)
         checkpoints = LeaseCheckpointer(state.lessor, replica.propose, clock.now, lambda: self._leader_term)
@@ -144,7 +144,7 @@ class Member:
 
         Raises:
             DataInconsistent: If the initial corruption check finds that this member's data differs.
-            Exception: The error that ended the replica meanwhile.
+            Exception: The error that stopped the replica during startup.
         """
         self.network.start()
         if self._disk is not None:
@@ -162,21 +162,21 @@ class Member:
         await self.publish()
 
     def compaction_finished(self, revision: int) -> Pending[None]:
-        """Return a pending that is done when all data dropped by a compaction has been deleted."""
+        """Return a `Pending` that completes once all data dropped by a compaction has been deleted."""
         # Deleted data counts towards the quota until it is flushed. Without this flush, a script that compacts a full
         # database, clears the alarm and writes would set the alarm again.
         finished = self._compaction.finished(revision)
         return finished if self._disk is None else Chained(finished, self._disk.flusher.flush_all)
 
     def _on_leader_ready(self) -> None:
-        # A new leader does not know which leases were renewed recently. All get their full time again, or what was left
-        # at their last checkpoint.
+        # A new leader does not know which leases were renewed recently. Each lease is reset to its full TTL, or to the
+        # TTL remaining at its last checkpoint.
         self.state.lessor.promote(self.clock.now(), self.config.election_timeout_ms / 1000)
         self._leader_term = self.replica.term
 
     def _scan_leases(self) -> None:
         def scanned(job: Pending[None]) -> None:
-            if job.error is not None and not isinstance(job.error, Refused):  # a stopped scheduler refuses jobs
+            if job.error is not None and not isinstance(job.error, Refused):  # a stopped scheduler rejects jobs
                 self.replica.fatal(job.error)
 
         self.replica.scheduler.start(self._expiry.scan_steps(), lane=self._expiry).on_done(scanned)
@@ -186,7 +186,7 @@ class Member:
             self.state.lessor.demote()
 
     async def publish(self) -> None:
-        """Tell the cluster this member's name and client addresses, unless it knows them.
+        """Publish this member's name and client URLs, unless the cluster already has them.
 
         Raises:
             Refused: If the replica stops.
@@ -203,7 +203,7 @@ class Member:
                 if refused.status == STOPPED:
                     raise
                 _log.warning(
-                    "could not publish this member's name and addresses yet; trying again", reason=refused.status.text
+                    "could not publish this member's name and addresses yet; retrying", reason=refused.status.text
                 )
                 await asyncio.sleep(_PUBLISH_RETRY_SECONDS)
             else:
@@ -219,7 +219,7 @@ class Member:
         """
         invariant(self._disk is not None, "only a member with a data directory can have others")
         assert self._disk is not None
-        # A learner that got a snapshot from before it was added took itself for a voter.
+        # A learner that received a snapshot predating its addition would consider itself a voter.
         await self._disk.flusher.flush_all()
         reader = self._disk.backend.database_reader()
         if all(member != each.ID for each in decode_members(reader.scan(Bucket.MEMBERS))):
@@ -230,15 +230,16 @@ class Member:
         else:
             return reader
         reader.close()
-        await asyncio.sleep(NOT_ADDED_RETRY_SECONDS)  # it repeats the request immediately, which would fill both logs
+        await asyncio.sleep(NOT_ADDED_RETRY_SECONDS)  # it retries immediately, which would flood both logs
         raise Refused(refusal)
 
     @contextlib.asynccontextmanager
     async def open_state(self) -> AsyncIterator[DatabaseReader | MemoryBackend]:
-        """Everything that this member has applied by now, unchanged by later writes. Read it in a thread.
+        """Provide a point-in-time view of everything this member has applied. Read it in a thread.
 
         Raises:
-            Refused: If this member stops or installs a snapshot, or its disk is full and lacks the newest writes.
+            Refused: If this member is stopping or installing a snapshot, or a full disk has kept it from flushing the
+                latest writes.
         """
         await self.replica.between_entries()
         if self._disk is None:
@@ -260,7 +261,7 @@ class Member:
             del self._reading[task]
 
     async def _end_readers(self) -> None:
-        """Make everything that reads the database close it. A client that does not read would keep it open forever."""
+        """Force all readers to close the database. A stalled client would otherwise keep it open forever."""
         for scope in self._reading.values():
             if scope.when() is None:
                 scope.reschedule(self._loop.time())
@@ -272,7 +273,7 @@ class Member:
             self.snapshot_receiver.fetch(offer)
 
     async def defragment(self) -> None:
-        """Give the free pages of the database back to the file system. This member answers requests meanwhile.
+        """Return the database's free pages to the file system, while continuing to serve requests.
 
         Raises:
             Refused: If a snapshot is being sent, or there is no space for a copy of the database.
@@ -288,13 +289,13 @@ class Member:
             try:
                 adopted = self._disk.backend.adopt_copy()
             except Exception as error:
-                self.replica.fatal(error)  # the database may be closed, or be the old one again after a crash
+                self.replica.fatal(error)  # the database may be closed, or revert to the old file after a crash
                 raise
             if not adopted:
                 raise Refused(_IN_USE)
 
     async def drain(self, grace: float = 5.0) -> None:
-        """Refuse new requests and wait for pending ones. This needs the connections to the other members."""
+        """Reject new requests and wait for pending ones. Requires the peer connections to be open."""
         self._stop_timers()
         for watcher in self.state.v2.history.watchers:
             self.state.v2.history.cancel(watcher)
@@ -312,7 +313,7 @@ class Member:
             await self.snapshot_receiver.stop()
         await self.network.stop()
         if self._reading:
-            await asyncio.wait(self._reading)  # their calls have ended, but not yet the reads in their threads
+            await asyncio.wait(self._reading)  # their calls have ended, but their threads may still be reading
         self.replica.scheduler.stop()
         async with contextlib.AsyncExitStack() as closing:
             if self._disk is not None:
@@ -332,7 +333,7 @@ class Member:
         return any(alarm.memberID == self.identity.member_id for alarm in self.state.alarms.get(NOSPACE))
 
     def _has_room(self) -> bool:
-        """True if the disk accepts flushes and a tenth of the quota is free, so that the alarm will not return soon."""
+        """Return whether flushes succeed and a tenth of the quota is free, so that the alarm will not recur soon."""
         quota = self.config.quota_bytes
         full = self._disk is not None and self._disk.flusher.disk_full
         return not full and (not quota or 10 * self.backend.size_in_use < 9 * quota)
@@ -346,5 +347,5 @@ class Member:
         if self._log_writer.low_space:
             self.raise_no_space_alarm()
         elif self._clears_alarm and self._has_alarm() and self._has_room():
-            _log.info("there is free space again; accepting writes")
+            _log.info("space is available again; accepting writes")
             self._alarm.deactivate()

@@ -1,6 +1,6 @@
-"""The services of the server, and its pages about health and metrics.
+"""The server's gRPC services and its health and metrics endpoints.
 
-Most modules have a class for one service of etcd, whose `rows` are its part of `transport/handler_table.py`. Handlers
-validate a request in etcd's order, answer reads from the state machine, and propose writes to the replica
-(`member/replica.py`). `kv.py` is the best one to start with.
+Most modules implement one etcd service as a class, whose `rows` are its entries in `transport/handler_table.py`.
+Handlers validate a request in the same order as etcd, serve reads from the state machine, and propose writes to the
+replica (`member/replica.py`). Start with `kv.py`.
 """

@@ -1,6 +1,6 @@
-"""Who calls, and the Auth service, which manages users and roles.
+"""Caller authentication, and the Auth service, which manages users and roles.
 
-`Authenticator` finds out who sends a call. What this user may do is decided by `coord.server.state.auth`.
+`Authenticator` identifies the caller. Authorization is handled by `coord.server.state.auth`.
 
 Source: etcd server/etcdserver/api/v3rpc/auth.go, server/etcdserver/v3_server.go.
 """
@@ -37,9 +37,9 @@ class Authenticator:
         """Create the authenticator.
 
         Args:
-            replica: Its state has the users and the simple tokens.
-            tokens: Verifies tokens; None for simple ones.
-            certificates: Accept the common name of a client's certificate as its user.
+            replica: Its state holds the users and simple tokens.
+            tokens: Verifies tokens; None for simple tokens.
+            certificates: Accept the common name of a client certificate as the user name.
         """
         self._replica = replica
         self._store = replica.state.auth
@@ -47,7 +47,7 @@ class Authenticator:
         self._certificates = certificates
 
     def authorize(self, ctx: Context, row: Row, request: Any) -> Pending[Any] | None:
-        """Identify the caller, and check what can be checked without the request.
+        """Identify the caller and run the permission checks that do not depend on the request.
 
         Raises:
             Refused: If the token is not valid, or the caller lacks the permission.
@@ -61,7 +61,7 @@ class Authenticator:
         return None
 
     def _login_barrier(self, ctx: Context) -> Pending[None] | None:
-        """What to wait for if the token is unknown: the client may have logged in on another member a moment ago."""
+        """Return what to wait for if the token is unknown: the client may have just logged in on another member."""
         token = _token_of(ctx)
         if token is None or self._tokens is not None or not self._store.enabled or token in self._store.logins:
             return None
@@ -80,13 +80,13 @@ class Authenticator:
         """Return who calls. Streams ask this for every request, because a token may have expired since the last one.
 
         Raises:
-            Refused: If there is a token that is not valid.
+            Refused: If the token is invalid.
         """
         if not self._store.enabled:
             return ANONYMOUS
         token = _token_of(ctx)
         if token is None:
-            # The JSON gateway sends the requests of others with its own certificate.
+            # The JSON gateway forwards its clients' requests under its own certificate.
             by_certificate = self._certificates and "grpcgateway-accept" not in ctx.metadata
             return Identity(ctx.common_name) if by_certificate else ANONYMOUS
         if self._tokens is not None:
@@ -98,7 +98,7 @@ class Authenticator:
         raise Refused(statuses.INVALID_AUTH_TOKEN)
 
     async def identify_first(self, ctx: Context) -> Identity:
-        """Like `identify`, for the first request of a call with `Rule.NONE`, which `authorize` lets pass.
+        """Like `identify`, for the first request of a call with `Rule.NONE`, which `authorize` does not check.
 
         Raises:
             Refused: See `identify`.
@@ -110,10 +110,10 @@ class Authenticator:
 
 
 def when_permitted(replica: Replica, check: Callable[[], None], start: Callable[[], Any]) -> Any:
-    """Call `start` unless authentication is enabled and `check` refuses the caller.
+    """Call `start` unless authentication is enabled and `check` rejects the caller.
 
     This keeps forbidden writes out of the log. The state machine checks again, because permissions may be revoked in
-    between. A refusal is confirmed after a read barrier, because this member may not have applied a new permission yet.
+    between. A denial is rechecked after a read barrier, because this member may not have applied a new permission yet.
 
     Raises:
         Refused: From `check` or `start`.
@@ -150,7 +150,7 @@ class AuthApi:
         self._passwords = passwords
 
     def rows(self) -> list[Row]:
-        """The handlers of this service."""
+        """Return the handlers of this service."""
         return [
             self._command(methods.AUTH_ENABLE, "auth_enable"),
             self._command(methods.AUTH_DISABLE, "auth_disable"),
@@ -164,7 +164,7 @@ class AuthApi:
             Row(methods.USER_ADD, self.user_add, Rule.ADMIN),
             Row(methods.USER_CHANGE_PASSWORD, self.change_password, Rule.ADMIN),
             Row(methods.AUTHENTICATE, self.authenticate),
-            # Everybody may ask for the status, and users for what concerns themselves.
+            # Any user may query the status and their own user and roles.
             self._query(methods.AUTH_STATUS, self._status, Rule.KEYS),
             self._query(methods.USER_GET, self._user, Rule.KEYS),
             self._query(methods.ROLE_GET, self._role, Rule.KEYS),
@@ -189,14 +189,14 @@ class AuthApi:
         return pending_for(self._with_hash(ctx, request, "user_add"))
 
     def change_password(self, ctx: Context, request: rpc_pb2.AuthUserChangePasswordRequest) -> Any:
-        """Change the password of a user, whose simple tokens then become invalid.
+        """Change a user's password, which invalidates their simple tokens.
 
         Raises:
             Refused: If the password is too long, its hash is invalid, or the request cannot be accepted now.
         """
         if request.password:
             return pending_for(self._with_hash(ctx, request, "user_change_password"))
-        # The caller has made the hash. An empty one locks the user out, as in etcd.
+        # The caller supplied the hash. An empty hash locks the user out, as in etcd.
         try:
             hashed = b64decode(request.hashedPassword, validate=True)
         except ValueError:
@@ -205,7 +205,7 @@ class AuthApi:
         return self._replica.propose_for(ctx.identity, user_change_password=request)
 
     async def _with_hash(self, ctx: Context, request: Any, field: str) -> Any:
-        """Propose a request with the hash instead of the password, so that the password is never written to a disk."""
+        """Propose a request with the hash instead of the password, so that the password is never written to disk."""
         request.hashedPassword = await self._passwords.hash(request.password)
         request.password = ""
         return await self._replica.propose_for(ctx.identity, **{field: request})
@@ -213,12 +213,12 @@ class AuthApi:
     # --- logging in
 
     def authenticate(self, ctx: Context, request: rpc_pb2.AuthenticateRequest) -> Any:
-        """Check user and password, and return a token.
+        """Verify the user name and password, and return a token.
 
         Raises:
-            Refused: If they are wrong, or authentication is disabled.
+            Refused: If the credentials are wrong or authentication is disabled.
         """
-        # A login may wait long for its turn, so it must neither hold a large request nor outlive its client.
+        # A login may be queued for a long time, so it must not retain a large request or outlive its client.
         password = request.password[:PASSWORD_BYTES_MAX]
         return pending_for(self._authenticate(request.name, password, ctx.peer), cancellable=True)
 
@@ -232,7 +232,7 @@ class AuthApi:
             response = await self._new_token(user, revision)
             if revision == self._store.revision:
                 return response
-            # The password may have changed while it was checked.
+            # The password may have changed while it was being verified.
 
     async def _new_token(self, user: str, auth_revision: int) -> rpc_pb2.AuthenticateResponse:
         if self._tokens is not None:
@@ -240,7 +240,7 @@ class AuthApi:
                 header=self._state.header(), token=self._tokens.create(user, auth_revision)
             )
         letters = "".join(secrets.choice(string.ascii_letters) for _ in range(_TOKEN_LETTERS))
-        # Clients of etcd may expect its form. The number is the position in the log there, and has no meaning here.
+        # etcd clients may expect this format. In etcd the number is a log index; here it has no meaning.
         token = f"{letters}.{self._replica.applied}"
         response: rpc_pb2.AuthenticateResponse = await self._replica.propose(login=Login(user=user, token=token))
         return response

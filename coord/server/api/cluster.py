@@ -1,4 +1,4 @@
-"""The Cluster service: lists and changes the members. Responses have no revision, as in etcd.
+"""The Cluster service: lists and changes members. Responses have no revision, as in etcd.
 
 Source: etcd server/etcdserver/api/v3rpc/member.go.
 """
@@ -39,7 +39,7 @@ class ClusterApi:
         self._changes = Reconfiguration(member.replica, member.network, max_learners=learners, strict=strict)
 
     def rows(self) -> list[Row]:
-        """The handlers of this service."""
+        """Return the handlers of this service."""
         return [
             Row(methods.MEMBER_LIST, self.member_list, Rule.USER),
             Row(methods.MEMBER_ADD, self.member_add, Rule.ADMIN),
@@ -49,7 +49,7 @@ class ClusterApi:
         ]
 
     def member_list(self, ctx: Context, request: rpc_pb2.MemberListRequest) -> Any:
-        """All members, sorted by id.
+        """List all members, sorted by ID.
 
         Raises:
             Refused: If the request is linearizable and no leader confirms that the state is current.
@@ -69,10 +69,10 @@ class ClusterApi:
         return self._change(rpc_pb2.MemberAddResponse, lambda changes: changes.add(added), member=added)
 
     def member_remove(self, ctx: Context, request: rpc_pb2.MemberRemoveRequest) -> Any:
-        """Remove a member for good.
+        """Remove a member permanently.
 
         Raises:
-            Refused: If there is no such member, or too few of the others work.
+            Refused: If there is no such member, or too few other members are healthy.
         """
         if self._replica.identity.member_id == request.ID:
             return pending_for(self._remove_itself(request.ID))
@@ -80,7 +80,7 @@ class ClusterApi:
 
     async def _remove_itself(self, own_id: int) -> Any:
         # The other members may stop sending the log before this one learns that its removal is committed. But they also
-        # refuse its messages with the reason, which sets `is_removed`.
+        # reject its messages with that reason, which sets `is_removed`.
         try:
             return await self._change(rpc_pb2.MemberRemoveResponse, lambda changes: changes.remove(own_id))
         except Refused:
@@ -100,10 +100,10 @@ class ClusterApi:
         return self._change(rpc_pb2.MemberUpdateResponse, lambda changes: changes.update(request.ID, urls))
 
     def member_promote(self, ctx: Context, request: rpc_pb2.MemberPromoteRequest) -> Any:
-        """Make a learner a voter, and wait briefly until it serves clients.
+        """Promote a learner to a voter, and wait briefly until it serves clients.
 
         Raises:
-            Refused: If the member is no learner, or is too far behind.
+            Refused: If the member is not a learner, or is too far behind.
         """
         return pending_for(self._promote(request))
 
@@ -117,9 +117,9 @@ class ClusterApi:
         return response
 
     async def _wait_until_caught_up(self, member: int) -> None:
-        """Wait for a promoted learner, which refuses clients until it has applied its promotion.
+        """Wait for a promoted learner, which rejects clients until it has applied its promotion.
 
-        A hash request makes a member of any version catch up. For a future revision it is then refused without hashing.
+        A hash request forces a member of any version to catch up. A future revision is then rejected without hashing.
         """
         while True:
             try:
@@ -130,7 +130,7 @@ class ClusterApi:
             await asyncio.sleep(_RETRY_SECONDS)  # a member that has just started may not be connected yet
 
     def _change(self, response: Any, change: Callable[[Reconfiguration], Pending[Any]], **more: Any) -> Any:
-        """Propose a change at once, or as soon as there is a leader: elections are short."""
+        """Propose a change immediately, or as soon as there is a leader, since elections are short."""
         changes = self._changes
 
         def make_response(members: list[rpc_pb2.Member]) -> Any:

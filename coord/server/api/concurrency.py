@@ -1,7 +1,7 @@
-"""The Lock and Election services: locks and elections for clients that do not implement them.
+"""The Lock and Election services, for clients that do not implement locks and elections themselves.
 
-They use the same keys as Go's package `concurrency`, so all clients compete for the same locks. The holder or the
-leader is the oldest key below the name. All steps are calls to the KV service, with the permissions of the caller.
+They use the same keys as Go's `concurrency` package, so all clients compete for the same locks. The oldest key under
+the name identifies the lock holder or leader. Every step is a call to the KV service, with the caller's permissions.
 
 Source: etcd server/etcdserver/api/v3lock, v3election, client/v3/concurrency.
 """
@@ -22,7 +22,7 @@ from coord.server.runtime.pending import Pending
 from coord.server.transport.handler_table import CallStream, Context, Identity, Row
 from coord.server.watch.hub import WatchHub
 
-_LEASE_SECONDS: Final = 60  # of a caller without a lease
+_LEASE_SECONDS: Final = 60  # for callers without a lease
 
 _SESSION_EXPIRED: Final = Status(UNKNOWN, "mutex: session is expired")
 _NOT_LEADER: Final = Status(UNKNOWN, "election: not leader")
@@ -33,7 +33,7 @@ _Order = rpc_pb2.RangeRequest
 
 
 class ConcurrencyApi:
-    """Implements the services Lock and Election."""
+    """Implements the Lock and Election services."""
 
     def __init__(
         self, kv: KvApi, leases: LeaseApi, hub: WatchHub, identify: Callable[[Context], Awaitable[Identity]]
@@ -45,7 +45,7 @@ class ConcurrencyApi:
         self._hub = hub
 
     def rows(self) -> list[Row]:
-        """The handlers of these services."""
+        """Return the handlers of these services."""
         return [
             self._row(methods.LOCK, self.lock),
             self._row(methods.UNLOCK, self.unlock),
@@ -59,10 +59,10 @@ class ConcurrencyApi:
     # --- Lock
 
     async def lock(self, ctx: Context, request: lock_pb2.LockRequest) -> lock_pb2.LockResponse:
-        """Acquire a lock. Its key is deleted if the caller gives up.
+        """Acquire a lock. The key is deleted if the call is cancelled.
 
         Raises:
-            Refused: If the lease does not exist or ends meanwhile.
+            Refused: If the lease does not exist or expires while waiting.
         """
         lease = await self._lease(ctx, request.lease)
         entered, kv = await self._enter(ctx, request.name, lease)
@@ -78,7 +78,7 @@ class ConcurrencyApi:
         """Release a lock, or stop waiting for it.
 
         Raises:
-            Refused: If there is no key in the request.
+            Refused: If the request has no key.
         """
         deleted = await self._kv.delete_range(ctx, rpc_pb2.DeleteRangeRequest(key=request.key))
         return lock_pb2.UnlockResponse(header=deleted.header)
@@ -86,7 +86,7 @@ class ConcurrencyApi:
     # --- Election
 
     async def campaign(self, ctx: Context, request: election_pb2.CampaignRequest) -> election_pb2.CampaignResponse:
-        """Wait until the caller leads. Its key is deleted if it gives up.
+        """Wait until the caller is the leader. Its key is deleted if the call is cancelled.
 
         Raises:
             Refused: If the lease does not exist.
@@ -94,16 +94,16 @@ class ConcurrencyApi:
         lease = await self._lease(ctx, request.lease)
         entered, kv = await self._enter(ctx, request.name, lease, request.value)
         leader = election_pb2.LeaderKey(name=request.name, key=kv.key, rev=kv.create_revision, lease=lease)
-        if kv.value != request.value:  # a candidate since an earlier call
+        if kv.value != request.value:  # already a candidate from an earlier call
             await self.proclaim(ctx, election_pb2.ProclaimRequest(leader=leader, value=request.value))
         await self._wait_for_turn(ctx, request.name, kv)
         return election_pb2.CampaignResponse(header=entered.header, leader=leader)
 
     async def proclaim(self, ctx: Context, request: election_pb2.ProclaimRequest) -> election_pb2.ProclaimResponse:
-        """Change the value of the leader.
+        """Update the leader's value.
 
         Raises:
-            Refused: If the caller does not lead any more.
+            Refused: If the caller is no longer the leader.
         """
         leader = _leader_of(request)
         lease = await self._lease(ctx, leader.lease)
@@ -114,10 +114,10 @@ class ConcurrencyApi:
         return election_pb2.ProclaimResponse(header=changed.header)
 
     async def resign(self, ctx: Context, request: election_pb2.ResignRequest) -> election_pb2.ResignResponse:
-        """End the leadership or candidacy of the caller, if it still exists.
+        """Give up the caller's leadership or candidacy, if any.
 
         Raises:
-            Refused: If there is no leader in the request.
+            Refused: If the request has no leader key.
         """
         leader = _leader_of(request)
         resigned = await self._if_created(ctx, leader.key, leader.rev, [_delete(leader.key)])
@@ -127,7 +127,7 @@ class ConcurrencyApi:
         """Return the leader.
 
         Raises:
-            Refused: If there is none.
+            Refused: If there is no leader.
         """
         found = await self._oldest(ctx, request.name)
         if not found.kvs:
@@ -135,19 +135,19 @@ class ConcurrencyApi:
         return election_pb2.LeaderResponse(header=found.header, kv=found.kvs[0])
 
     async def observe(self, ctx: Context, stream: CallStream) -> None:
-        """Send the leader, each new value of it, and each following leader.
+        """Stream the current leader, updates to its value, and each subsequent leader.
 
         Raises:
             ClientDisconnected: The client disconnected.
         """
         name = (await stream.receive()).name
-        with suppress(Refused):  # in etcd the stream ends without an error, whatever is refused
+        with suppress(Refused):  # etcd ends the stream with OK regardless of the error
             ctx.identity = await self._identify(ctx)
             while True:
                 await self._observe_leader(ctx, name, stream)
 
     async def _observe_leader(self, ctx: Context, name: bytes, stream: CallStream) -> None:
-        """Send a leader until there is another one."""
+        """Stream a leader's values until it is replaced."""
         found = await self._oldest(ctx, name)
         if not found.kvs:
             async with aclosing(self._events(found.header.revision, *_below(name))) as events:
@@ -164,10 +164,10 @@ class ConcurrencyApi:
     # --- Steps
 
     def _row(self, method: Method, handle: Callable[[Context, Any], Awaitable[Any]]) -> Row:
-        """Return the row of a method that may wait for long.
+        """Return the handler table row for a method that may block for a long time.
 
-        It is served as a stream with one response, which looks the same to the client. Streams end with their deadline,
-        with their client and with the server.
+        It is served as a single-response stream, which looks the same to the client. Streams are cancelled when their
+        deadline expires, the client disconnects, or the server stops.
         """
 
         async def serve(ctx: Context, stream: CallStream) -> None:
@@ -176,7 +176,7 @@ class ConcurrencyApi:
                 ctx.identity = await self._identify(ctx)  # not by the table, since the code of its errors is lost, too
                 await stream.send(await handle(ctx, request))
             except Refused as refused:
-                # In etcd these services are clients of the others, and lose the codes of their errors.
+                # In etcd, these services are clients of the other services and lose the status codes of their errors.
                 raise Refused(Status(UNKNOWN, refused.status.text)) from None
 
         return Row(method._replace(kind=Kind.SERVER_STREAM), serve)
@@ -190,7 +190,7 @@ class ConcurrencyApi:
     async def _enter(
         self, ctx: Context, name: bytes, lease: int, value: bytes = b""
     ) -> tuple[rpc_pb2.TxnResponse, mvcc_pb2.KeyValue]:
-        """Create the key of a lease below a name, unless there is one, and return it."""
+        """Create a lease's key under a name unless it exists, and return it."""
         key = b"%b/%x" % (name, lease)
         put = rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value, lease=lease))
         get = rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key))
@@ -200,7 +200,7 @@ class ConcurrencyApi:
         return entered, entered.responses[0].response_range.kvs[0]
 
     async def _wait_for_turn(self, ctx: Context, name: bytes, own: mvcc_pb2.KeyValue) -> bool:
-        """Wait until there is no older key below the name. Returns whether there was one.
+        """Wait until there is no older key under the name. Return whether there was one.
 
         Only the newest of the older keys is watched, so that a release wakes a single waiter.
         """
@@ -225,7 +225,7 @@ class ConcurrencyApi:
                         if event.type == mvcc_pb2.Event.DELETE:
                             break
         except BaseException:
-            # The call may have been cancelled, so nobody can wait for the deletion. The replica completes it anyway.
+            # The call may have been cancelled, so the deletion cannot be awaited. The replica completes it regardless.
             with suppress(Refused):
                 self._kv.txn(ctx, _txn(own.key, own.create_revision, [_delete(own.key)]))
             raise
@@ -273,7 +273,7 @@ class ConcurrencyApi:
 
 
 def _below(name: bytes) -> tuple[bytes, bytes]:
-    """The range of all keys that begin with the name and a slash."""
+    """Return the range of all keys prefixed with the name and a slash."""
     return name + b"/", name + b"0"
 
 

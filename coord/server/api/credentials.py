@@ -1,6 +1,6 @@
-"""What users prove themselves with: passwords and JSON web tokens. Simple tokens are in `coord.server.state.auth`.
+"""User credentials: passwords and JSON Web Tokens. Simple tokens are in `coord.server.state.auth`.
 
-The libraries are imported when they are first needed: most servers have no users.
+The libraries are imported lazily because most servers have no users.
 
 Source: etcd server/auth/jwt.go, options.go.
 """
@@ -29,28 +29,29 @@ _log = logger(__name__)
 T = TypeVar("T")
 
 PASSWORD_BYTES_MAX: Final = 72
-"""bcrypt ignores everything after that."""
+"""bcrypt ignores any bytes beyond this length."""
 
 _KNOWN_MAX: Final = 10_000
 
 _COST_MAX: Final = 16
-"""A check takes about four seconds at this cost, and days at 31. Other logins wait meanwhile."""
+"""A check takes about four seconds at this cost, and days at 31, during which other logins are blocked."""
 
 
 class Passwords:
-    """Hashes and checks passwords. One takes about 50 ms.
+    """Hashes and verifies passwords. Each operation takes about 50 ms.
 
-    This has a thread of its own. In the threads of the loop, many logins at once would delay the write-ahead log.
+    Uses a dedicated thread: in the loop's executor, a burst of logins would delay the write-ahead log.
 
-    A password that was right is known from then on, by a faster hash that is only in memory. When a server restarts, a
-    thousand clients with the same user log in at once. If each of them took 50 ms, their leases would expire meanwhile.
+    Verified passwords are cached in memory under a faster hash. When a server restarts, a thousand clients may log in
+    as the same user simultaneously. At 50 ms each, their leases would expire while they wait.
 
-    Hosts take turns, and so do the connections of one host. A flood of wrong passwords therefore delays another login
-    by one check for each flooding host, or for each flooding connection of the same host.
+    Checks are scheduled round-robin across hosts, and across the connections of each host. A flood of wrong passwords
+    therefore delays another login by one check for each flooding host, or for each flooding connection of the same
+    host.
     """
 
     def __init__(self, cost: int) -> None:
-        """`cost` is the strength of new hashes; each step doubles the time."""
+        """`cost` is the work factor for new hashes; each increment doubles the time."""
         self._cost = cost
         self._cost_max = max(cost, _COST_MAX)
         self._thread = ThreadPoolExecutor(1, "coord-passwords")
@@ -60,7 +61,7 @@ class Passwords:
         self._bcrypt = asyncio.Lock()
 
     async def hash(self, password: str) -> str:
-        """Return the hash of a new password, in the form in which requests contain it.
+        """Hash a new password, in the encoding that requests use.
 
         Raises:
             Refused: If the password is too long.
@@ -73,7 +74,7 @@ class Passwords:
         return b64encode(await self._run(lambda: bcrypt.hashpw(raw, bcrypt.gensalt(self._cost)))).decode()
 
     def check_cost(self, hashed: bytes) -> None:
-        """Check a hash that a client has made.
+        """Validate a hash supplied by a client.
 
         Raises:
             Refused: If checking a password against it would take too long.
@@ -82,7 +83,7 @@ class Passwords:
             raise Refused(Status(INVALID_ARGUMENT, f"bcrypt: cost {cost} exceeds the maximum of {self._cost_max}"))
 
     async def check(self, password: str, hashed: bytes, peer: str) -> bool:
-        """Return whether a password is right. `peer` is the address of the client, with its port."""
+        """Return whether a password is correct. `peer` is the client's address, including the port."""
         cost = _cost_of(hashed)
         if cost > self._cost_max:  # from a restored snapshot or an older version
             _log.warning("refusing a login: the password hash costs more than --bcrypt-cost allows", cost=cost)
@@ -91,8 +92,8 @@ class Passwords:
         async with self._turns.setdefault(peer, asyncio.Lock()):
             host = self._turns.setdefault(peer.rpartition(":")[0], asyncio.Lock())
             await host.acquire()
-            # The turn outlasts a client that gives up. Otherwise it could take "no immediate response" for "wrong",
-            # and guess at the speed of the faster hash.
+            # The slot stays occupied even if the client cancels. Otherwise an attacker could treat "no immediate
+            # response" as "wrong password" and guess at the speed of the faster hash.
             checking = asyncio.create_task(self._check(password.encode()[:PASSWORD_BYTES_MAX], hashed))
             checking.add_done_callback(lambda _: host.release())
             return await asyncio.shield(checking)
@@ -137,7 +138,7 @@ class JsonWebTokens:
     """Creates and verifies signed tokens, which contain the user and the auth revision."""
 
     def __init__(self, options: str) -> None:
-        """Read the keys that `options` names, the value of ``--auth-token``.
+        """Load the keys specified in `options`, the value of ``--auth-token``.
 
         Raises:
             ConfigError: If an option is invalid, or a key cannot be used.
@@ -177,7 +178,7 @@ class JsonWebTokens:
         return self._jwt.encode(claims, self._signing, self._method)
 
     def read(self, token: str) -> tuple[str, int] | None:
-        """Return user and auth revision of a token; None if it is not valid."""
+        """Return a token's user and auth revision, or None if the token is invalid."""
         try:
             claims = self._jwt.decode(token, self._verifying, [self._method], _IGNORED_CLAIMS)
             user, revision = claims["username"], claims["revision"]
@@ -186,7 +187,7 @@ class JsonWebTokens:
             revision = int(revision) % 2**64  # etcd converts it to an unsigned number
         except (self._jwt.PyJWTError, KeyError, ValueError, TypeError, OverflowError):
             return None
-        # Revision 0 would exempt the token from the check of its age. For etcd it means that there is no user.
+        # Revision 0 would exempt the token from the staleness check. etcd treats it as "no user".
         return (user if revision else ""), revision
 
 
@@ -195,7 +196,7 @@ def _read_key(algorithm: Any, path: str | None) -> Any:
         return None
     with open(path, "rb") as file:
         content = file.read()
-    if b"-----BEGIN CERTIFICATE-----" in content:  # etcd takes the public key out of it, too
+    if b"-----BEGIN CERTIFICATE-----" in content:  # etcd also derives the public key from it
         from cryptography.x509 import load_pem_x509_certificate
 
         return load_pem_x509_certificate(content).public_key()

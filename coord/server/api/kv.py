@@ -1,4 +1,4 @@
-"""The KV service. It checks requests in etcd's order, answers reads itself, and replicates writes through the log.
+"""The KV service. Validates requests in etcd's order, serves reads locally, and replicates writes through the log.
 
 Source: etcd server/etcdserver/api/v3rpc/key.go, server/etcdserver/v3_server.go.
 """
@@ -27,14 +27,15 @@ T = TypeVar("T")
 
 
 def _range_stream_slots() -> asyncio.Semaphore:
-    """Limit the range streams that one connection runs at a time. Each holds a part until the client reads it."""
+    """Limit concurrent range streams per connection. Each buffers a chunk until the client reads it."""
     return asyncio.Semaphore(32)
 
 
 def _lanes() -> tuple[object, object]:
     """The scheduler's lanes for the small and the large reads of one connection.
 
-    Reads run one after the other, or a few kilobytes of requests could put hundreds of copies of the store into memory.
+    Reads run sequentially; otherwise a few kilobytes of requests could load hundreds of copies of the store into
+    memory.
     """
     return object(), object()
 
@@ -53,7 +54,7 @@ class KvApi:
         self._scheduler = replica.scheduler
 
     def rows(self) -> list[Row]:
-        """The handlers of this service."""
+        """Return the handlers of this service."""
         return [
             Row(methods.KV_RANGE, self.range, Rule.KEYS, served_by_learner=lambda request: request.serializable),
             Row(methods.KV_RANGE_STREAM, self.range_stream, Rule.KEYS),
@@ -90,10 +91,10 @@ class KvApi:
         return self._scheduler.run(_paced(ctx, read), per_connection(ctx.call, _lanes)[large])
 
     async def range_stream(self, ctx: Context, stream: CallStream) -> None:
-        """Read keys, and send the response in parts of which each is small. The last one has the header and the count.
+        """Read keys and stream the response in small chunks. The last chunk carries the header and the count.
 
         Raises:
-            Refused: If the request is invalid or asks for another order, or its revision is not available.
+            Refused: If the request is invalid or specifies an unsupported sort order, or its revision is not available.
             ClientDisconnected: The client disconnected.
         """
         request = await stream.receive()
@@ -135,7 +136,7 @@ class KvApi:
         return pending
 
     def txn(self, ctx: Context, request: rpc_pb2.TxnRequest) -> Any:
-        """Run a transaction. A read-only one needs no log entry.
+        """Run a transaction. Read-only transactions need no log entry.
 
         Raises:
             Refused: If the request is invalid or cannot be accepted now.
@@ -162,7 +163,7 @@ class KvApi:
         return self._run(ctx, self._state.read_txn_steps(request), large=large)
 
     def compact(self, ctx: Context, request: rpc_pb2.CompactionRequest) -> Pending[Any]:
-        """Drop old revisions. With `physical`, the response comes when their records are deleted.
+        """Drop old revisions. With `physical`, respond only after their records have been deleted.
 
         Raises:
             Refused: If the request cannot be accepted now.
@@ -178,7 +179,7 @@ class KvApi:
     def _check(self, check: Callable[[T], None], request: T, **body: Any) -> None:
         """Run `check`, but report a full database before an invalid request, as etcd does.
 
-        Not with authentication: this raises an alarm, and the caller may have no permission to write.
+        Skipped when authentication is enabled: this raises an alarm, and the caller may lack write permission.
         """
         try:
             check(request)
@@ -189,14 +190,14 @@ class KvApi:
 
 
 def _paced(ctx: Context, read: Steps[T]) -> Steps[T]:
-    """Begin a read when the client has taken earlier responses: thousands of reads may pass one barrier together."""
+    """Start a read once the client has consumed earlier responses: one barrier may release thousands of reads."""
     while is_congested(ctx.call):
         yield WAIT
     return (yield from read)
 
 
 def _next_part(parts: Parts) -> Steps[bytes]:
-    """Steps that return the next part that is not empty, or b"" at the end."""
+    """Return the next non-empty chunk, or b"" at the end, working in steps."""
     for units, part in parts:
         if part:
             return part

@@ -33,13 +33,13 @@ class LeaseApi:
         identify: Callable[[Context], Identity],
         owners: LeaseOwners | None = None,
     ) -> None:
-        """Prepare the service.
+        """Create the service.
 
         Args:
-            replica: Takes the writes.
-            ask_leader: Sends a request to the leader and returns its answer, or None if this member is the leader.
-            identify: Returns the present user of a stream.
-            owners: Told which process each lease belongs to.
+            replica: Handles writes.
+            ask_leader: Sends a request to the leader and returns its response, or None if this member is the leader.
+            identify: Returns the current user of a stream.
+            owners: Tracks which process owns each lease.
         """
         self._replica = replica
         self._identify = identify
@@ -51,7 +51,7 @@ class LeaseApi:
         self._renewals = Renewals(replica, ask_leader)
 
     def rows(self) -> list[Row]:
-        """The handlers of this service."""
+        """Return the handlers of this service."""
         return [
             Row(methods.LEASE_GRANT, self.grant, Rule.USER),
             Row(methods.LEASE_REVOKE, self.revoke, Rule.LEASE),
@@ -76,7 +76,7 @@ class LeaseApi:
         return pending
 
     def revoke(self, ctx: Context, request: rpc_pb2.LeaseRevokeRequest) -> Pending[Any]:
-        """End a lease and delete its keys.
+        """Revoke a lease and delete its keys.
 
         Raises:
             Refused: If the request cannot be accepted now.
@@ -84,10 +84,10 @@ class LeaseApi:
         return self._replica.propose_for(ctx.identity, lease_revoke=request)
 
     def time_to_live(self, ctx: Context, request: rpc_pb2.LeaseTimeToLiveRequest) -> Any:
-        """Return the remaining time of a lease, which only the leader knows.
+        """Return a lease's remaining TTL, which only the leader knows.
 
         Raises:
-            Refused: If no leader answers in time, or the caller may not see the keys.
+            Refused: If no leader responds in time, or the caller may not see the keys.
         """
         if not self._auth.enabled or not request.keys:
             return self._time_to_live(request)
@@ -96,7 +96,7 @@ class LeaseApi:
             self._auth.check_leases(ctx.identity, (request.ID,))
             return self._time_to_live(request)
 
-        # Without the barrier, the leader could return keys that this member does not know yet.
+        # Without the barrier, the leader could return keys that this member has not applied yet.
         return after(self._replica.read_barrier(), check_and_answer)
 
     def _time_to_live(self, request: rpc_pb2.LeaseTimeToLiveRequest) -> Any:
@@ -107,7 +107,7 @@ class LeaseApi:
     async def _time_to_live_from_leader(self, request: rpc_pb2.LeaseTimeToLiveRequest) -> Any:
         answer = await self._ask_leader(LEASE_TIME_TO_LIVE, request)
         if answer is not None:
-            answer.header.CopyFrom(self._state.header())  # of the member that the client asked, as always
+            answer.header.CopyFrom(self._state.header())  # always that of the member the client called
             return answer
         answer = self._time_to_live_as_leader(request)
         return await answer if isinstance(answer, Pending) else answer
@@ -132,7 +132,7 @@ class LeaseApi:
         """Renew leases, with one response for each request, until the client closes its side of the stream.
 
         Raises:
-            Refused: If no leader answers in time, or the caller may not write the keys of a lease.
+            Refused: If no leader responds in time, or the caller may not write the keys of a lease.
         """
         await answer_in_batches(stream, partial(self._renew, ctx))
 
@@ -149,7 +149,7 @@ class LeaseApi:
         return [header + message(ID=each, TTL=ttl).SerializeToString() for each, ttl in zip(leases, ttls, strict=True)]
 
     def _permitted(self, caller: Identity, leases: list[int]) -> list[int]:
-        """The leases before the first one that the caller may not renew. That one ends the stream in the next batch."""
+        """Return the leases before the first one the caller may not renew, which fails the stream in the next batch."""
         self._check_user(caller)
         for at, lease_id in enumerate(leases):
             try:

@@ -1,8 +1,8 @@
 """Revokes the leases of sessions whose process has exited. Only the local server does this.
 
-A client names its process in the metadata of the grants and renewals of its sessions. The server watches that process
-if it is also the peer of the socket, which rules out relays. In every other case the lease expires as usual. Owners are
-not stored: after a restart, the next renewal declares them again.
+A client identifies its process in the metadata of its sessions' grants and renewals. The server monitors that process
+only if it is also the socket's peer, which rules out relays. Otherwise the lease expires as usual. Owners are not
+persisted: after a restart, the next renewal registers them again.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from coord.server.transport.handler_table import Context
 
 
 class LeaseOwners:
-    """The processes that own sessions, by their `coord._system.exits.identity`."""
+    """The processes that own sessions, keyed by their `coord._system.exits.identity`."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -34,12 +34,12 @@ class LeaseOwners:
         self._prune_above = 0
 
     def granted(self, ctx: Context, lease: int) -> None:
-        """Record the owner of a new lease, if it has one. An earlier lease may have had the same id."""
+        """Record the owner of a new lease, if it has one. An earlier lease may have had the same ID."""
         self._owners.pop(lease, None)
         self.declare(ctx, (lease,))
 
     def declare(self, ctx: Context, leases: Iterable[int]) -> None:
-        """Record the caller as the owner of these leases, if it claims to be."""
+        """Record the caller as the owner of these leases, if its metadata says so."""
         owner = ctx.metadata.get(OWNER_METADATA)
         if not isinstance(owner, str):
             return

@@ -41,7 +41,7 @@ class MaintenanceApi:
         self._quota_bytes = quota_bytes
 
     def rows(self) -> list[Row]:
-        """The handlers of this service."""
+        """Return the handlers of this service."""
         return [
             Row(methods.STATUS, self.status, Rule.USER, needs_leader=False, served_by_learner=lambda _: True),
             Row(methods.HASH, self.hash, Rule.ADMIN, needs_leader=False),
@@ -54,13 +54,13 @@ class MaintenanceApi:
         ]
 
     def status(self, ctx: Context, request: rpc_pb2.StatusRequest) -> rpc_pb2.StatusResponse:
-        """The status of this member. It needs no quorum."""
+        """Return this member's status. Does not require a quorum."""
         replica, backend = self._replica, self._backend
         errors = [] if replica.leader else [NO_LEADER.text]
         if (receiver := self._member.snapshot_receiver) and (progress := receiver.progress):
             errors.append(progress)
         for alarm in self._state.alarms.get():
-            # etcd's text ends with a space as well.
+            # etcd's message has a trailing space too.
             errors.append(f"memberID:{alarm.memberID} alarm:{ALARM_NAMES.get(alarm.alarm, alarm.alarm)} ")
         return rpc_pb2.StatusResponse(
             header=self._state.header(),
@@ -92,16 +92,16 @@ class MaintenanceApi:
         return self._replica.scheduler.start(self._state.hash_kv_steps(request.revision))
 
     async def snapshot(self, ctx: Context, stream: CallStream) -> None:
-        """Send the state of this member as a database file of etcd, and its SHA-256 at the end.
+        """Stream this member's state as an etcd database file, followed by its SHA-256.
 
         Raises:
-            Refused: If this member stops, or cannot write its newest changes to the disk.
+            Refused: If this member is stopping or cannot write its latest changes to disk.
             ClientDisconnected: The client disconnected.
         """
         await stream.receive()
         async with per_connection(ctx.call, _snapshot_slots), self._member.open_state() as state:
-            # The first pages say how long the file is. So it is made twice: a temporary file would need as much space
-            # as the database, and delay the log if it is on the same disk.
+            # The first pages contain the file's length, so the file is generated twice. A temporary file would need as
+            # much space as the database, and would delay the log if it were on the same disk.
             size = 0
             async for part in _in_thread(tree_parts(state)):
                 size += len(part)
@@ -119,7 +119,7 @@ class MaintenanceApi:
             await send(digest.digest())
 
     def defragment(self, ctx: Context, request: rpc_pb2.DefragmentRequest) -> Any:
-        """Make the database file of this member smaller.
+        """Shrink this member's database file.
 
         Raises:
             Refused: If a snapshot is being sent, or there is no space for a copy of the database.
@@ -131,10 +131,10 @@ class MaintenanceApi:
         return rpc_pb2.DefragmentResponse()
 
     def downgrade(self, ctx: Context, request: rpc_pb2.DowngradeRequest) -> rpc_pb2.DowngradeResponse:
-        """Check whether etcd's version allows a downgrade. There is no older format to which it could lead.
+        """Validate a downgrade against etcd's version rules. There is no older format to downgrade to.
 
         Raises:
-            Refused: If the target is not the previous minor version, or the downgrade is to begin.
+            Refused: If the target is not the previous minor version, or the request would start the downgrade.
         """
         major, minor, _ = ETCD_VERSION.split(".")
         if request.action != rpc_pb2.DowngradeRequest.CANCEL:
@@ -150,7 +150,7 @@ class MaintenanceApi:
         """Transfer leadership to another voter. Only the leader accepts this.
 
         Raises:
-            Refused: If this member does not lead, or the transfer fails.
+            Refused: If this member is not the leader, or the transfer fails.
         """
         return pending_for(self._move_leader(request.targetID))
 
@@ -161,7 +161,7 @@ class MaintenanceApi:
     def alarm(self, ctx: Context, request: rpc_pb2.AlarmRequest) -> Any:
         """List, set or clear alarms.
 
-        Listing also goes through the log, as in etcd: if this member refuses a write and proposes an alarm for it, a
+        Listing also goes through the log, as in etcd: if this member rejects a write and proposes an alarm for it, a
         client that lists the alarms afterwards must see it.
 
         Raises:
@@ -173,11 +173,11 @@ class MaintenanceApi:
 
 
 def _snapshot_slots() -> asyncio.Semaphore:
-    """Limit the snapshots that one connection receives at a time. Each holds megabytes and a reader of the database."""
+    """Limit concurrent snapshots per connection. Each holds megabytes of memory and a database reader."""
     return asyncio.Semaphore(4)
 
 
 async def _in_thread(parts: Iterator[bytes]) -> AsyncIterator[bytes]:
-    """Make each part in a thread, because that reads the disk."""
+    """Produce each chunk in a thread, because it reads from disk."""
     while part := await run_in_thread(next, parts, b""):
         yield part

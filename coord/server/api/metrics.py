@@ -1,6 +1,7 @@
-"""The page /metrics, in Prometheus' text format and with etcd's names.
+"""The /metrics endpoint, in the Prometheus text format with etcd's metric names.
 
-It has only what this server measures. Dashboards for etcd show nothing for the rest, instead of wrong numbers.
+Only metrics that this server measures are exported. For the rest, etcd dashboards show no data rather than wrong
+numbers.
 
 Source: Prometheus, "Exposition formats"; etcd server/etcdserver/metrics.go.
 """
@@ -30,7 +31,7 @@ _CODES = (
 
 
 def metrics_text(member: Member, table: Table, backups: Backups, checks: Mapping[tuple[str, str, bool], int]) -> str:
-    """Return the page. `checks` counts health checks by page, name and result."""
+    """Render the metrics. `checks` counts health checks by endpoint, name and result."""
     lines: list[str] = []
     for name, kind, value in _server_numbers(member):
         lines += _family(name, kind, [({}, value)])
@@ -137,7 +138,7 @@ def _histogram(name: str, series: Iterable[tuple[Labels, Histogram]]) -> Iterato
 def _labels(labels: Labels) -> str:
     if not labels:
         return ""
-    # Clients choose their version, so it may contain anything.
+    # The version is client-supplied, so it may contain anything.
     escaped = (
         (name, value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")) for name, value in labels.items()
     )

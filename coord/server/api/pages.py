@@ -1,4 +1,4 @@
-"""The plain HTTP pages: /version, /health, /livez, /readyz, /metrics and /debug/vars.
+"""The plain HTTP endpoints: /version, /health, /livez, /readyz, /metrics and /debug/vars.
 
 Source: etcd server/etcdserver/api/etcdhttp/health.go and version.go.
 """
@@ -29,14 +29,14 @@ _TEXT = "text/plain; charset=utf-8"
 
 
 class Pages:
-    """The pages of one server."""
+    """The HTTP endpoints of one server."""
 
     def __init__(self, member: Member, table: Table, backups: Backups, started: asyncio.Event) -> None:
         self._backups = backups
         self._started = started
         self._member = member
         self._table = table
-        self._counts: Counter[tuple[str, str, bool]] = Counter()  # health checks by page, name and result
+        self._counts: Counter[tuple[str, str, bool]] = Counter()  # health checks by endpoint, name and result
         read = partial(self._read, serializable=True)
         self._checks: dict[str, dict[str, Check]] = {
             "/livez": {"serializable_read": read},
@@ -49,7 +49,7 @@ class Pages:
         }
 
     def find_health(self, path: str) -> PageMaker | None:
-        """Return the function for /metrics and the pages about health, None for other paths."""
+        """Return the handler for /metrics or a health endpoint, or None for other paths."""
         if path in ("/health", "/metrics"):
             return self._health if path == "/health" else self._metrics
         kind, _, name = path[1:].partition("/")
@@ -59,7 +59,7 @@ class Pages:
         return partial(self._run_checks, kind, checks) if checks else None
 
     def find(self, path: str) -> PageMaker | None:
-        """Return the function for a path, None if there is no such page."""
+        """Return the handler for a path, or None if there is no such endpoint."""
         return {"/version": self._version, "/debug/vars": self._variables}.get(path) or self.find_health(path)
 
     async def _version(self, query: Query) -> Page:
@@ -121,7 +121,7 @@ class Pages:
         if not self._table.serving:
             return STOPPED.text  # its files may be closed
         if not serializable and not self._started.is_set():
-            return "the member is starting and waits for its cluster"
+            return "the member is starting and waiting for its cluster"
         try:
             if not serializable:
                 await self._member.replica.wait_linearizable()

@@ -1,6 +1,6 @@
-"""The methods that a member offers to the other members of its cluster.
+"""The RPCs that a member serves to the other members of its cluster.
 
-`PeerService` accepts connections for Raft messages and has the rows of the handler table.
+`PeerService` accepts connections for Raft messages and provides the handler table rows.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ _NOT_A_MEMBER: Final = Status(statuses.UNAVAILABLE, "the caller is not in this m
 """UNAVAILABLE makes a new member retry: this one may be about to apply its addition."""
 
 _MAX_LOGGED: Final = 100
-"""Reasons for refusals that are logged. They contain text of the caller, which must not fill the memory."""
+"""Limit on logged rejection reasons. They contain caller-supplied text, which must not exhaust memory."""
 
 
 class PeerService:
@@ -64,10 +64,10 @@ class PeerService:
         self._sender = sender
         self._renewals = LeaderRenewals(replica)
         self._identity = replica.identity
-        self._logged: set[str] = set()  # reasons for which members were refused
+        self._logged: set[str] = set()  # reasons for which members were rejected
 
     def rows(self) -> list[Row]:
-        """Rows of the handler table."""
+        """Return the handler table rows."""
         return [
             Row(OLD_MESSAGES, lambda ctx, _: self._check_sender(ctx), needs_leader=False),
             Row(STATE, self.state, needs_leader=False),
@@ -79,7 +79,7 @@ class PeerService:
         ]
 
     async def accept(self, max_message_bytes: int, on_error: Callable[[Exception], None], exchange: Exchange) -> None:
-        """Receive Raft messages from another member until it disconnects. `on_error` is told of defects."""
+        """Receive Raft messages from another member until it disconnects. `on_error` is called on internal errors."""
         if exchange.path not in (URGENT_PATH, BULK_PATH) or exchange.header(b"upgrade") != UPGRADE:
             await not_found(exchange)
             return
@@ -111,7 +111,7 @@ class PeerService:
             self._network.receive_from_unknown(sender, messages)
 
     def lease_renew(self, ctx: Context, request: RenewRequest) -> Any:
-        """Renew leases for the clients of another member.
+        """Renew leases on behalf of another member's clients.
 
         Raises:
             Refused: No majority confirms the leader in time.
@@ -120,7 +120,7 @@ class PeerService:
         return self._renewals.renew(request.leases)
 
     def lease_time_to_live(self, ctx: Context, request: Any) -> Any:
-        """Return the remaining time of a lease to a client of another member.
+        """Return a lease's remaining TTL on behalf of another member's client.
 
         Raises:
             Refused: This member is not the leader.
@@ -129,11 +129,11 @@ class PeerService:
         return answer_as_leader(self._replica, lambda: self._replica.state.lease_time_to_live(request))
 
     def members(self, ctx: Context, request: Any) -> MembersResponse:
-        """Return the members of this cluster. New members ask before they can identify themselves."""
+        """Return the members of this cluster. New members call this before they can identify themselves."""
         return MembersResponse(cluster_id=self._identity.cluster_id, members=self._replica.state.members.list())
 
     def promote(self, ctx: Context, request: Any) -> Any:
-        """Promote a learner for a client of another member.
+        """Promote a learner on behalf of another member's client.
 
         Raises:
             Refused: This member is not the leader, or the learner is too far behind.
@@ -144,7 +144,7 @@ class PeerService:
         return pending.map(lambda members: MemberPromoteResponse(header=header, members=members))
 
     def hash(self, ctx: Context, request: HashRequest) -> Any:
-        """Return the hash of the store to a member that compares it with its own.
+        """Return the store's hash to another member for comparison.
 
         Raises:
             Refused: The revision is compacted or in the future, or this member cannot catch up.
@@ -155,11 +155,12 @@ class PeerService:
         return after(barrier, lambda: replica.scheduler.start(replica.state.hash_kv_steps(request.revision)))
 
     async def state(self, ctx: Context, stream: CallStream) -> None:
-        """Send the state to a member that is too far behind: all of it, or the rest of a broken transfer.
+        """Send a snapshot to a member that is too far behind, or resume an interrupted transfer.
 
         Raises:
-            Refused: The member belongs to another cluster, expected another member, or has another protocol version.
-            ClientDisconnected: It disconnected.
+            Refused: The caller belongs to another cluster, expected a different member, or uses a different protocol
+                version.
+            ClientDisconnected: The caller disconnected.
         """
         sender = self._check_sender(ctx)
         with self._network.senders.connected(sender):
@@ -173,7 +174,7 @@ class PeerService:
 
     def _check_handshake(self, metadata: Mapping[str, str | bytes], address: str) -> Introduction:
         sender = Introduction.parse(metadata)
-        # This comes first: a removed member does not know who has joined since, so it may expect another member here.
+        # Checked first: a removed member is unaware of later additions, so it may expect a different member here.
         same_cluster = metadata.get(CLUSTER_KEY) == f"{self._identity.cluster_id:x}"
         if same_cluster and self._replica.state.members.is_removed(sender.member):
             raise Refused(REMOVED)
@@ -185,7 +186,7 @@ class PeerService:
                 self._log_refusal(address, text)
                 raise Refused(Status(statuses.FAILED_PRECONDITION, text))
         if sender.member == self._identity.member_id:
-            raise Refused(Status(statuses.FAILED_PRECONDITION, f"wrong {SENDER_KEY}: it is the id of the recipient"))
+            raise Refused(Status(statuses.FAILED_PRECONDITION, f"wrong {SENDER_KEY}: it is the recipient's ID"))
         return sender
 
     def _log_refusal(self, address: str, reason: str) -> None:

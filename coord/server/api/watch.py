@@ -1,6 +1,6 @@
-"""The Watch service: each stream has any number of watchers.
+"""The Watch service. A stream multiplexes any number of watchers.
 
-Responses wait in a bounded queue of their stream and are sent as the client reads them, so a slow client delays only
+Responses are buffered in a bounded per-stream queue and are sent as the client reads them, so a slow client delays only
 itself. While the queue is full, no further requests are read, because each request adds a response.
 
 Source: etcd server/etcdserver/api/v3rpc/watch.go.
@@ -37,7 +37,7 @@ class WatchApi:
     def __init__(
         self, replica: Replica, identify: Callable[[Context], Identity], *, progress_interval_s: float
     ) -> None:
-        """`identify` returns the present user of a stream."""
+        """`identify` returns the current user of a stream."""
         self._hub: WatchHub = replica.state.watch_hub
         self._auth = replica.state.auth
         self._identify = identify
@@ -45,11 +45,11 @@ class WatchApi:
         self._interval_s = max(progress_interval_s, _INTERVAL_MIN_S)
 
     def rows(self) -> list[Row]:
-        """The handlers of this service."""
+        """Return the handlers of this service."""
         return [Row(methods.WATCH, self.watch, Rule.KEYS)]
 
     async def watch(self, ctx: Context, stream: CallStream) -> None:
-        """Serve one stream until the client disconnects, even if it has closed its side of the stream.
+        """Serve one stream until the client disconnects, even if it has half-closed the stream.
 
         Raises:
             Refused: If a request cannot be decoded.
@@ -63,7 +63,7 @@ class WatchApi:
             session.close()
 
     def _refusal(self, ctx: Context, request: rpc_pb2.WatchCreateRequest) -> str:
-        """Why the caller may not watch these keys, in the form of Go's gRPC errors; empty if it may."""
+        """Return why the caller may not watch these keys, formatted as a Go gRPC error; empty if it may."""
         try:
             if self._auth.enabled:
                 self._auth.check_keys(self._identify(ctx), request.key or b"\0", request.range_end)
@@ -130,7 +130,7 @@ class _Session:
             case "progress_request":
                 self._watch_stream.progress()
             case _:
-                # etcd also ignores unknown kinds of requests.
+                # etcd also ignores unknown request types.
                 return
 
     def _create(self, request: rpc_pb2.WatchCreateRequest) -> None:

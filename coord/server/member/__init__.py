@@ -1,6 +1,6 @@
-"""The parts of one member of a cluster.
+"""The components of a cluster member.
 
-Start with `replica.py`: it turns requests into log entries, writes them in batches, and applies what is committed.
+Start with `replica.py`: it turns requests into log entries, writes them in batches, and applies the committed entries.
 
 ::
 

@@ -1,4 +1,4 @@
-"""Admission control: rejects writes that the disk, the quota or the state machine cannot take."""
+"""Admission control: rejects writes that the disk, the quota or the state machine cannot handle."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -16,11 +16,11 @@ from coord.server.state.costs import LEASE_OVERHEAD, PUT_OVERHEAD, put_cost, txn
 from coord.server.state.v2.store import v2_cost
 
 _ALLOWED_IN_RESERVE: Final = frozenset(("alarm", "compaction", "lease_revoke", "lease_checkpoint", "member_attributes"))
-"""Commands that are accepted when only the reserved disk space is left. They end that state, or are small entries that
-release the locks of dead clients and keep those of living ones."""
+"""Commands that are accepted when only the reserved disk space is left. They either free space, or are small entries
+that release dead clients' locks and keep live clients' locks."""
 
 _MIN_ROOM_FOR_DELETES: Final = 4 * 1024 * 1024
-"""With this much room in the log's segment, deletions are accepted as well: releasing a lock deletes a key."""
+"""With this much room in the current log segment, deletions are accepted as well: releasing a lock deletes a key."""
 
 
 @dataclass(slots=True)
@@ -28,13 +28,13 @@ class Admission:
     """Checks each command before it is proposed.
 
     Attributes:
-        log_writer: Knows the space that is left for the log.
+        log_writer: Tracks the space left for the log.
         limits: The limits of the replica.
         lagging: Returns True while the backend cannot keep up with flushing.
-        alarmed: Returns True while any member has a NOSPACE alarm. Commands that add data would be refused when they
-            are applied, but would fill the log of that member until then.
-        over_quota: Called with the body of each command; returns True to refuse it.
-        on_no_space: Called when a command is refused because only the reserved disk space is left.
+        alarmed: Returns True while any member has a NOSPACE alarm. Commands that add data would be rejected when they
+            are applied, but would fill that member's log until then.
+        over_quota: Called with the body of each command; returns True to reject it.
+        on_no_space: Called when a command is rejected because only the reserved disk space is left.
     """
 
     log_writer: LogWriter
@@ -45,10 +45,10 @@ class Admission:
     on_no_space: Callable[[], None] = lambda: None
 
     def rejection(self, body: dict[str, Any], unapplied: int, unwritten: int) -> Status | None:
-        """The reason to refuse a command; None if it is accepted.
+        """Return the reason to reject a command, or None to accept it.
 
         Args:
-            body: The field of the envelope and its message.
+            body: The envelope field and its message.
             unapplied: Number of committed entries that are not applied yet.
             unwritten: Bytes of this member's proposals that are not applied yet.
         """
@@ -64,10 +64,10 @@ class Admission:
         return statuses.NO_SPACE if refused else None
 
     def no_longer_accepted(self, queued: Iterable[Proposal]) -> list[int]:
-        """Ids of the queued proposals that must be refused now that only the reserved disk space is left.
+        """Return the IDs of queued proposals that must be rejected now that only the reserved disk space is left.
 
-        They were accepted before. Up to `QUEUED_BYTES` may wait for the disk, and would use up the reserve and
-        end the server.
+        They were admitted earlier, but up to `QUEUED_BYTES` may be waiting for the disk, which would exhaust the
+        reserve and crash the server.
         """
         found, unwritten = [], 0
         for request_id, kind, data in queued:
@@ -81,7 +81,7 @@ class Admission:
         if not _ALLOWED_IN_RESERVE.isdisjoint(body):
             return True
         if "login" in body and body["login"].user == ROOT:
-            return True  # without a token nobody could compact or clear the alarm
+            return True  # compacting and clearing the alarm require a token
         return cost(body) == 0 and self.log_writer.room - unwritten > _MIN_ROOM_FOR_DELETES
 
 
@@ -90,7 +90,7 @@ _MIN_PUT_BYTES = 7
 
 
 def cost(body: dict[str, Any]) -> int:
-    """Bytes that a command may add to the database; 0 if it adds nothing."""
+    """Return the number of bytes that a command may add to the database."""
     if (put := body.get("put")) is not None:
         return put_cost(put)
     if (txn := body.get("txn")) is not None:
@@ -101,16 +101,15 @@ def cost(body: dict[str, Any]) -> int:
 
 
 def max_cost(request_bytes: int) -> int:
-    """Upper limit for `cost` of a request of this size: nested transactions may hold any number of tiny puts."""
+    """Return an upper bound on `cost` for a request of this size: nested transactions may hold many tiny puts."""
     return request_bytes + request_bytes // _MIN_PUT_BYTES * PUT_OVERHEAD
 
 
 class Quota:
-    """Refuses writes that would take this member's database over its quota.
+    """Rejects writes that would take this member's database over its quota.
 
-    Only the proposing member checks its own size. The state machine must decide the same on all members, so there the
-    replicated NOSPACE alarm counts. Writes that are accepted at the same time may together exceed the quota, as in
-    etcd.
+    Only the proposing member checks its own size. The state machine must be deterministic across members, so it relies
+    on the replicated NOSPACE alarm instead. Concurrent writes may together exceed the quota, as in etcd.
     """
 
     def __init__(self, limit: int, largest: int, size: Callable[[], int], alarm: Callable[[], None]) -> None:
@@ -120,7 +119,7 @@ class Quota:
             limit: The quota in bytes.
             largest: The highest cost that a request can have.
             size: Returns the size of the database.
-            alarm: Called at each refusal.
+            alarm: Called on each rejection.
         """
         self._limit = limit
         self._near = limit - largest
@@ -128,8 +127,8 @@ class Quota:
         self._alarm = alarm
 
     def exceeded_by(self, body: dict[str, Any]) -> bool:
-        """True if the command would take the database over the quota."""
-        # The size is usually far from the limit. This check saves the loop that computes the cost of a transaction.
+        """Return whether the command would take the database over the quota."""
+        # The size is usually far below the limit. This fast path skips computing the cost of a transaction.
         size = self._size()
         if size <= self._near:
             return False
@@ -141,7 +140,7 @@ class Quota:
 
 
 class NoSpaceAlarm:
-    """Proposes to set or clear this member's NOSPACE alarm, one proposal at a time."""
+    """Proposes setting or clearing this member's NOSPACE alarm, one proposal at a time."""
 
     def __init__(self, member_id: int, propose: Callable[..., Any]) -> None:
         self._member_id = member_id
@@ -152,7 +151,7 @@ class NoSpaceAlarm:
         self._propose_once(AlarmRequest.AlarmAction.ACTIVATE)
 
     def deactivate(self) -> None:
-        """Propose to clear the alarm, unless an earlier proposal is still pending."""
+        """Propose clearing the alarm, unless an earlier proposal is still pending."""
         self._propose_once(AlarmRequest.AlarmAction.DEACTIVATE)
 
     def _propose_once(self, action: AlarmRequest.AlarmAction) -> None:

@@ -12,7 +12,7 @@ from coord.server.state.entry_pb2 import Envelope
 from coord.server.state.machine import StateMachine
 
 Outcome: TypeAlias = tuple[Envelope | None, Any, Refused | None]
-"""The request, the state machine's result, and its refusal. The request is None for an entry without one."""
+"""The request, the state machine's result, and the error, if any. The request is None if the entry has none."""
 
 _NO_REQUEST: Final[Outcome] = (None, None, None)
 

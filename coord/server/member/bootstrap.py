@@ -1,7 +1,7 @@
 """Creates the log and the database of a new member, or recovers them and checks that they match.
 
 The log is created last, so a directory without a log is new. If acknowledged entries are missing from the log or the
-database, the directory is refused with an explanation of what to do.
+database, the directory is rejected with recovery instructions.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ from coord.server.storage.wal.recovery import Recovered
 _log = logger(__name__)
 
 FIRST_TERM = 1
-"""The term before that of the first leader. A new server then reports Raft term 2, as etcd does."""
+"""The term preceding the first leader's, so that a new server reports Raft term 2, as etcd does."""
 
 _INITIAL_POSITION = (1, FIRST_TERM)
 """Index and term of the initial snapshot mark of a new cluster. The log has no entry there."""
@@ -54,13 +54,13 @@ class RunningCluster:
 
 @dataclass(frozen=True, slots=True)
 class LogSizes:
-    """Sizes of parts of the log in bytes.
+    """Log size settings, in bytes.
 
     Attributes:
-        segment: Size of one file. A start reads the last file completely, and two are allocated in advance: with etcd's
-            64 MB, a server for a single lock would use 128 MB of disk and start a third of a second later.
-        snapshot: Bytes of entries after which a snapshot mark is written, even after few entries. A start reads all
-            entries after the mark.
+        segment: Size of one file. Startup reads the entire last file, and two files are preallocated. With etcd's 64
+            MB, a server for a single lock would use 128 MB of disk and take a third of a second longer to start.
+        snapshot: Bytes of entries after which a snapshot mark is written, regardless of the entry count. Startup reads
+            all entries after the mark.
     """
 
     segment: int = 16 << 20
@@ -68,13 +68,13 @@ class LogSizes:
 
 
 def initial_identity(config: ServerConfig) -> MemberIdentity:
-    """The identity for a new data directory."""
+    """Return the identity for a new data directory."""
     ids = {each.name: each.ID for each in initial_members(config)}
     return MemberIdentity(cluster_id(ids.values()), ids[config.name])
 
 
 def initial_members(config: ServerConfig) -> list[MemberMessage]:
-    """The members of a new cluster."""
+    """Return the initial members of a new cluster."""
     token = config.initial_cluster_token
     return [
         MemberMessage(ID=member_id(urls, token), name=name, peerURLs=sorted(urls))
@@ -87,14 +87,14 @@ def warn_if_accessible(directory: Path) -> None:
     mode = directory.stat().st_mode & 0o777
     if not is_private(directory):
         _log.warning(
-            "other users have permissions on a directory with data; run chmod 700",
+            "a data directory is accessible to other users; run chmod 700",
             path=str(directory),
             mode=f"{mode:o}",
         )
 
 
 def prepare_wal_path(config: ServerConfig, directory: DataDir, files: Files) -> Path:
-    """Return the directory of the log. A separate one is created and locked."""
+    """Return the log directory, creating and locking it if it is separate."""
     if not config.wal_dir:
         return directory.wal
     path = Path(config.wal_dir)
@@ -106,7 +106,7 @@ def prepare_wal_path(config: ServerConfig, directory: DataDir, files: Files) -> 
 
 
 def create_with_data(config: ServerConfig, fill: Callable[[LmdbBackend], None]) -> None:
-    """Create the data directory of a founding member whose database is not empty. `fill` writes the database.
+    """Create the data directory of a founding member with a prepopulated database, which `fill` writes.
 
     Raises:
         BootRefused: If the directory cannot be written or is in use.
@@ -121,7 +121,7 @@ def create_with_data(config: ServerConfig, fill: Callable[[LmdbBackend], None]) 
                 fill(incoming)
                 incoming.seal(0, 0)
                 incoming.flush()
-            # Not earlier: a server would start with the half of the data that an interrupted restore left there.
+            # Done last, or a server could start with the partial data left by an interrupted restore.
             files.replace_database(directory.incoming, directory.db)
             files.remove_database(directory.incoming)
             backend = LmdbBackend.open(files, directory.db)
@@ -142,7 +142,7 @@ def create_log(
     joining: RunningCluster | None,
     segment_size: int,
 ) -> tuple[Wal, Recovered]:
-    """Store the identity and the first members, then create an empty log."""
+    """Store the identity and the initial members, then create an empty log."""
     identity, members = initial_identity(config), initial_members(config)
     if joining is not None:
         identity, members = joining.identity, joining.members
@@ -169,10 +169,10 @@ def create_log(
 
 
 def _initial_mark(members: list[MemberMessage], *, joins: bool) -> SnapshotMetadata:
-    """The snapshot mark at the start of a new log.
+    """Return the snapshot mark at the start of a new log.
 
-    The log of a new cluster starts after a snapshot of its first membership, which no log entry contains. So a member
-    that joins later with an empty directory is sent a snapshot and not the log. (For a cluster that starts with one
+    The log of a new cluster starts after a snapshot of its initial membership, which no log entry contains. So a member
+    that joins later with an empty directory is sent a snapshot rather than the log. (For a cluster that starts with one
     member, `make_raft_driver` does the same.)
     """
     if joins or len(members) == 1:
@@ -192,7 +192,7 @@ def recover_log(
     finish_installation(files, directory, backend, recovered.mark)
     stored_identity = backend.get(Bucket.META, IDENTITY)
     if stored_identity and not backend.applied[0] and (recovered.mark.index, recovered.mark.term) == _INITIAL_POSITION:
-        # At this position the state is just the first members, and they were stored before the log was created.
+        # At this position the state is just the initial membership, which was stored before the log was created.
         backend.seal(*_INITIAL_POSITION)
     try:
         check_consistency(recovered, backend.applied, stored_identity)
@@ -203,7 +203,7 @@ def recover_log(
 
 
 def check_consistency(recovered: Recovered, applied: tuple[int, int], stored_identity: bytes | None) -> None:
-    """Check that log and database belong together and overlap.
+    """Check that the log and the database belong together and overlap.
 
     Raises:
         BootRefused: If they do not.

@@ -20,9 +20,9 @@ _KINDS_ADDED = {
     "role_add role_delete role_grant_permission role_revoke_permission",
 }
 KIND_VERSIONS = {kind: version for version, kinds in _KINDS_ADDED.items() for kind in kinds.split()}
-"""The data version that a member needs to apply each kind of command; see `version.DATA_VERSION`."""
+"""The data version that a member needs to apply each command type; see `version.DATA_VERSION`."""
 
-_HEADER_TAG = 3  # the header field of etcd's request: two bytes of tag, one of length
+_HEADER_TAG = 3  # the header field of etcd's request: a two-byte tag and a one-byte length
 _MARGIN = 128  # a request that is this much smaller than the limit need not be measured exactly
 _SUFFIX = (1 << 48) - 1
 
@@ -32,10 +32,10 @@ class UnreadableEntry(Exception):
 
 
 class RequestIds:
-    """Generates request ids that are unique in the cluster.
+    """Generates request IDs that are unique in the cluster.
 
-    An id consists of a member prefix, the start time in milliseconds, and a counter (16, 40 and 8 bits, as in etcd).
-    The counter overflows into the time. Ids stay unique after a restart, unless the member served more than 256
+    An ID consists of a member prefix, the start time in milliseconds, and a counter (16, 40 and 8 bits, as in etcd).
+    The counter overflows into the time. IDs stay unique after a restart, unless the member served more than 256
     requests per millisecond on average since its last start.
     """
 
@@ -44,7 +44,7 @@ class RequestIds:
         self._suffix = itertools.count((started_ms << 8 & _SUFFIX) + 1)
 
     def next(self) -> int:
-        """A new id, never 0."""
+        """Return a new, nonzero ID."""
         return self._prefix | (next(self._suffix) & _SUFFIX)
 
 
@@ -58,7 +58,7 @@ def encode(
 ) -> bytes:
     """Encode a command: `body` maps one field of the envelope to its message.
 
-    With `only_in_term`, the command is refused unless its entry belongs to that term.
+    With `only_in_term`, the command is rejected unless its entry belongs to that term.
     """
     envelope = Envelope(version=VERSION, request_id=request_id, member_id=member_id, **body)
     if user:
@@ -70,7 +70,7 @@ def encode(
 
 
 def kind_of_change(change: MembershipChange) -> str:
-    """The kind of a membership change for `Consensus.change`."""
+    """Return the type of a membership change for `Consensus.change`."""
     if change.kind == MembershipChange.ADD:
         return "add learner" if change.member.isLearner else "add voter"
     return {MembershipChange.REMOVE: "remove", MembershipChange.PROMOTE: "add voter"}.get(change.kind, "update")
@@ -80,7 +80,7 @@ def decode(data: bytes) -> Envelope:
     """Decode an entry.
 
     Raises:
-        UnreadableEntry: If it is damaged, or was written by a newer version.
+        UnreadableEntry: If it is corrupt, or was written by a newer version.
     """
     try:
         envelope = Envelope.FromString(data)
@@ -88,24 +88,24 @@ def decode(data: bytes) -> Envelope:
         raise UnreadableEntry(f"log entry of {len(data)} bytes is not an envelope: {error}") from error
     if envelope.version != VERSION:
         raise UnreadableEntry(
-            f"log entry has format version {envelope.version}, this program reads up to {VERSION}: "
+            f"log entry has format version {envelope.version}, but the highest supported is {VERSION}: "
             "it was written by a newer version of coord; start that version"
         )
     return envelope
 
 
 def body_of(data: bytes) -> dict[str, Any]:
-    """The `body` that was passed to `encode`."""
+    """Return the `body` that was passed to `encode`."""
     envelope = Envelope.FromString(data)
     field = str(envelope.WhichOneof("body"))
     return {field: getattr(envelope, field)}
 
 
 def too_large(data: bytes, request_id: int, limit: int) -> bool:
-    """True if etcd would refuse the encoded request with ``--max-request-bytes=limit``.
+    """Return whether etcd would reject the encoded request with ``--max-request-bytes=limit``.
 
-    etcd measures its own encoding, which is shorter than this envelope. So the size of that encoding is computed, and
-    the largest value is the same as in etcd: 1,572,838 bytes for a 3-byte key and the default limit.
+    etcd measures its own encoding, which is shorter than this envelope. Computing the size of that encoding makes the
+    maximum value size match etcd's: 1,572,838 bytes for a 3-byte key and the default limit.
     """
     if len(data) <= limit - _MARGIN:
         return False
@@ -113,7 +113,7 @@ def too_large(data: bytes, request_id: int, limit: int) -> bool:
 
 
 def etcd_size(envelope: Envelope, request_id: int) -> int:
-    """Size of etcd's InternalRaftRequest for the same request."""
+    """Return the size of etcd's InternalRaftRequest for the same request."""
     field = envelope.WhichOneof("body")
     invariant(field is not None, "an envelope without a body")
     body: int = getattr(envelope, str(field)).ByteSize()

@@ -27,22 +27,22 @@ class CompactionPolicy(Protocol):
     """Decides which revision to compact to. It has no clock and does no I/O.
 
     Attributes:
-        interval_s: Seconds between calls of `target`.
+        interval_s: Seconds between calls to `target`.
     """
 
     interval_s: float
 
     def target(self, now: float, revision: int) -> int:
-        """The revision to compact to now; 0 for none."""
+        """Return the revision to compact to now, or 0 for none."""
         ...
 
     def completed(self, now: float) -> None:
-        """The compaction to the last target is done."""
+        """Record that the compaction to the last target has finished."""
         ...
 
 
 class PeriodicPolicy:
-    """Keeps the history of a period. It compacts after the first full period, and then at least hourly."""
+    """Retains history for a fixed period. Compacts after the first full period, then at least hourly."""
 
     def __init__(self, period_s: float, now: float, revision: int) -> None:
         """The first period starts at `now`, with `revision`."""
@@ -53,7 +53,7 @@ class PeriodicPolicy:
         self._last = now
 
     def target(self, now: float, revision: int) -> int:
-        """The revision of one period ago, if a compaction is due."""
+        """Return the revision from one period ago, if a compaction is due."""
         target = self._seen[0] if now - self._last >= self._wait_s else 0
         self._seen.append(revision)
         return target
@@ -65,7 +65,7 @@ class PeriodicPolicy:
 
 
 class RevisionPolicy:
-    """Keeps a number of revisions."""
+    """Retains a fixed number of revisions."""
 
     interval_s = _REVISION_CHECK_S
 
@@ -74,7 +74,7 @@ class RevisionPolicy:
         self._target = self._compacted = 0
 
     def target(self, now: float, revision: int) -> int:
-        """The revision `keep` before the current one, unless it was compacted already."""
+        """Return the current revision minus `keep`, unless it is already compacted."""
         self._target = revision - self._keep
         return self._target if self._target > max(self._compacted, 0) else 0
 
@@ -84,14 +84,14 @@ class RevisionPolicy:
 
 
 def make_compaction_policy(mode: str, retention: float, now: float, revision: int) -> CompactionPolicy | None:
-    """The policy for a mode and a retention in seconds or revisions; None if all history is kept."""
+    """Return the policy for a mode and a retention in seconds or revisions, or None to keep all history."""
     if retention <= 0:
         return None
     return PeriodicPolicy(retention, now, revision) if mode == "periodic" else RevisionPolicy(int(retention))
 
 
 class AutoCompactor:
-    """Proposes the compactions that a policy asks for."""
+    """Proposes compactions according to a policy."""
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class AutoCompactor:
         self._now = now
 
     def check(self) -> None:
-        """Compact if it is due. Call this every `interval_s` of the policy."""
+        """Compact if due. Call this at the policy's `interval_s`."""
         target = self._policy.target(self._now(), self._revision())
         if not target:
             return
@@ -126,7 +126,7 @@ class AutoCompactor:
 
 
 class CompactionRunner:
-    """Deletes the revisions dropped by compactions. What is left at shutdown is deleted after the next start."""
+    """Deletes the revisions dropped by compactions. Anything left at shutdown is deleted after the next start."""
 
     def __init__(
         self,
@@ -148,9 +148,9 @@ class CompactionRunner:
             self._job = self._scheduler.start_background(self._steps(), self._fatal)
 
     def finished(self, revision: int) -> Pending[None]:
-        """A pending that is done when everything dropped by a compaction at `revision` is deleted.
+        """Return a `Pending` that completes once everything dropped by a compaction at `revision` is deleted.
 
-        It fails with STOPPED if the server stops before.
+        It fails with STOPPED if the server stops first.
         """
         self.check()
         return self._scheduler.start(self._wait_for(revision))

@@ -1,6 +1,6 @@
-"""Detects corrupt members: compares the data of all members, at the start and regularly, and sets the CORRUPT alarm.
+"""Compares the data of all members at startup and periodically, and raises the CORRUPT alarm on a mismatch.
 
-The comparison uses a hash of all stored records. It finds a disk that changed a value, or a member that applied the log
+The comparison uses a hash of all stored records. It detects on-disk corruption, and a member that applied the log
 differently. Hashing reads the whole database, in slices between requests.
 
 Source: etcd server/etcdserver/corrupt.go.
@@ -24,11 +24,11 @@ from coord.server.state.hash_comparison import UNKNOWN_MEMBER, comparable_hashes
 _log = logger(__name__)
 
 ANSWER_SECONDS: Final = 600.0
-"""How long another member may take to hash its data. A dead member is detected earlier, by its connection."""
+"""How long another member may take to hash its data. A dead member is detected sooner, when its connection fails."""
 
 
 class DataInconsistent(CoordError):
-    """The data of this member differs from that of the others; the member must be replaced."""
+    """This member's data differs from its peers'; the member must be replaced."""
 
 
 class CorruptionCheck:
@@ -41,11 +41,11 @@ class CorruptionCheck:
         self._checked_compaction = -1
 
     async def check_at_start(self) -> None:
-        """Compare this member with the others before it serves. Members that do not answer are ignored.
+        """Compare this member with its peers before it starts serving. Unresponsive members are ignored.
 
         Raises:
-            DataInconsistent: If this member differs from a majority, or from another member without a majority for
-                either of them.
+            DataInconsistent: If this member differs from a majority, or from another member when neither has a
+                majority.
             Refused: If the replica stops.
         """
         own_id = self._replica.identity.member_id
@@ -66,7 +66,7 @@ class CorruptionCheck:
         _log.info("initial corruption checking passed; no corruption", member=f"{own_id:x}")
 
     def check(self) -> None:
-        """Start a comparison if this member leads and none is running. Call this regularly."""
+        """Start a comparison if this member is the leader and none is running. Call this periodically."""
         if self._replica.is_leader and (self._task is None or self._task.done()):
             self._task = asyncio.ensure_future(self._check())
 
@@ -88,12 +88,12 @@ class CorruptionCheck:
                 await self._set_alarm(member)
             self._checked_compaction = compacted
         except Refused as refused:
-            _log.warning("could not compare the members; trying again later", error=str(refused))
+            _log.warning("could not compare the members; retrying later", error=str(refused))
         except Exception as error:  # noqa: BLE001 - the store cannot be read, and an error in a task would go unnoticed
             self._replica.fatal(error)
 
     async def suspects(self) -> list[int]:
-        """Ids of the members whose data differs from the majority's; see `find_corrupt_members`.
+        """Return the IDs of members whose data differs from the majority's; see `find_corrupt_members`.
 
         Raises:
             Refused: If this member cannot hash its own data, or cannot confirm that its state is current.
@@ -108,7 +108,8 @@ class CorruptionCheck:
         members = [member.ID for member in state.members.list()]
         others = [member for member in members if member != replica.identity.member_id]
         answers = dict(zip(others, await asyncio.gather(*(self._ask(each, request) for each in others)), strict=True))
-        # A follower may have applied more than this leader had when it asked, but not more than is committed now.
+        # A follower may have applied more than this leader had when it sent the request, but not more than is committed
+        # now.
         await replica.wait_linearizable()
         found = comparable_hashes(own_hash, answers, state.revision, state.compact_revision)
         corrupt = find_corrupt_members(found, len(members))

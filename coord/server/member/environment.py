@@ -1,4 +1,4 @@
-"""What a member needs from the outside world besides its event loop. The simulator replaces all of it."""
+"""A member's external dependencies, apart from its event loop. The simulator replaces all of them."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from coord.server.transport.certificates import Certificates
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """Clocks, randomness, threads, disk and connections. Secrets and pure measurements do not come from here.
+    """Clocks, randomness, threads, disk and connections. Not used for secrets or for metrics-only timing.
 
     Attributes:
         monotonic: Seconds on a clock that, unlike uvloop's, also advances during a callback.
         wall_time: Seconds since the epoch.
-        cpu_time: Seconds that the current thread has computed.
+        cpu_time: CPU time of the current thread, in seconds.
         random: For timeouts and jitter.
-        worker: Starts a named thread that waits for the disk.
+        worker: Starts a named thread for blocking disk I/O.
         files: The disk.
-        dialer: Makes the object that connects to other members.
+        dialer: Creates the object that connects to other members.
     """
 
     monotonic: Callable[[], float] = time.monotonic

@@ -1,4 +1,4 @@
-"""Expires leases and v2 keys, and checkpoints the remaining time of leases, through the log."""
+"""Expires leases and v2 keys, and checkpoints remaining lease TTLs, through the log."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class LeaseExpiry:
     partitioned may have a successor, which has renewed leases that look expired to the old leader. (In etcd, such a
     leader makes its successor revoke them: issue 15247.)
 
-    The lessor reports a lease again if it is not revoked within three seconds, so failures need no retry here.
+    The lessor reports a lease again if it is not revoked within three seconds, so failures need not be retried here.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class LeaseExpiry:
         self._in_flight: set[int] = set()
 
     def scan_steps(self) -> Steps[None]:
-        """Look for expired leases, unless some of the last scan are still queued. Run this regularly."""
+        """Scan for expired leases, unless some from the last scan are still queued. Call this periodically."""
         if not self._lessor.primary:
             self._queue.clear()
         elif not self._queue:
@@ -70,8 +70,8 @@ class LeaseExpiry:
     def _send(self) -> None:
         while self._queue and len(self._in_flight) < MAX_REVOCATIONS:
             lease_id = self._queue.popleft()
-            # Since the scan, another member may have become the leader and renewed the lease. Or the lease was revoked,
-            # and a new one has its id.
+            # Since the scan, another member may have become the leader and renewed the lease. The lease may also have
+            # been revoked and its ID reused.
             if lease_id in self._in_flight or not self._lessor.is_expired(lease_id, self._now()):
                 continue
             try:
@@ -95,11 +95,11 @@ class LeaseExpiry:
 
 
 class LeaseCheckpointer:
-    """Records the remaining time of long leases in the log, one batch at a time.
+    """Records the remaining TTL of long-lived leases in the log, one batch at a time.
 
-    Without checkpoints, each change of leader would give all leases their full time again. Like a revocation, a
-    checkpoint is valid only in the term of the leader that proposed it. A batch that fails is proposed again after the
-    next interval.
+    Without checkpoints, every leader change would reset all leases to their full TTL. Like a revocation, a checkpoint
+    is valid only in the term of the leader that proposed it. A batch that fails is proposed again after the next
+    interval.
     """
 
     def __init__(
@@ -115,7 +115,7 @@ class LeaseCheckpointer:
         self._term = term
 
     def scan(self) -> None:
-        """Propose the checkpoints that are due. Call this regularly."""
+        """Propose the checkpoints that are due. Call this periodically."""
         if not self._lessor.primary or self._proposer.in_progress:
             return
         due = self._lessor.checkpoints(self._now(), MAX_LEASES_PER_SCAN)
@@ -128,7 +128,7 @@ class LeaseCheckpointer:
 class V2Expiry:
     """Deletes expired v2 keys through the log, one batch at a time.
 
-    Unlike leases, these keys expire by the wall clock: the API tells clients the date of the expiration.
+    Unlike leases, these keys expire by the wall clock: the API reports the expiration time to clients.
     """
 
     def __init__(self, store: V2Store, propose: Callable[..., Pending[Any]], is_leader: Callable[[], bool]) -> None:
@@ -137,7 +137,7 @@ class V2Expiry:
         self._is_leader = is_leader
 
     def scan(self) -> None:
-        """Propose to delete what has expired. Call this regularly."""
+        """Propose deleting expired keys. Call this periodically."""
         now = time.time_ns()
         if self._store.has_expired(now) and self._is_leader():
             self._proposer.propose(user=ROOT, v2=V2Command(action="expire", time=now))

@@ -1,4 +1,4 @@
-"""Flushes the backend to disk, and lets the log remove what is no longer needed.
+"""Flushes the backend to disk so that the log can be truncated.
 
 A flush writes all changes that were sealed when it began, in one synced transaction on a worker thread. Every
 `snapshot_count` entries, or when the log has grown a lot, the flushed position is recorded in the log as a snapshot
@@ -28,13 +28,13 @@ from coord.server.storage.lmdb_backend import LmdbBackend
 _log = logger(__name__)
 
 FLUSH_SECONDS = 0.15
-"""Interval between flushes. It is not shorter because each flush costs a sync."""
+"""Interval between flushes. Each flush costs an fsync, so this should not be shorter."""
 
 MAX_PENDING_BYTES = 16 * 1024 * 1024
-"""With more unflushed changes than this, a flush starts at once. They use memory, and delay the next flush."""
+"""Above this amount of unflushed changes, a flush starts immediately. They use memory and slow down the next flush."""
 
 MAX_LOG_BYTES = 256 << 20
-"""Limit of the entries that wait in memory for a slow flush. Those that change nothing do not fill the overlay."""
+"""Limit on entries held in memory during a slow flush. No-op entries do not count towards the overlay's size."""
 
 
 class Flusher:
@@ -60,7 +60,7 @@ class Flusher:
         on_disk_full: Callable[[], None],
         fatal: Callable[[BaseException], None],
     ) -> None:
-        """Create a flusher; `start` begins the regular flushes.
+        """Create a flusher; `start` begins the periodic flushes.
 
         Args:
             loop: The event loop.
@@ -98,7 +98,7 @@ class Flusher:
 
     @property
     def lagging(self) -> bool:
-        """True if the log must not grow until the running flush has ended."""
+        """Return whether the log must stop growing until the running flush has finished."""
         return self._running and self._log_writer.bytes_since_snapshot > MAX_LOG_BYTES
 
     def start(self) -> None:
@@ -124,9 +124,9 @@ class Flusher:
             self.flush()
 
     def flush_all(self) -> Pending[None]:
-        """A pending that is done when everything sealed by now is on the disk, or the disk is full.
+        """Return a `Pending` that completes once everything sealed so far is on disk, or the disk is full.
 
-        It fails with `Refused` after a failure of the replica.
+        It fails with `Refused` if the replica has failed.
         """
         pending: Pending[None] = Pending()
         self._waiting.append(pending)
@@ -138,7 +138,7 @@ class Flusher:
 
     @contextlib.asynccontextmanager
     async def paused(self) -> AsyncIterator[WorkerThread]:
-        """Start no flush inside of the block. It gets the thread of the flushes."""
+        """Suspend flushing for the duration of the block, and yield the flush worker."""
         while self._running:
             await self._idle.wait()
         self._running = True
@@ -167,7 +167,7 @@ class Flusher:
 
     def _handle_result(self, job: FlushJob, error: BaseException | None, started: float) -> None:
         if isinstance(error, BackendFull):
-            # Nothing is lost: the changes are in the log and in memory. The next flush tries again.
+            # Nothing is lost: the changes are in the log and in memory. The next flush retries.
             if not self.disk_full:
                 _log.error("the disk is full: the database cannot grow", error=str(error))
             self.disk_full = True
@@ -182,7 +182,7 @@ class Flusher:
         self._record_snapshot(self._backend.durable_applied)
 
     def _record_snapshot(self, position: tuple[int, int]) -> None:
-        """Write a snapshot mark for a durable position if enough entries came since the last one."""
+        """Write a snapshot mark for a durable position if enough entries have accumulated since the last one."""
         index, term = position
         if index == self._last_snapshot:
             return
@@ -195,11 +195,11 @@ class Flusher:
             self._on_snapshot(mark)
 
     def snapshot_installed(self, index: int) -> None:
-        """The database was replaced with a snapshot at `index`, whose mark is in the log."""
+        """Record that the database was replaced with a snapshot at `index`, whose mark is in the log."""
         self._last_snapshot, self.disk_full = index, False
 
     def halt(self) -> None:
-        """Start no more flushes after a failure: the latest changes may contain half of an entry."""
+        """Stop flushing after a failure: the latest changes may include a partially applied entry."""
         self._halted = True
         self._timer.stop()
         self._finish(self._waiting)
@@ -212,7 +212,7 @@ class Flusher:
                 pending.resolve(None)
 
     async def stop(self, healthy: bool) -> None:
-        """Flush once more, if the replica is `healthy`, and end the worker."""
+        """Do a final flush if the replica is `healthy`, and stop the worker."""
         self._timer.stop()
         await self._idle.wait()
         if healthy:

@@ -11,23 +11,24 @@ DELAY_SECONDS = 0.002
 """Length of one delay. uvloop may add a millisecond."""
 
 BUSY_SECONDS = 0.4 * DELAY_SECONDS
-"""The loop counts as busy if it used this much processor time during a delay. A higher limit would not be reached where
-members share processors."""
+"""The loop counts as busy if it used this much CPU time during a delay. A higher limit would not be reached when
+members share CPUs."""
 
 MAX_DELAYS = 10
-"""A write is delayed at most this often, however busy the loop is."""
+"""Maximum number of times a write is delayed, however busy the loop is."""
 
 
 class GroupCommit:
-    """Delays a write briefly, so that more proposals share one fsync. Everything happens on the loop.
+    """Delays a write briefly, so that more proposals share one fsync. Runs entirely on the loop.
 
-    A client that just got its answer usually sends the next request at once. Without a delay, the first of a thousand
-    such requests would find the disk idle: a write then carried five entries, and waking the disk thread for each write
-    cost more than the entries themselves. So when a write ends, the next one starts only when as many proposals are
-    queued as were outstanding at that moment, or after a short delay. With few outstanding proposals there is no delay.
+    A client usually sends its next request as soon as it gets a response. Without a delay, the first of a thousand such
+    requests would find the disk idle. Writes would then carry about five entries each, and waking the disk thread would
+    cost more than the entries themselves. So after a write completes, the next one starts only when as many proposals
+    are queued as were outstanding at that moment, or after a short delay. There is no delay when few proposals are
+    outstanding.
 
-    While the loop is busy it has not read all requests yet, so the delay is repeated. On a slow machine this doubled or
-    tripled the throughput of three members, which had made 480 puts a second in writes of one entry each.
+    A busy loop has not read all requests yet, so the delay is extended. On a slow machine, this doubled or tripled the
+    throughput of a three-member cluster, up from 480 puts per second with one entry per write.
 
     Source: PostgreSQL's commit_delay and commit_siblings.
     """
@@ -42,8 +43,8 @@ class GroupCommit:
 
         Args:
             loop: The event loop.
-            on_timeout: Called when the delay ended with fewer proposals than expected.
-            cpu_time: Returns the processor time used by the loop's thread, in seconds.
+            on_timeout: Called when the delay expires with fewer proposals than expected.
+            cpu_time: Returns the CPU time used by the loop's thread, in seconds.
         """
         self._loop = loop
         self._on_timeout = on_timeout
@@ -54,10 +55,10 @@ class GroupCommit:
         self._timer: asyncio.TimerHandle | None = None
 
     def write_finished(self, outstanding: int) -> None:
-        """A write ended while this many proposals had no answer yet: expect as many for the next write.
+        """Record that a write finished with this many proposals outstanding, and expect as many for the next write.
 
-        Writes of other members' proposals also end here. They do not restart a delay that has begun: when they did, a
-        member that received them every few milliseconds held its own proposals back until their clients timed out.
+        This is also called for writes of other members' proposals. Those do not restart a running delay; otherwise a
+        member that receives them every few milliseconds would hold back its own proposals until their clients time out.
         """
         if self._delays < MAX_DELAYS:
             self._expected = outstanding if outstanding >= MIN_SIBLINGS else 0
@@ -65,7 +66,7 @@ class GroupCommit:
                 self._delay()
 
     def is_complete(self, queued: int) -> bool:
-        """True if the next write may start with this many queued proposals."""
+        """Return whether the next write may start with this many queued proposals."""
         return queued >= self._expected
 
     def reset(self) -> None:
@@ -76,7 +77,7 @@ class GroupCommit:
             self._timer = None
 
     def skip_next_delay(self) -> None:
-        """Do not delay after the write that starts now, because some proposals did not fit into it."""
+        """Skip the delay after the write that is about to start, because some proposals did not fit into it."""
         self._delays = MAX_DELAYS
 
     def _delay(self) -> None:
@@ -89,5 +90,5 @@ class GroupCommit:
             self._delay()
         else:
             self.reset()
-            self._delays = MAX_DELAYS  # if a write is in progress now, its end must not cause another delay
+            self._delays = MAX_DELAYS  # the completion of a write in progress must not cause another delay
             self._on_timeout()

@@ -1,7 +1,7 @@
 """First contact with the other members, before a new member starts.
 
-A member that joins a running cluster asks the members in --initial-cluster for the cluster's identity and membership. A
-founding member asks them whether it was started before.
+A member joining a running cluster queries the members in --initial-cluster for the cluster's identity and membership. A
+founding member queries them to check whether it has already been bootstrapped.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ _log = logger(__name__)
 REQUEST_SECONDS: Final = 5.0
 
 FOUNDING_SECONDS: Final = 2.0
-"""How long a founding member waits for an answer of the others. Usually they are not running yet."""
+"""How long a founding member waits for its peers to respond. Usually they are not running yet."""
 
 JOIN_SECONDS: Final = 30.0
 """How long a joining member retries if nobody answers: after a power failure all members may be starting at once."""
 
 SETTLE_SECONDS: Final = 10.0
-"""How long it retries after the first answer: a member that has just started may not know the latest members yet."""
+"""How long it retries after the first response: a member that has just started may not know the latest members yet."""
 
 _RETRY_SECONDS: Final = 0.5
 _NO_ANSWER: Final = (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED)
@@ -55,10 +55,11 @@ async def contact_cluster(config: ServerConfig, environment: Environment) -> Run
 
 
 async def _join(config: ServerConfig, environment: Environment) -> RunningCluster:
-    """Ask the other members in turn until one of them knows this one.
+    """Query the other members in turn until one of them lists this member.
 
     Raises:
-        BootRefused: None answers in time, this member was not added, or --initial-cluster does not match the cluster.
+        BootRefused: No member responds in time, this member was not added, or --initial-cluster does not match the
+            cluster.
         CertificateError: A certificate or key file cannot be used.
     """
     urls, dialer = _other_urls(config), environment.dialer(Certificates(config.peer_security))
@@ -99,9 +100,9 @@ def _joining(config: ServerConfig, found: MembersResponse) -> RunningCluster:
 
 
 def _compare(configured: Mapping[str, Sequence[str]], joining: RunningCluster) -> None:
-    """Check that --initial-cluster names exactly the members of the cluster.
+    """Check that --initial-cluster lists exactly the members of the cluster.
 
-    Source: etcd server/etcdserver/api/membership/cluster.go ValidateClusterAndAssignIDs, with the same texts.
+    Source: etcd server/etcdserver/api/membership/cluster.go ValidateClusterAndAssignIDs, with the same messages.
     """
     expected = {frozenset(urls) for urls in configured.values()}
     found = {frozenset(member.peerURLs) for member in joining.members}
@@ -118,7 +119,7 @@ def _listed(members: Iterable[frozenset[str]]) -> str:
 
 
 async def _check_not_started_before(config: ServerConfig, environment: Environment) -> None:
-    """Ask the other founding members whether this one was started before.
+    """Check with the other founding members whether this member has already been bootstrapped.
 
     A member that lost its disk and started again could vote a second time in one term, and elect a leader that lacks
     entries that this member had acknowledged.
@@ -126,7 +127,7 @@ async def _check_not_started_before(config: ServerConfig, environment: Environme
     Source: etcd server/etcdserver/cluster_util.go isMemberBootstrapped.
 
     Raises:
-        BootRefused: It was.
+        BootRefused: The member has already been bootstrapped.
         CertificateError: A certificate or key file cannot be used.
     """
     dialer, own = environment.dialer(Certificates(config.peer_security)), initial_identity(config)
@@ -135,7 +136,7 @@ async def _check_not_started_before(config: ServerConfig, environment: Environme
         try:
             found = await dialer.call(url, MEMBERS, MembersRequest(), FOUNDING_SECONDS)
         except Refused:
-            return  # not running yet, or another program
+            return  # not running yet, or not a coord server
         if found.cluster_id == own.cluster_id:
             for member in found.members:
                 if own.member_id == member.ID:
@@ -145,7 +146,8 @@ async def _check_not_started_before(config: ServerConfig, environment: Environme
 
 
 def _check_new(member: Member) -> None:
-    # A member announces its client URLs when it starts. Its name is no sign, since founding members have one before.
+    # A member announces its client URLs when it starts. The name proves nothing, since founding members have one from
+    # the outset.
     if member.clientURLs:
         raise BootRefused(
             f"member {member.ID:x} at {', '.join(member.peerURLs)} was started before; its data directory is gone, or "

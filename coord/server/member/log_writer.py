@@ -18,7 +18,7 @@ class LogWriter(Protocol):
 
     @property
     def low_space(self) -> bool:
-        """True while only the reserved disk space is left. New writes must be refused then."""
+        """True while only the reserved disk space is left. New writes must be rejected."""
         ...
 
     @property
@@ -28,16 +28,16 @@ class LogWriter(Protocol):
 
     @property
     def batch_bytes(self) -> int:
-        """Bytes of entries that one batch should have at most."""
+        """Target maximum size of one batch of entries, in bytes."""
         ...
 
     @property
     def bytes_since_snapshot(self) -> int:
-        """Bytes of entries since the last snapshot mark. The next start has to read them."""
+        """Bytes of entries since the last snapshot mark. These must be replayed at the next startup."""
         ...
 
     def persist(self, ready: Ready, done: Callable[[], None]) -> bool:
-        """Make the batch durable. True if it already is; otherwise `done` is called on the loop when it is."""
+        """Make the batch durable. Return True if it already is; otherwise call `done` on the loop once it is."""
         ...
 
     def record_snapshot(self, mark: SnapshotMetadata) -> None:
@@ -45,14 +45,14 @@ class LogWriter(Protocol):
         ...
 
     def maintain(self) -> None:
-        """Prepare space for later writes. Call this regularly."""
+        """Preallocate space for later writes. Call this periodically."""
         ...
 
     async def close(self) -> None: ...
 
 
 class WalWriter:
-    """The log on disk. A worker thread writes one batch at a time, while the loop goes on."""
+    """The on-disk log. A worker thread writes one batch at a time without blocking the loop."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class WalWriter:
         return self._wal.remaining_bytes
 
     def persist(self, ready: Ready, done: Callable[[], None]) -> bool:
-        """Write and sync the batch on the worker. A failure ends the server, and `done` is never called."""
+        """Write and sync the batch on the worker. A failure is fatal, and `done` is never called."""
         if not ready.must_sync and not ready.entries:
             self._commit = ready.hard_state or self._commit
             return True
@@ -108,7 +108,7 @@ class WalWriter:
         return False
 
     def maintain(self) -> None:
-        """Allocate space for the next segment. Call this regularly, because a full disk may have space again."""
+        """Preallocate the next segment. Call this periodically, because space may be freed on a full disk."""
         if not (self._maintaining or self._closing) and self._wal.needs_preallocation:
             self._maintaining = True
             self._worker.submit(self._wal.preallocate, self._maintained)
@@ -132,7 +132,7 @@ class WalWriter:
             self._fatal(error)
 
     async def close(self) -> None:
-        """Finish the queued writes, close the log and end the worker.
+        """Finish the queued writes, close the log and stop the worker.
 
         Raises:
             WalFailed: If a queued write failed.

@@ -1,4 +1,4 @@
-"""Connects a replica with the other members: Raft's messages and clock, and leadership."""
+"""Connects a replica to its peers, and handles Raft messages, ticks and leadership."""
 
 from __future__ import annotations
 
@@ -25,38 +25,39 @@ from coord.server.runtime.timers import Periodic
 _log = logger(__name__)
 
 DISK_HANG_SECONDS: Final = 3.0
-"""A disk that needs longer for one write counts as hanging."""
+"""A disk is considered stalled if one write takes longer than this."""
 
 DATABASE_HANG_SECONDS: Final = 10.0
-"""The same for a database that lags behind without a break. One flush may have hundreds of megabytes."""
+"""Likewise for a database that lags continuously. One flush may write hundreds of megabytes."""
 
 SNAPSHOT_RETRY_SECONDS: Final = 10.0
-"""A member that has not started to fetch a snapshot within this time, or not installed it, is offered it again."""
+"""A snapshot is offered again if the member has not started fetching it, or has not installed it, within this time."""
 
 LOG_RETENTION_SECONDS: Final = 300.0
-"""How long the log is kept for a member that has received a snapshot. With many keys, loading it takes long."""
+"""How long the log is kept for a member that has received a snapshot. Loading a large snapshot is slow."""
 
 _HEARTBEATS_BEFORE_STOP: Final = 10
 """Heartbeat intervals that a removed member keeps running, so that others can still learn of the removal from it."""
 
 _FAILOVER_ROUNDS: Final = 3
-"""How often each follower campaigns early. A first attempt may reach others before they know of the death."""
+"""Number of early campaigns per follower. The first may reach peers before they notice that the leader has died."""
 
 _HANDLED_SEPARATELY: Final = frozenset((Kind.SNAP, Kind.PROP))
 """Messages that are not passed directly to Raft: a snapshot must be fetched first, and proposals are numbered."""
 
 
 class Network:
-    """Connects one replica with those of the other members. Everything happens on the loop.
+    """Connects a replica to the other members' replicas. Runs entirely on the loop.
 
     Attributes:
-        senders: Those who send messages to this member.
+        senders: The peers that send messages to this member.
         advertised_urls: Peer URLs in this member's configuration. They may be newer than those in its membership.
         listening: True if other members can connect to this one.
-        outbox: Takes the messages of the replica.
-        disk_hangs: True while a write to the log or the database takes too long. This member learns nothing new then.
-        removed: Done when this member was removed from the cluster.
-        must_stop: Done some time after `removed`, when this member must stop.
+        outbox: Receives the replica's outgoing messages.
+        disk_hangs: True while a write to the log or the database is stalled. The member makes no progress in that
+            state.
+        removed: Completes when this member is removed from the cluster.
+        must_stop: Completes some time after `removed`, when this member must stop.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class Network:
         self._replica = replica
         self._raft = raft
         self._loop = loop
-        # Members that are sent a snapshot, and when it is offered again.
+        # Members that are being sent a snapshot, and when to offer it again.
         self._fetch_deadlines: dict[int, float] = {}
         # Timers that release the log kept for a member.
         self._release_timers: dict[int, asyncio.TimerHandle] = {}
@@ -96,7 +97,7 @@ class Network:
         replica.on_failure.append(self._timer.stop)
 
     def start(self) -> None:
-        """Connect to the other members and start Raft's clock. A sole voter campaigns at once."""
+        """Connect to the other members and start Raft's clock. A sole voter campaigns immediately."""
         self._update_members()
         self._campaign_if_sole_voter()
 
@@ -109,18 +110,18 @@ class Network:
         await self.senders.stop()
 
     def _campaign_if_sole_voter(self) -> None:
-        """Campaign if nobody else could lead.
+        """Campaign if this member is the only voter.
 
-        Raft refuses this while a membership change waits to be applied, so `_tick` repeats it.
+        Raft rejects this while a membership change is unapplied, so `_tick` retries.
         """
         if self._raft.sole_voter and self._raft.role is Role.FOLLOWER:
             self._raft.campaign()
 
     def _update_timer(self) -> None:
-        """Run Raft's clock, except in the leader of a single-member cluster: it needs no heartbeats or elections."""
+        """Run Raft's clock, except on the leader of a single-member cluster, which needs no heartbeats or elections."""
         if self._replica.is_leader and self._raft.sole_member:
             self._timer.stop()
-            self.disk_hangs = False  # the write of the vote may have set it, and no tick would reset it
+            self.disk_hangs = False  # persisting the vote may have set it, and no tick would reset it
         elif not self._timer.running:
             self._timer.start()
 
@@ -136,19 +137,19 @@ class Network:
             self._handle_removal()
 
     def _handle_removal(self) -> None:
-        """Stop for good: the log, or another member, says that this member was removed."""
+        """Stop permanently because the log or another member reports that this member was removed."""
         if not self.removed.done:
             self.removed.resolve(None)
             self._loop.call_soon(self._replica.fail_pending)  # after the results of applied entries are delivered
-            _log.warning("this member was removed from the cluster and stops; its data directory can be deleted")
+            _log.warning("this member was removed from the cluster and is stopping; its data directory can be deleted")
             self._loop.call_later(_HEARTBEATS_BEFORE_STOP * self._heartbeat_seconds, self.must_stop.resolve, None)
 
     def connected(self, member: int, seconds: float = 0) -> bool:
-        """True if the connection to the member has lasted for so many seconds, and for this member itself."""
+        """Return whether the member has been connected for the given number of seconds. True for this member itself."""
         return member == self._raft.id or self._peers.connected(member, seconds)
 
     def in_sync(self, member: int) -> bool:
-        """True if the member has nearly all of the leader's log. Only the leader knows.
+        """Return whether the member has nearly caught up with the leader's log. Only the leader knows this.
 
         Source: etcd server/etcdserver/server.go readyPercentThreshold.
         """
@@ -159,9 +160,9 @@ class Network:
     # Raft messages and ticks
 
     def receive(self, messages: Sequence[Message]) -> None:
-        """Handle messages of another member."""
+        """Handle messages from another member."""
         if self._replica.backlogged:
-            # As if they were lost: the leader's window fills, and it tries again with each heartbeat.
+            # Treat them as lost: the leader's window fills up, and it retries on each heartbeat.
             messages = [m for m in messages if m.kind is not Kind.APP or not any(entry.data for entry in m.entries)]
         for message in messages:
             if message.kind is Kind.SNAP and message.snapshot is not None:
@@ -178,7 +179,7 @@ class Network:
         self._replica.step([each for each in messages if each.kind not in _HANDLED_SEPARATELY])
 
     def receive_from_unknown(self, sender: int, messages: Sequence[Message]) -> None:
-        """Handle messages of a sender that is not in the membership; most are ignored."""
+        """Handle messages from a sender that is not in the membership; most are ignored."""
         for message in messages:
             if message.sender == sender and self._raft.accepts_from_unknown(message):
                 self.receive((message,))
@@ -204,8 +205,8 @@ class Network:
             self._raft.report_unreachable(message.to)
 
     def _stream_broken(self, member: int) -> None:
-        # Messages that were written to the stream may be lost without an error. If SNAP was one of them, the member
-        # would get no more messages until the deadline.
+        # Messages that were written to the stream may be silently lost. If SNAP was one of them, the member would get
+        # no more messages until the deadline.
         if self._fetch_deadlines.pop(member, None) is not None:
             self._raft.report_snapshot(member, ok=False)
         self._raft.report_unreachable(member)
@@ -222,51 +223,51 @@ class Network:
         if self.disk_hangs and self._replica.is_leader:
             self._leave_leadership_to_working_disk()
         if self._raft.sole_voter and not self._replica.leader:
-            # Without Raft's election timer: on a very slow disk, it would replace each vote before that is written.
+            # Skip Raft's election timer: on a very slow disk, it would replace each vote before the vote is persisted.
             self._campaign_if_sole_voter()
             self._replica.step(())
         else:
             self._replica.tick()
 
-    # Snapshots that this member receives
+    # Receiving snapshots
 
     def _handle_snapshot_message(self, message: Message, mark: SnapshotMetadata) -> None:
         if mark.index <= self._replica.commit:
-            self._replica.step((message,))  # Raft answers that this member has more than that
+            self._replica.step((message,))  # Raft replies that this member is already past the snapshot
         elif message.term >= self._replica.term:
             self._fetch_snapshot(message)
 
-    # Snapshots that this member sends
+    # Sending snapshots
 
     def has_log_after(self, index: int) -> bool:
-        """True if a member with a snapshot at `index` can continue with the log."""
+        """Return whether a member with a snapshot at `index` can catch up from the log."""
         return self._raft.has_log_after(index)
 
     def snapshot_started(self, member: int, index: int) -> None:
-        """A transfer to `member` begins. Keep the log after `index` until the member has installed the snapshot."""
+        """Record the start of a transfer, and retain the log after `index` until `member` installs the snapshot."""
         self._fetch_deadlines.pop(member, None)
         if member in self._release_timers:
             self._release_timers.pop(member).cancel()
         self._raft.retain_log(member, index)
 
     def snapshot_ended(self, member: int, *, ok: bool) -> None:
-        """A transfer to `member` ended. After a success, Raft sends nothing until the member acknowledges it."""
+        """Record the end of a transfer. On success, Raft sends nothing until `member` acknowledges it."""
         if ok:
             self._fetch_deadlines[member] = self._loop.time() + SNAPSHOT_RETRY_SECONDS
         else:
             self._raft.report_snapshot(member, ok=False)
 
     def snapshot_closed(self, member: int) -> None:
-        """The snapshot for `member` was closed. Release the log when the member has had time to ask for entries."""
+        """Release the log retained for `member`'s closed snapshot, once it has had time to request entries."""
         self._release_timers[member] = self._loop.call_later(LOG_RETENTION_SECONDS, self._raft.release_log, member)
 
     # Leadership
 
     async def ask_leader(self, method: Method, request: Any) -> Any:
-        """Send a request to the current leader and return its answer; None if this member is the leader.
+        """Send a request to the current leader and return its response, or None if this member is the leader.
 
         Raises:
-            Refused: If the leader refuses the request, or no leader answers in time.
+            Refused: If the leader rejects the request, or no leader responds in time.
         """
         until = self._loop.time() + self._replica.limits.request_timeout
         while not self._replica.is_leader:
@@ -280,10 +281,10 @@ class Network:
         return None
 
     async def ask(self, member: int, method: Method, request: Any, seconds: float) -> Any:
-        """Send a request to one other member and return its answer.
+        """Send a request to one other member and return its response.
 
         Raises:
-            Refused: If the member refuses the request, or does not answer in time.
+            Refused: If the member rejects the request, or does not respond in time.
         """
         return await self._peers.call(member, method, request, seconds)
 
@@ -302,7 +303,7 @@ class Network:
         """Transfer leadership to another voter.
 
         Raises:
-            Refused: If this member does not lead, the other one is no voter, or the transfer takes too long.
+            Refused: If this member is not the leader, the target is not a voter, or the transfer times out.
         """
         if not self._replica.is_leader:
             raise Refused(statuses.NOT_LEADER)
@@ -317,7 +318,7 @@ class Network:
             raise Refused(statuses.LEADER_TRANSFER_TIMED_OUT) from None
 
     async def resign(self, seconds: float) -> None:
-        """If this member leads, transfer leadership to the best other voter. Wait at most `seconds` for it."""
+        """If this member is the leader, transfer leadership to the best other voter, waiting at most `seconds`."""
         if not self._replica.is_leader:
             return
         to = self._raft.successor()
@@ -330,10 +331,10 @@ class Network:
             _log.warning("leadership was not transferred in time", member=f"{to:x}")
 
     def _peer_refused(self, member: int) -> None:
-        """Elect a new leader early if the process of the old one has died: it neither listens nor is connected.
+        """Elect a new leader early if the old leader's process has died: it is disconnected and not listening.
 
-        A partition or a pause refuses no connections. If only the link to this member is at fault, the other members
-        still follow the leader and ignore the pre-vote.
+        A partition or a pause does not cause refused connections. If only the link to this member is at fault, the
+        other members still follow the leader and ignore the pre-vote.
         """
         if member != self._replica.leader or member in self.senders:
             return
@@ -356,14 +357,14 @@ class Network:
         self._replica.step(())
 
     def _leave_leadership_to_working_disk(self) -> None:
-        """Transfer leadership because this member's disk hangs.
+        """Transfer leadership because this member's disk is stalled.
 
         Otherwise this member would stay the leader, because the others still get its heartbeats and can commit without
         its disk. But it can neither renew nor revoke leases.
         """
         to = self._raft.successor()
         if to and not self._raft.status().transferee:
-            _log.warning("the disk hangs; transferring leadership", member=f"{to:x}")
+            _log.warning("the disk is stalled; transferring leadership", member=f"{to:x}")
             self._raft.transfer_leadership(to)
 
     async def _wait_until(self, condition: Callable[[], bool], seconds: float) -> None:
@@ -377,7 +378,7 @@ class Network:
                 await self._leadership_changed
 
     async def _wait_briefly_for_leader(self) -> None:
-        """Wait for a change of leadership, but not long: the leader may be elected and not know it yet."""
+        """Wait briefly for a leadership change: the leader may have been elected without knowing it yet."""
         try:
             async with asyncio.timeout(0.1):
                 await self._leadership_changed

@@ -1,7 +1,7 @@
-"""Delays messages of the leader that a later one will probably replace. Each saved message saves a response, too.
+"""Delays leader messages that a later message will probably supersede. Each one saved also saves a response.
 
 - A new commit index waits for the next entries, which carry it anyway.
-- A read needs a majority only, so the heartbeats to the slower followers wait.
+- A read needs only a majority, so heartbeats to the slower followers are delayed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ACTIVE_SECONDS: Final = 1.0
 
 
 class Outbox:
-    """Passes messages on, immediately or within `DELAY_SECONDS`. Must be used on the loop."""
+    """Sends messages immediately or within `DELAY_SECONDS`. Must be used on the loop."""
 
     def __init__(
         self,
@@ -36,7 +36,7 @@ class Outbox:
         self._scheduled = False
 
     def request_forwarded(self, member: int) -> None:
-        """A follower has forwarded a write or a read."""
+        """Record that a follower has forwarded a write or a read."""
         self._active_until[member] = self._loop.time() + ACTIVE_SECONDS
 
     def send(self, messages: Sequence[Message]) -> None:

@@ -1,4 +1,4 @@
-"""The clock for leases, which extends them after a pause of the process."""
+"""The lease clock, which extends leases after a process pause."""
 
 from collections.abc import Callable
 
@@ -10,13 +10,13 @@ _log = logger(__name__)
 
 TICK_SECONDS = 0.1
 PAUSE_SECONDS = 1.0
-"""After a longer pause of the loop, all leases are extended by its length."""
+"""If the loop is paused for longer than this, all leases are extended by the length of the pause."""
 
 
 class PauseDetector:
-    """The clock of the lessor. It detects pauses of the loop: a suspended process, or an overloaded machine.
+    """The lessor's clock. Detects event loop pauses, caused by a suspended process or an overloaded machine.
 
-    During a pause no keep-alive could be answered, so no lease may expire because of it. Everything that handles leases
+    Keep-alives cannot be processed during a pause, so a pause must not expire any lease. Everything that handles leases
     must get the time from here: after a pause, keep-alives, the expiry scan and this class's `tick` run in any order.
 
     Args:
@@ -30,18 +30,18 @@ class PauseDetector:
         self._last: float | None = None
 
     def start(self) -> None:
-        """Start to detect pauses. Earlier ones did no harm, because the server had no clients yet."""
+        """Start detecting pauses. Earlier pauses are harmless, because the server had no clients yet."""
         self._last = self._clock()
 
     def tick(self) -> None:
-        """Measure the lag of the loop. Call this every `TICK_SECONDS`."""
+        """Measure event loop lag. Call this every `TICK_SECONDS`."""
         if self._last is not None:
             late = self._clock() - self._last - TICK_SECONDS
             self._metrics.loop_lag_seconds.observe(max(0.0, late))
         self.now()
 
     def now(self) -> float:
-        """The time. If the loop stood still since the last call, leases are extended first."""
+        """Return the current time, first extending leases if the loop was paused since the last call."""
         now, last = self._clock(), self._last
         if last is None:
             return now

@@ -1,6 +1,6 @@
 """Measures the round-trip time to the other members, for /metrics.
 
-It makes small calls of its own. Raft's messages cannot be timed: nothing says which of them a response belongs to.
+It sends small probe calls. Raft messages cannot be timed, because responses cannot be matched to requests.
 """
 
 from __future__ import annotations
@@ -30,6 +30,6 @@ async def probe_peers(replica: Replica, network: Network) -> None:
 
 async def _probe(replica: Replica, network: Network, other: int) -> None:
     start = time.monotonic()
-    with contextlib.suppress(Refused):  # an unreachable member has other metrics, and is logged by its connection
+    with contextlib.suppress(Refused):  # unreachable members are covered by other metrics and logged by the connection
         await network.ask(other, MEMBERS, MembersRequest(), _TIMEOUT_SECONDS)
         replica.metrics.round_trip_seconds[other].observe(time.monotonic() - start)

@@ -1,18 +1,19 @@
-"""Proposals of a replica: which ones are accepted, when they are written, and how none of them gets lost.
+"""A replica's proposals: admission, submission to the log, and recovery of lost proposals.
 
-**Change of leader.** An entry that a leader had not committed when it lost leadership is either in the log of its
+**Leader changes.** An entry that a leader had not committed when it lost leadership is either in the log of its
 successor, before the first entry of the successor's term, or it is lost. So when a member applies the first entry of a
-term, it can safely repeat all its proposals of earlier terms that it has not seen applied.
+term, it can safely resubmit all its proposals from earlier terms that it has not seen applied.
 
-**Lost messages.** A follower forwards its proposals to the leader. Such a message may be lost or delayed for any time,
-so it is valid only in the term that it names, and its proposals are numbered: the leader accepts each number once. The
-follower can therefore resend whatever it has not seen applied for a while.
+**Lost messages.** A follower forwards its proposals to the leader. Such a message may be lost or delayed indefinitely,
+so it is valid only in the term that it specifies, and its proposals are numbered: the leader accepts each number once.
+The follower can therefore resend whatever it has not seen applied for a while.
 
-**Backpressure** acts where entries enter the log. A member has a window of proposals in flight; more wait in its queue,
-and are refused when that is full. While it lags behind with applying or flushing, it submits nothing, holds what others
-forward, and ignores the leader's entries. So what is in its log can always be applied, and reads go on.
+**Backpressure** is applied where entries enter the log. Each member has a window of in-flight proposals; further
+proposals are queued, and rejected when the queue is full. While a member is behind on applying or flushing, it submits
+nothing, holds back forwarded proposals, and ignores the leader's entries. Everything in its log can therefore always be
+applied, and reads continue.
 
-etcd answers requests with lost proposals with "request timed out".
+In etcd, a request whose proposal is lost fails with "request timed out".
 """
 
 from __future__ import annotations
@@ -31,15 +32,15 @@ from coord.server.runtime.pending import Pending
 _log = logger(__name__)
 
 Proposal: TypeAlias = tuple[int, int, bytes]
-"""Request id, and the kind and data of the entry."""
+"""Request ID, and the kind and data of the entry."""
 
 # Each limit may be exceeded by one proposal or message.
 QUEUED_BYTES: Final = 128 << 20
-"""Limit of a member's unapplied proposals, and separately of the forwarded ones that wait on the leader."""
+"""Limit on a member's unapplied proposals and, separately, on forwarded proposals queued at the leader."""
 IN_FLIGHT_BYTES: Final = 8 << 20
-"""Limit of those proposals that a member has appended to the log or forwarded."""
+"""Limit on the proposals that a member has appended to the log or forwarded."""
 UNAPPLIED_BYTES: Final = 32 << 20
-"""With more committed entries waiting to be applied, the log accepts no new ones."""
+"""The log accepts no new entries while more than this many committed entries are unapplied."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +50,7 @@ class Limits:
     Attributes:
         request_timeout: Seconds after which a request fails with a timeout. It may still be applied.
         request_bytes: Size of the largest request, measured as etcd does.
-        unapplied: Committed entries that may wait to be applied.
+        unapplied: Maximum number of committed but unapplied entries.
         slow_apply: Seconds after which applying one entry is logged as slow.
     """
 
@@ -60,7 +61,7 @@ class Limits:
 
 
 class PendingRequests(dict[int, tuple[float, Pending[Any]]]):
-    """Deadline and pending result by request id, in the order of the deadlines because all have the same timeout.
+    """Deadline and pending result by request ID. Ordered by deadline, because all requests have the same timeout.
 
     This is a dict because every request is looked up three times.
     """
@@ -76,11 +77,11 @@ class PendingRequests(dict[int, tuple[float, Pending[Any]]]):
         return pending
 
     def expired(self, now: float) -> list[int]:
-        """Ids of the requests whose deadline has passed."""
+        """Return the IDs of requests whose deadline has passed."""
         return [request_id for request_id, _ in takewhile(lambda item: item[1][0] <= now, self.items())]
 
     def fail(self, request_ids: Iterable[int], error: Exception) -> None:
-        """Fail those of the given requests that are still pending."""
+        """Fail any of the given requests that are still pending."""
         for request_id in request_ids:
             if request_id in self:
                 self.pop(request_id)[1].fail(error)
@@ -94,15 +95,15 @@ class PendingRequests(dict[int, tuple[float, Pending[Any]]]):
 
 
 MESSAGE_BYTES: Final = 512 * 1024
-"""Size of a message with forwarded proposals. A larger proposal gets a message of its own."""
+"""Maximum size of a message of forwarded proposals. A larger proposal is sent by itself."""
 
 _RESEND_AFTER: Final = 0.2
-"""Part of the request timeout after which a proposal is sent again. This allows for two losses without overloading a
+"""Fraction of the request timeout after which a proposal is resent. This allows for two losses without overloading a
 slow leader."""
 
 
 class ProposalTracker:
-    """Submits this member's proposals and tracks them until they are applied. `size` is their sum in bytes."""
+    """Submits this member's proposals and tracks them until they are applied. `size` is their total in bytes."""
 
     def __init__(
         self,
@@ -112,17 +113,17 @@ class ProposalTracker:
         send: Callable[[Sequence[Message]], None],
         request_timeout: float,
     ) -> None:
-        """`session` must differ at each start of the member, because its numbers restart from 1."""
+        """`session` must differ each time the member starts, because sequence numbers restart from 1."""
         self.size = 0
         self._member_id = member_id
         self._session = session
         self._consensus = consensus
         self._send = send
         self._resend_seconds = request_timeout * _RESEND_AFTER
-        self._in_flight: dict[int, tuple[int, Proposal, int]] = {}  # request id -> term, proposal, number or 0
+        self._in_flight: dict[int, tuple[int, Proposal, int]] = {}  # request ID -> term, proposal, number or 0
         self._number = 0  # of the last forwarded proposal
-        self._term = 0  # in which the proposals in `_sent` were forwarded
-        self._sent: dict[int, tuple[int, float]] = {}  # number -> request id, time of the last message; ascending
+        self._term = 0  # the term in which the proposals in `_sent` were forwarded
+        self._sent: dict[int, tuple[int, float]] = {}  # number -> request ID, time of the last message; ascending
 
     def __len__(self) -> int:
         return len(self._in_flight)
@@ -131,8 +132,8 @@ class ProposalTracker:
         """Append proposals to the log, or forward them to the leader; return those that must stay in the queue.
 
         Args:
-            queued: The proposals. Those of requests that have timed out are dropped.
-            pending: Ids of the requests that still wait for a result.
+            queued: The proposals. Proposals whose requests have timed out are dropped.
+            pending: IDs of the requests still awaiting a result.
             now: The loop's time.
             max_bytes: Submit at most this many bytes, but at least one proposal. 0 means no limit.
         """
@@ -163,7 +164,7 @@ class ProposalTracker:
             self._sent.pop(found[2], None)
 
     def take_lost(self, term: int) -> list[Proposal]:
-        """Remove and return the proposals that were lost in earlier terms, in their order.
+        """Remove and return the proposals that were lost in earlier terms, in order.
 
         Call this when the first entry of `term` is applied.
         """
@@ -173,7 +174,7 @@ class ProposalTracker:
         return lost
 
     def resend(self, now: float) -> None:
-        """Forward proposals again that were not applied for a while. Call this regularly."""
+        """Resend forwarded proposals that have not been applied for a while. Call this periodically."""
         if self._sent and self._consensus.leader and self._term == self._consensus.term:
             late = [number for number, (_, sent) in self._sent.items() if now - sent >= self._resend_seconds]
             self._send_numbered(late, now)
@@ -207,13 +208,13 @@ class ProposalTracker:
             self._send(messages)
 
     def _message(self) -> Message:
-        """An empty `PROP` message: `index` is the lowest number that may be sent again, `hint` the session."""
+        """Return an empty `PROP` message. `index` is the lowest number that may be resent; `hint` is the session."""
         leader, lowest = self._consensus.leader, next(iter(self._sent))
         return Message(Kind.PROP, leader, self._member_id, self._term, index=lowest, hint=self._session)
 
 
 def _count_within(proposals: list[Proposal], max_bytes: int) -> int:
-    """How many of the first proposals have at most `max_bytes` together; at least one."""
+    """Return how many leading proposals fit into `max_bytes`, but at least one."""
     size = 0
     for position, (_, _, data) in enumerate(proposals):
         size += len(data)
@@ -223,12 +224,12 @@ def _count_within(proposals: list[Proposal], max_bytes: int) -> int:
 
 
 class ForwardedProposals:
-    """Proposals that the leader receives from followers; each is accepted once, however often it arrives.
+    """Proposals that the leader receives from followers; each is accepted once, however many times it arrives.
 
-    This state need not survive a restart, because a member does not lead the same term again.
+    This state need not survive a restart, because a member is never the leader twice in the same term.
 
     Attributes:
-        size: Bytes of those that wait for `submit`.
+        size: Total bytes waiting for `submit`.
     """
 
     def __init__(self, member_id: int, consensus: Consensus) -> None:
@@ -240,7 +241,7 @@ class ForwardedProposals:
         self.size = 0
 
     def take(self, message: Message) -> None:
-        """Queue a `PROP` message if there is room. Otherwise its sender repeats it."""
+        """Queue a `PROP` message if there is room. Otherwise its sender will resend it."""
         if self.size <= QUEUED_BYTES:
             self._waiting.append(message)
             self.size += sum([len(entry.data) for entry in message.entries]) or 1
@@ -284,7 +285,7 @@ class _ReceivedNumbers:
         self._prune_at = _MIN_PRUNE
 
     def discard_below(self, lowest: int) -> None:
-        """The sender no longer sends numbers below `lowest`: those that still arrive are late duplicates."""
+        """Discard state below `lowest`, which the sender will not resend. Any such arrivals are late duplicates."""
         if lowest <= self._lowest:
             return
         self._lowest = lowest
@@ -293,7 +294,7 @@ class _ReceivedNumbers:
             self._prune_at = _MIN_PRUNE + 2 * len(self._numbers)
 
     def is_new(self, number: int) -> bool:
-        """True if the proposal with this number was not accepted yet."""
+        """Return whether the proposal with this number has not been accepted yet."""
         return number >= self._lowest and number not in self._numbers
 
     def add(self, number: int) -> None:
@@ -302,10 +303,10 @@ class _ReceivedNumbers:
 
 
 class BackgroundProposer:
-    """Proposes commands of the server itself, one at a time. Failures are only logged: the caller repeats regularly.
+    """Proposes the server's internal commands, one at a time. Failures are only logged; the caller retries.
 
     Attributes:
-        in_progress: True while a proposal has no result.
+        in_progress: True while a proposal is outstanding.
     """
 
     def __init__(

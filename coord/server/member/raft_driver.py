@@ -1,8 +1,8 @@
 """Raft for one member, with the durable part of its log kept in memory.
 
-The log on disk is only written, and read once at the start. Raft reads the entries that it sends to followers from
-memory, so the history kept for slow followers is limited by a number of entries, not by segments. A single-member
-cluster truncates applied entries at once: a member that joins later starts with a snapshot.
+The on-disk log is read only once, at startup. Raft reads the entries that it sends to followers from memory, so the
+history kept for slow followers is limited by a number of entries, not by segments. A single-member cluster truncates
+applied entries immediately: a member that joins later starts with a snapshot.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from coord.server.storage.wal.recovery import Recovered
 MESSAGE_BYTES: Final = 512 * 1024
 UNCOMMITTED_BYTES: Final = 128 << 20
 REPLICATION_BYTES: Final = 16 << 20
-"""Limit of the entries that a follower was sent and has not synced yet."""
+"""Limit on entries sent to a follower that it has not synced yet."""
 MAX_INFLIGHT_MESSAGES: Final = 512
 
 CATCH_UP_BYTES: Final = 128 << 20
-"""Limit of the entries kept for slow followers, in bytes: a few thousand entries may have a megabyte each."""
+"""Limit on the entries kept for slow followers, in bytes: a few thousand entries may be a megabyte each."""
 
 RETAINED_ENTRIES: Final = 250_000
 RETAINED_BYTES: Final = 1 << 30
-"""Limits of the entries kept for a member that is receiving a snapshot. A slower member is sent a newer snapshot."""
+"""Limits on the entries kept for a member that is receiving a snapshot. A slower member is sent a newer snapshot."""
 
 _KINDS: Final = {
     "add voter": ChangeKind.ADD_VOTER,
@@ -51,14 +51,14 @@ class RaftDriver(RaftNode):
         super().__init__(settings, log)
         self._log = log
         self._catch_up = catch_up
-        self._retained: dict[int, int] = {}  # member -> index of the snapshot that it is sent
-        self._yielded_in_term = 0  # the last term in which this leader stepped aside before its removal
+        self._retained: dict[int, int] = {}  # member -> index of the snapshot that it is being sent
+        self._yielded_in_term = 0  # the last term in which this leader stepped down before its removal
 
     def propose(self, data: bytes, kind: int = NORMAL) -> bool:
         """Propose an entry; see `Consensus`.
 
         A membership change that overlaps with another is rejected here. `RaftNode` would append an empty entry in its
-        place, and the proposer would never get an answer.
+        place, and the proposer would never get a response.
         """
         if kind == CONF_CHANGE:
             change = ConfChange.decode(data)
@@ -67,7 +67,7 @@ class RaftDriver(RaftNode):
         return receiving.propose(self._core, kind, data)
 
     def accepts_from_unknown(self, message: Message) -> bool:
-        """True if a message whose sender is not in the membership may be passed to `step`."""
+        """Return whether a message whose sender is not in the membership may be passed to `step`."""
         return unknown_senders.accepts(self._core, message) and all(map(self._is_readable, message.entries))
 
     def _is_readable(self, entry: Entry) -> bool:
@@ -87,25 +87,25 @@ class RaftDriver(RaftNode):
         """
         if self._yielded_in_term == self.term or (change.kind, change.id) != (ChangeKind.REMOVE, self.id):
             return False
-        self._yielded_in_term = self.term  # only once: if nobody takes over, the leader is removed anyway
+        self._yielded_in_term = self.term  # only once: if no member takes over, the leader is removed anyway
         to = self.successor()
         if to:
             self.transfer_leadership(to)
         return to != 0
 
     def successor(self) -> int:
-        """The most up-to-date other voter; 0 if none was active recently."""
+        """Return the most up-to-date other voter, or 0 if none was recently active."""
         status = self.status()
         voters = [member for member in status.conf.voters if member != status.id]
         active = [member for member in voters if member in status.peers and status.peers[member].recent_active]
         return max(active, key=lambda member: status.peers[member].match, default=0)
 
     def committed_after(self, index: int) -> list[Entry]:
-        """The committed entries after `index`; see `Consensus`."""
+        """Return the committed entries after `index`; see `Consensus`."""
         return self._core.log.entries(index + 1, self.commit + 1, sys.maxsize)
 
     def fastest_quorum(self) -> list[int]:
-        """Just enough other voters for a majority with this one: those that confirmed the most recent reads."""
+        """Return just enough other voters to form a majority, preferring those that confirmed the latest reads."""
         voters = self._core.tracker.config.voters
         return sorted(voters - {self.id}, key=self._core.reads.last_response, reverse=True)[: len(voters) // 2]
 
@@ -114,7 +114,7 @@ class RaftDriver(RaftNode):
         return ConfChange(_KINDS[kind], member, context).encode()
 
     def change_context(self, data: bytes) -> bytes:
-        """The context of an encoded membership change."""
+        """Return the context of an encoded membership change."""
         return ConfChange.decode(data).context
 
     def apply_change(self, data: bytes) -> None:
@@ -134,7 +134,7 @@ class RaftDriver(RaftNode):
             self._log.compact(done.committed[-1].index)
 
     def _store(self, done: Ready) -> None:
-        """Copy what is on the disk now to the log in memory."""
+        """Copy the newly persisted entries to the in-memory log."""
         if done.snapshot is not None:
             self._log.install(done.snapshot)
         if done.entries:
@@ -146,10 +146,10 @@ class RaftDriver(RaftNode):
         if index > self._log.snapshot().index:
             self._log.create_snapshot(index, conf)
 
-    # Truncating the log in memory
+    # Truncating the in-memory log
 
     def snapshot_taken(self, mark: SnapshotMetadata) -> None:
-        """The backend durably holds everything up to `mark`: truncate the log, except for what followers need."""
+        """Truncate the log up to `mark`, which is durable in the backend, except for entries that followers need."""
         if self.sole_member:
             return
         self._set_snapshot(mark.index, mark.conf)
@@ -163,21 +163,21 @@ class RaftDriver(RaftNode):
     def retain_log(self, member: int, index: int) -> None:
         """Keep the entries after `index`, because `member` is being sent a snapshot of that index.
 
-        Otherwise a member that needs longer for the transfer than `catch_up` entries take to be written would need
-        another snapshot, and under load never catch up.
+        Otherwise, if more than `catch_up` entries are written during the transfer, the member would need another
+        snapshot, and would never catch up under load.
         """
         self._retained[member] = index
 
     def release_log(self, member: int) -> None:
-        """End `retain_log` for `member`."""
+        """Undo `retain_log` for `member`."""
         self._retained.pop(member, None)
 
     def has_log_after(self, index: int) -> bool:
-        """True if the log still has all entries after `index`."""
+        """Return whether the log still has all entries after `index`."""
         return index + 1 >= self._log.first_index()
 
     def _retained_indexes(self, newest: int) -> list[int]:
-        """Indexes after which a member that got a snapshot needs the log: the snapshot's, or what it has since."""
+        """Return the indexes after which snapshot recipients need the log: the snapshot's, or their progress since."""
         known = self._core.tracker.progress
         reached = [max(index, known[member].match) for member, index in self._retained.items() if member in known]
         return [index for index in reached if newest - index <= RETAINED_ENTRIES]
@@ -197,11 +197,11 @@ def make_raft_driver(
     """Restore a member's Raft node from its log and backend.
 
     Args:
-        member_id: Id of this member.
+        member_id: This member's ID.
         recovered: Contents of the log.
         applied: Index of the last entry that the backend applied.
         conf: The membership as of that entry.
-        first_term: The term before that of the first leader.
+        first_term: The term preceding the first leader's.
         election_ticks: Heartbeat intervals in an election timeout.
         catch_up: See `RaftDriver`.
         randrange: Randomizes election timeouts.
@@ -210,7 +210,7 @@ def make_raft_driver(
     mark, entries = recovered.mark, recovered.entries
     if entries and not mark.index:
         # The log of a cluster that started with one member begins with the empty entry of its first term. No entry
-        # records that first membership, so a member that joins must get a snapshot and not the log from its start.
+        # records that initial membership, so a member that joins must get a snapshot rather than replay the log.
         applied = max(applied, 1)
         mark, entries = SnapshotMetadata(applied, entries[applied - 1].term), entries[applied:]
     if mark.index:

@@ -9,10 +9,10 @@ READ_RETRY_SECONDS = 0.5
 
 
 class ReadIndexQueue:
-    """Linearizable reads that wait: first for a read index from the leader, then until that index is applied.
+    """Linearizable reads waiting first for a read index from the leader, then for that index to be applied.
 
     All waiting reads share one request to the leader. Reads that arrive later share the next one, because a read must
-    not use the answer to a request that was sent before it. A request may be lost, so it is repeated.
+    not use the response to a request that was sent before it. Requests can be lost, so they are retried.
 
     Source: etcd server/etcdserver/v3_server.go linearizableReadLoop.
     """
@@ -21,18 +21,18 @@ class ReadIndexQueue:
         """`new_token` returns a number that was never used before."""
         self._consensus = consensus
         self._new_token = new_token
-        self._next: list[int] = []  # reads that wait for the next request to the leader
-        self._asked: list[int] = []  # reads that wait for the answer to the current request
+        self._next: list[int] = []  # reads waiting for the next request to the leader
+        self._asked: list[int] = []  # reads waiting for the response to the current request
         self._token = b""  # of the current request
         self._asked_at = 0.0
-        self._without_index: set[int] = set()  # reads that need only the confirmation of the leader
+        self._without_index: set[int] = set()  # reads that need only leadership confirmation
         self._confirmed: deque[tuple[int, list[int]]] = deque()  # read index, and the reads that wait for it
 
     def __bool__(self) -> bool:
         return bool(self._confirmed)
 
     def add(self, request_id: int, now: float, *, applied: bool = True) -> bool:
-        """Add a read; without `applied` its index is 0. True if consensus has a message to send."""
+        """Add a read; without `applied` its index is 0. Return whether consensus has a message to send."""
         index = self._consensus.local_read_index()
         if index >= 0:
             self._confirmed.append((index, [request_id]))
@@ -53,7 +53,7 @@ class ReadIndexQueue:
         return True
 
     def receive(self, states: list[ReadState], now: float) -> bool:
-        """Handle answers of the leader. True if consensus has a message to send for the next reads."""
+        """Handle the leader's responses. Return whether consensus has a message to send for the next reads."""
         for state in states:
             if state.token == self._token:
                 if self._without_index:
@@ -66,7 +66,7 @@ class ReadIndexQueue:
         return self._ask(now)
 
     def retry(self, now: float, *, now_due: bool = False) -> bool:
-        """Repeat a request that got no answer for a while, or at once if `now_due`.
+        """Retry a request that has had no response for a while, or immediately if `now_due`.
 
         Returns:
             True if consensus has a message to send.

@@ -18,21 +18,21 @@ _NOT_LISTENING: Final = Status(
 
 
 HEALTHY_SECONDS: Final = 5.0
-"""A member counts as working when it has been connected for so long. One that keeps restarting must not count."""
+"""A member is considered healthy after being connected for this long, which excludes members in a restart loop."""
 
 
 class Reconfiguration:
     """Checks and proposes membership changes.
 
-    A change that leaves the cluster without a working majority cannot be undone, because undoing it needs a majority.
-    So such changes are refused while members are down.
+    A change that leaves the cluster without a quorum cannot be undone, because undoing it requires a quorum. Such
+    changes are therefore rejected while members are down.
 
     Source: etcd server/etcdserver/server.go AddMember, RemoveMember, promoteMember; api/membership/cluster.go
     IsReadyToAddVotingMember and the others.
     """
 
     def __init__(self, replica: Replica, network: Network, *, max_learners: int = 1, strict: bool = True) -> None:
-        """Without `strict`, a change is allowed even if no majority works before or after it."""
+        """Without `strict`, a change is allowed even if there is no quorum before or after it."""
         self._replica = replica
         self._members = replica.state.members
         self._network = network
@@ -43,7 +43,7 @@ class Reconfiguration:
         """Add a voter or a learner.
 
         Raises:
-            Refused: If other members cannot connect to this one, too few members work for the larger majority, or
+            Refused: If other members cannot connect to this one, too few members are healthy for the larger quorum, or
                 there are too many learners.
         """
         if not self._network.listening:
@@ -61,10 +61,10 @@ class Reconfiguration:
         return self._propose(MembershipChange.ADD, member)
 
     def remove(self, member_id: int) -> Pending[Any]:
-        """Remove a member for good.
+        """Remove a member permanently.
 
         Raises:
-            Refused: If there is no such member, or too few of the others work.
+            Refused: If there is no such member, or too few other members are healthy.
         """
         member = self._get(member_id)
         voters = self._voters()
@@ -86,10 +86,10 @@ class Reconfiguration:
         return self._propose(MembershipChange.UPDATE, Member(ID=member_id, peerURLs=peer_urls))
 
     def promote(self, member_id: int) -> Pending[Any]:
-        """Make a learner a voter. Only the leader can do this, because it knows how far the learner is.
+        """Promote a learner to a voter. Only the leader can do this, because it tracks the learner's progress.
 
         Raises:
-            Refused: If this member does not lead, the other one is no learner, or it is too far behind.
+            Refused: If this member is not the leader, or the target is not a learner or is too far behind.
         """
         if not self._replica.is_leader:
             raise Refused(statuses.NOT_LEADER)

@@ -1,11 +1,11 @@
-"""Renewals of leases, in batches.
+"""Batched lease renewals.
 
-Only the leader renews, and only after a majority has confirmed that it still leads: a leader that was paused or
-partitioned must not renew leases that its successor revokes. It does not wait until entries are applied, so a long
-entry makes no lease expire.
+Only the leader renews leases, and only after a majority has confirmed its leadership: a leader that was paused or
+partitioned must not renew leases that its successor revokes. Renewal does not wait for entries to be applied, so a slow
+entry cannot cause a lease to expire.
 
-A lease that must wait gets the TTL `RETRY`, and the member that the client asked repeats it. So it does not hold up the
-leases of other clients that were forwarded in the same batch.
+A lease that must wait gets the TTL `RETRY`, and the member that received the client's request retries it. That way it
+does not block other clients' leases forwarded in the same batch.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ RETRY: Final = -1
 RETRY_SECONDS: Final = 0.05
 
 REQUEST_LEASES: Final = 1000
-"""No further batch is added to a request that has so many leases."""
+"""No more batches are added to a request once it has this many leases."""
 
 Respond: TypeAlias = Callable[[Sequence[int], list[int]], Any]
 
@@ -45,14 +45,14 @@ class LeaderRenewals:
         self._scanned = 0
 
     def renew(self, leases: Sequence[int]) -> Pending[RenewResponse]:
-        """Confirm the leadership, then renew the leases."""
+        """Confirm leadership, then renew the leases."""
         return self._replica.confirm_leader().map(lambda _: RenewResponse(ttls=self.renew_confirmed(leases)))
 
     def renew_confirmed(self, leases: Sequence[int]) -> list[int]:
         """Renew the leases and return their TTLs: `RETRY`, or 0 for one that has expired or does not exist.
 
         Raises:
-            Refused: If the log does not accept the end of a checkpoint.
+            Refused: If the entry that clears a checkpoint cannot be proposed.
         """
         replica, state = self._replica, self._replica.state
         if not (state.lessor.primary and replica.is_leader):
@@ -64,7 +64,7 @@ class LeaderRenewals:
         for lease in leases:
             ttl = RETRY if lease in changing else state.renew_lease(lease)
             if ttl > 0 and state.lessor.is_checkpointed(lease):
-                # The next leader would give it only the time of its checkpoint, until this entry is committed.
+                # Until this entry is committed, the next leader would restore only the checkpointed TTL.
                 cleared.append(LeaseCheckpoint(ID=lease))
                 ttl = RETRY
             ttls.append(ttl)
@@ -73,7 +73,7 @@ class LeaderRenewals:
         return ttls
 
     def _changing(self) -> dict[int, int]:
-        """The leases that a committed entry grants or revokes, which is not applied yet. Each entry is decoded once."""
+        """Return the leases granted or revoked by committed but unapplied entries. Each entry is decoded once."""
         changed_at = self._changed_at
         while changed_at and next(iter(changed_at.values())) <= self._replica.applied:
             changed_at.popitem(last=False)
@@ -88,7 +88,7 @@ class LeaderRenewals:
 
 
 class _Batch(Pending[Any]):
-    """The renewals of one stream that wait for the leader."""
+    """One stream's renewals that are waiting for the leader."""
 
     __slots__ = ("deadline", "leases", "respond")
 
@@ -101,7 +101,7 @@ class _Batch(Pending[Any]):
 
 
 class Renewals:
-    """Renews leases for the clients of any member. The batches that arrive during one request share the next."""
+    """Renews leases for clients on any member. Batches that arrive during one request are combined into the next."""
 
     def __init__(self, replica: Replica, ask_leader: Callable[[Method, Any], Coroutine[Any, Any, Any]]) -> None:
         """`ask_leader` returns the leader's response, or None if this member is the leader."""
@@ -114,7 +114,7 @@ class Renewals:
         replica.on_role_change.append(self._abandon_request)
 
     def renew(self, leases: Sequence[int], respond: Respond) -> Any:
-        """Return `respond(leases, ttls)`, or a pending for it. A TTL is 0 only when the lease and its keys are gone.
+        """Return `respond(leases, ttls)`, or a `Pending` for it. A TTL is 0 only when the lease and its keys are gone.
 
         Raises:
             Refused: If no leader renews the leases in time.
@@ -166,6 +166,6 @@ class Renewals:
             batch.fail(Refused(TIMED_OUT))
 
     def _abandon_request(self) -> None:
-        """A leader that is paused or cut off would hold up all renewals until its connection times out."""
+        """A paused or partitioned leader would block all renewals until its connection times out."""
         if self._request is not None:
             self._request.cancel()

@@ -1,10 +1,10 @@
-"""The replica: takes proposals, replicates them through the log, applies committed entries, and answers.
+"""The replica: accepts proposals, replicates them through the log, applies committed entries, and responds.
 
-Proposals are queued. All queued proposals are written to the log and synced as one batch, while the loop goes on.
-Committed entries are applied in order, and a whole batch is answered in one loop callback. There is no task, lock or
-timer for a single request: one timer fails requests that waited too long, and everything else is a callback.
+Proposals are queued, then written to the log and synced as one batch without blocking the loop. Committed entries are
+applied in order, and the responses for a whole batch are sent in one loop callback. There are no per-request tasks,
+locks or timers: a single timer fails requests that have timed out, and everything else is a callback.
 
-Only the loop's thread uses this module. An exception from the state machine or the disk ends the server (`fatal`),
+Only the loop's thread uses this module. An exception from the state machine or the disk stops the server (`fatal`),
 because its state can no longer be trusted.
 """
 
@@ -55,26 +55,26 @@ _READ_UNITS = 5
 
 
 class Replica:
-    """One member's copy of the state, and the way to change it.
+    """One member's copy of the state, and the interface for changing it.
 
     Attributes:
-        identity: Cluster and member id.
+        identity: Cluster and member ID.
         environment: Clocks and randomness.
         state: The state machine. Linearizable reads wait for `read_barrier` first.
         metrics: Counters and histograms.
         limits: The limits of this replica.
-        scheduler: Runs all work of this member that may take long.
-        started: True once this member can answer reads.
-        applied: Index of the last entry that is completely applied.
+        scheduler: Runs all of this member's long-running work.
+        started: True once this member can serve reads.
+        applied: Index of the last entry that is fully applied.
         admission: Checks each command before it is proposed.
-        send: Takes messages for other members. They may be lost.
-        after_apply: Called after each slice of applied entries, when they are answered.
-        on_leader_ready: Called when this member leads and has applied all entries of earlier leaders.
+        send: Sends messages to other members. Delivery is not guaranteed.
+        after_apply: Called after each slice of applied entries, once their responses are sent.
+        on_leader_ready: Called when this member is the leader and has applied all entries from earlier terms.
         on_members_changed: Called when the membership has changed.
         on_role_change: Called when the leader changes or is lost.
-        on_failure: Called first when the replica fails. An entry may be half applied then, so everything that writes,
-            flushes or reads outside the log must stop before the loop runs anything else.
-        failure: The error that ended the replica; None while it works.
+        on_failure: Called first when the replica fails. An entry may be partially applied at that point, so everything
+            that writes, flushes or reads outside the log must stop before the loop runs anything else.
+        failure: The error that stopped the replica, or None while it is healthy.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class Replica:
         self._queue: list[Proposal] = []  # not in the log yet
         self._group_commit = GroupCommit(loop, lambda: self._guarded(self._process), self.environment.cpu_time)
         self._committed: deque[Entry] = deque()  # not completely applied
-        self._steps: Steps[Outcome] | None = None  # of the first of them, if it has begun
+        self._steps: Steps[Outcome] | None = None  # of the first entry, if it has started
         self._entry_began = 0.0
         self._last_change = 0  # index of the last committed membership change
         self._readable: deque[int] = deque()  # reads whose index is applied
@@ -155,7 +155,7 @@ class Replica:
 
     @property
     def leader(self) -> int:
-        """Member id of the leader, 0 if there is none."""
+        """The leader's member ID, or 0 if there is no leader."""
         return self._consensus.leader
 
     @property
@@ -164,7 +164,7 @@ class Replica:
 
     @property
     def pending_count(self) -> int:
-        """Number of requests that wait for an answer."""
+        """Number of requests awaiting a response."""
         return len(self._pending)
 
     @property
@@ -174,7 +174,7 @@ class Replica:
 
     @property
     def backlogged(self) -> bool:
-        """True while applying or flushing lags so far behind that no more entries may enter the log."""
+        """True while applying or flushing is so far behind that no more entries may enter the log."""
         return self._committed_bytes > proposals.UNAPPLIED_BYTES or self.admission.lagging()
 
     def queue_bytes(self) -> dict[str, int]:
@@ -187,17 +187,18 @@ class Replica:
         }
 
     def new_id(self) -> int:
-        """An id that no other request or lease of the cluster has. For a lease, clear the top bit."""
+        """Return an ID that is unique among the cluster's requests and leases. For a lease, clear the top bit."""
         return self._ids.next()
 
     # Writes
 
     def propose(self, *, user: str = "", auth_revision: int = 0, only_in_term: int = 0, **body: Any) -> Pending[Any]:
-        """Replicate one command, named by its field of the envelope: ``propose(put=PutRequest(...))``.
+        """Replicate one command, given as an envelope field: ``propose(put=PutRequest(...))``.
 
-        With `only_in_term`, the command is refused if it is committed in another term.
+        With `only_in_term`, the command is rejected if it is committed in another term.
 
-        The pending brings the state machine's result, or `Refused`. After a timeout the command may still be applied.
+        The `Pending` resolves to the state machine's result or fails with `Refused`. After a timeout the command may
+        still be applied.
 
         Raises:
             Refused: If the command was not proposed, and never will be.
@@ -213,7 +214,7 @@ class Replica:
         return self._enqueue(request_id, NORMAL, data)
 
     def propose_for(self, caller: Caller, **body: Any) -> Pending[Any]:
-        """Like `propose`, for a client. Whether it may do this is checked when the command is applied.
+        """Like `propose`, on behalf of a client. Permissions are checked when the command is applied.
 
         Raises:
             Refused: See `propose`.
@@ -221,7 +222,7 @@ class Replica:
         return self.propose(user=caller.user, auth_revision=caller.auth_revision, **body)
 
     def propose_change(self, change: MembershipChange) -> Pending[Any]:
-        """Change the membership by one member. The pending brings the list of members after the change.
+        """Change the membership by one member. The `Pending` resolves to the resulting member list.
 
         Raises:
             Refused: If the change was not proposed, and never will be.
@@ -252,7 +253,7 @@ class Replica:
     # Reads
 
     def read_barrier(self) -> Pending[None] | None:
-        """None if the state is linearizable right now; otherwise a pending that is done when it is.
+        """Return None if a read is linearizable right now, otherwise a `Pending` that completes when it is.
 
         Raises:
             Refused: If the replica has stopped.
@@ -272,11 +273,11 @@ class Replica:
 
     @property
     def leads_alone(self) -> bool:
-        """True if this member leads and is the only voter, so that its leadership needs no confirmation."""
+        """True if this member is the leader and the only voter, so its leadership needs no confirmation."""
         return self.failure is None and self._consensus.local_read_index() >= 0
 
     def confirm_leader(self) -> Pending[None]:
-        """Like `read_barrier`, but done as soon as a majority has confirmed the leader, whatever is applied by then."""
+        """Like `read_barrier`, but complete once a majority has confirmed the leader, regardless of what is applied."""
         done: Pending[None] = Pending()
         if self.leads_alone:
             done.resolve(None)
@@ -287,7 +288,7 @@ class Replica:
         return done
 
     def unapplied_entries(self, after: int) -> list[Entry]:
-        """The committed entries after an index that are not completely applied."""
+        """Return the committed entries after an index that are not fully applied."""
         taken = list(takewhile(lambda entry: entry.index > after, reversed(self._committed)))[::-1]
         last = self._committed[-1].index if self._committed else self.applied
         return taken + self._consensus.committed_after(max(after, last))
@@ -301,7 +302,7 @@ class Replica:
         return self._pending.add(request_id, self._loop.time())
 
     def _release_reads(self, limit: int) -> int:
-        """Release reads for up to `limit` units of work. Returns the units."""
+        """Release reads for up to `limit` units of work, and return the units used."""
         readable, units = self._readable, 0
         readable.extend(self._reads.pop_ready(self.applied))
         while readable and units < limit:
@@ -315,7 +316,7 @@ class Replica:
             read[1].resolve(None)
 
     async def between_entries(self) -> None:
-        """Wait until no entry is half applied, for reads that cannot choose a revision.
+        """Wait until no entry is partially applied, for reads that cannot specify a revision.
 
         Raises:
             Refused: If the replica stops.
@@ -345,7 +346,7 @@ class Replica:
             self.fatal(error)
 
     def _process(self) -> None:
-        """Take batches from consensus until one waits for the disk, then apply entries while it is written."""
+        """Take batches from consensus until one needs a disk write, then apply entries while it is written."""
         if self._forwarded.size and not self.backlogged:
             self._forwarded.submit()
         if not self._writing and self._consensus.leader and self._group_commit.is_complete(len(self._queue)):
@@ -371,7 +372,7 @@ class Replica:
                 self.scheduler.start_background(self._apply_steps(), self.fatal, APPLY)
 
     def _submit_queue(self) -> None:
-        """Pass the queued proposals to consensus, which makes one batch of them."""
+        """Pass the queued proposals to consensus, which combines them into one batch."""
         self._group_commit.reset()
         room = min(self._log_writer.batch_bytes, proposals.IN_FLIGHT_BYTES - self._proposals.size)
         if not self._queue or room <= 0 or self.backlogged:
@@ -386,7 +387,7 @@ class Replica:
         self._queued_bytes = sum(len(data) for _, _, data in self._queue)
 
     def _handle_ready(self, ready: Ready) -> None:
-        """Handle those parts of a batch that need not be written first."""
+        """Handle the parts of a batch that need not be persisted first."""
         self._committed.extend(ready.committed)
         for entry in ready.committed:
             self._committed_bytes += len(entry.data)
@@ -406,7 +407,7 @@ class Replica:
                 self._release(request_id)
 
     def _persisted(self, ready: Ready) -> None:
-        """The batch is on the disk. Start the next write before this batch is applied, so that both overlap."""
+        """Handle a persisted batch. Start the next write before applying it, so that the two overlap."""
         if self._restoring is not None:
             self._restoring.resolve(ready)
         else:
@@ -423,7 +424,7 @@ class Replica:
             self.send(ready.messages_after_sync)
         self._consensus.advance()
 
-    # Snapshots of other members
+    # Snapshots from other members
 
     @property
     def idle(self) -> bool:
@@ -433,7 +434,8 @@ class Replica:
     def restore(self, message: Any) -> Pending[Ready] | None:
         """Pass a `SNAP` message whose data has arrived to Raft, while `idle`. Returns None if it is not needed.
 
-        The pending is done when the snapshot's position is in the log. Nothing more is written until `finish_restore`.
+        The `Pending` completes when the snapshot's position is in the log. Nothing more is written until
+        `finish_restore`.
         """
         mark, contested = message.snapshot, message.term == self.term and self.leader not in (0, message.sender)
         if mark.term <= message.term and not contested:  # the sender may have lost leadership since its offer
@@ -442,14 +444,14 @@ class Replica:
         return self._restoring
 
     def finish_restore(self, ready: Ready, loaded: StateMachine) -> None:
-        """Continue with the state of the snapshot in `ready`, which the backend has now."""
+        """Resume from the snapshot in `ready`, which is now installed in the backend."""
         assert ready.snapshot is not None
         unknown = Refused(statuses.TIMED_OUT)
         self.scheduler.abort(unknown)  # long reads may need revisions that the snapshot lacks
         self._restoring, self._apply_scheduled = None, False
         self.applied, self._applied_term = ready.snapshot.index, ready.snapshot.term
         self.state.adopt(loaded)
-        # The snapshot may contain them. Proposed again in a later term, they would be applied twice.
+        # The snapshot may already contain them. If proposed again in a later term, they would be applied twice.
         self._pending.fail([request_id for request_id, _, _ in self._proposals.take_lost(self.term + 1)], unknown)
         for call in (*self.on_members_changed, *self.after_apply):
             call()
@@ -458,14 +460,14 @@ class Replica:
     # Input from other members and the clock
 
     def step(self, messages: Iterable[Any]) -> None:
-        """Handle messages of other members."""
+        """Handle messages from other members."""
         if self.failure is None:
             for message in messages:
                 self._consensus.step(message)
             self._schedule_processing()
 
     def propose_forwarded(self, message: Any) -> None:
-        """Propose what another member forwarded to this one."""
+        """Propose the commands forwarded by another member."""
         if self.failure is None:
             if self._log_writer.low_space:
                 refused = set(self.admission.no_longer_accepted((e.index, e.kind, e.data) for e in message.entries))
@@ -489,11 +491,11 @@ class Replica:
         self._apply_scheduled = False
 
     def _apply_slice(self) -> int:
-        """Apply entries and release reads for one step. Returns the units of work."""
+        """Apply entries and release reads for one step, and return the units of work used."""
         committed, units, limit = self._committed, 0, min(STEP, self.scheduler.budget)
         if committed:
             if self._steps is not None:
-                units = self._continue_entry(limit)  # alone, or a series of long entries would never be sealed
+                units = self._continue_entry(limit)  # separately, or a series of long entries would never be sealed
             else:
                 while committed and units < limit:
                     units += self._begin_entry(committed[0], limit)
@@ -554,7 +556,7 @@ class Replica:
                 self._results.append((request[1], result, failure))
 
     def _requeue(self, lost: list[Proposal]) -> None:
-        """Put proposals that an earlier leader lost in front of the queue."""
+        """Move proposals lost by an earlier leader to the front of the queue."""
         if lost:
             self._queue = lost + self._queue
             self._queued_bytes += sum(len(data) for _, _, data in lost)
@@ -562,7 +564,7 @@ class Replica:
 
     def seal(self) -> None:
         """Let the next flush include all effects so far. Also called after each step of work outside the log."""
-        if self._steps is None:  # a flush must never contain half of an entry's effects
+        if self._steps is None:  # a flush must never contain only part of an entry's effects
             self._seal(self.applied, self._applied_term)
 
     def _deliver_results(self) -> None:
@@ -575,7 +577,7 @@ class Replica:
                 pending.fail(error)
 
     def _sweep(self) -> None:
-        """Fail requests that timed out, and repeat what was lost or not accepted."""
+        """Fail requests that timed out, and retry those that were lost or not accepted."""
         now = self._loop.time()
         if self._reads.retry(now) or self._queue or self._forwarded.size:
             self._schedule_processing()
@@ -589,13 +591,13 @@ class Replica:
             self.metrics.timed_out += 1
             pending.fail(Refused(statuses.TIMED_OUT))
 
-    # Start, failure and stop
+    # Startup, failure and shutdown
 
     async def start(self) -> None:
-        """Apply the entries that the backend does not have yet; return when this member can answer reads.
+        """Apply the entries that the backend does not have yet; return when this member can serve reads.
 
         Raises:
-            Exception: The error that ended the replica meanwhile.
+            Exception: The error that stopped the replica during recovery.
         """
         self._sweeper.start()
         self._schedule_processing()
@@ -611,7 +613,7 @@ class Replica:
                 _log.warning("no leader found yet; waiting for one")
 
     def fatal(self, error: BaseException) -> None:
-        """End the replica and acknowledge nothing more. Only the first error counts."""
+        """Stop the replica without acknowledging anything further. Only the first error is recorded."""
         if self.failure is not None:
             return
         self.failure = error
@@ -619,7 +621,7 @@ class Replica:
         for stop in self.on_failure:
             stop()
         _log.critical(
-            "the server failed and stops; unanswered requests may or may not have been applied", error=str(error)
+            "the server failed and is stopping; pending requests may or may not have been applied", error=str(error)
         )
         if self._on_fatal is not None:
             self._on_fatal(error)
@@ -633,12 +635,12 @@ class Replica:
 
     def fail_pending(self) -> None:
         """Fail all pending requests."""
-        # Queued proposals are in no log. This status tells clients that they can safely retry on another member.
+        # Queued proposals are not in any log. This status tells clients that they can safely retry on another member.
         self._pending.fail((request_id for request_id, _, _ in self._queue), Refused(statuses.NO_LEADER))
         self._fail_all(Refused(statuses.STOPPED))
 
     async def stop(self, grace: float = 5.0) -> None:
-        """Refuse new requests, wait up to `grace` seconds for pending ones, and fail the rest."""
+        """Reject new requests, wait up to `grace` seconds for pending ones, and fail the rest."""
         self._stopping = True
         if self._pending and self.failure is None:
             try:
@@ -653,12 +655,12 @@ class Replica:
 
 
 def answer_as_leader(replica: Replica, answer: Callable[[], T]) -> T | Pending[T]:
-    """Answer after it is confirmed that this member still leads: at once if possible, otherwise with a pending.
+    """Respond once this member's leadership is confirmed: immediately if possible, otherwise through a `Pending`.
 
     A leader that was paused or partitioned does not know what its successor has renewed.
 
     Raises:
-        Refused: If this member does not lead, or the replica has stopped.
+        Refused: If this member is not the leader, or the replica has stopped.
     """
 
     def confirmed() -> T:

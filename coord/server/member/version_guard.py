@@ -1,4 +1,4 @@
-"""Keeps commands out of the log until every member can apply them. A member stops at an entry that it does not know."""
+"""Keeps commands out of the log until every member can apply them. An unknown entry would crash a member."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from coord.server.runtime.pending import Pending, pending_for
 from coord.server.state.members import Members
 
 CONNECT_SECONDS: Final = 3.0
-"""How long a command waits for members whose version is unknown. Members serve before all of them are connected."""
+"""How long a command waits for members whose version is unknown. Members serve before all peers are connected."""
 
 _POLL_SECONDS: Final = 0.05
 
 
 class VersionGuard:
-    """Compares the data version that a command needs with those of the members."""
+    """Checks the data version that a command requires against the members' versions."""
 
     def __init__(
         self, own_id: int, members: Members, version_of: Callable[[int], int | None], stored: Callable[[], int]
@@ -26,10 +26,10 @@ class VersionGuard:
         """Create a guard.
 
         Args:
-            own_id: Id of this member.
+            own_id: This member's ID.
             members: The membership.
             version_of: Returns the version that another member has published; None if it is unknown.
-            stored: Returns the version of the stored data. The cluster has passed the check for it before.
+            stored: Returns the version of the stored data. The cluster has already passed the check for it.
         """
         self._own_id = own_id
         self._members = members
@@ -49,7 +49,7 @@ class VersionGuard:
         return pending_for(self._wait(needed))
 
     def _unknown(self, needed: int) -> list[int]:
-        """Return the members whose version is unknown, or refuse if another one is too old."""
+        """Return the members whose version is unknown, or raise if any member is too old."""
         versions = {each.ID: self._version_of(each.ID) for each in self._members.list() if self._own_id != each.ID}
         for member, version in versions.items():
             if version is not None and version < needed:

@@ -17,6 +17,6 @@ class WatcherCatchUp:
         hub.on_work.append(self.check)
 
     def check(self) -> None:
-        """Start if a watcher lags behind."""
+        """Start catching up if any watcher lags behind."""
         if self._hub.lagging and (self._job is None or self._job.done):
             self._job = self._scheduler.start_background(self._hub.catch_up(), self._fatal)

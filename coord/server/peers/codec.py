@@ -41,7 +41,7 @@ def decode_message(payload: bytes) -> Message:
     """Decode the payload of a frame.
 
     Raises:
-        Refused: It is malformed, or this version does not know its kind.
+        Refused: The payload is malformed, or its type is unknown to this version.
     """
     try:
         wire = Wire.FromString(payload)

@@ -1,10 +1,11 @@
 """One-way connections that carry frames from one member to another.
 
-A connection begins with an HTTP/1.1 Upgrade request, as in etcd. So it shares the peer port and its certificate checks
-with gRPC, and a refusal can give its reason. Then the dialer sends frames: four bytes of length and the payload.
+A connection begins with an HTTP/1.1 Upgrade request, as in etcd. It therefore shares the peer port and its certificate
+checks with gRPC, and a rejection can include a reason. Then the dialer sends frames: a four-byte length followed by the
+payload.
 
-The receiver regularly sends one byte, and the dialer responds with an empty frame. Both close a connection on which
-nothing arrives. TCP would need minutes to notice a machine that has disappeared, and never notices a paused process.
+The receiver periodically sends one byte, and the dialer responds with an empty frame. Either side closes a connection
+that goes silent. TCP would need minutes to notice a machine that has disappeared, and never notices a paused process.
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ PING_SECONDS: Final = 0.5
 MISSED_PINGS: Final = 5
 
 BUFFER_BYTES: Final = 64 << 20
-"""If more than this waits for a slow member, further frames are dropped."""
+"""Further frames are dropped when more than this is buffered for a slow member."""
 
 _CONNECT_SECONDS: Final = 3.0
-"""With half a second, five members on one busy machine never connected."""
+"""Half a second is too short for five members on one busy machine to connect."""
 
 _MIN_RETRY_SECONDS: Final = 0.01
 _MAX_RETRY_SECONDS: Final = 0.5
@@ -39,7 +40,7 @@ _NO_RESPONSE: Final = "closed without a response; the member may refuse our cert
 
 
 class Rejected(ConnectionError):
-    """The other member refused the Upgrade request; the text is its reason."""
+    """The other member rejected the Upgrade request; the message is its reason."""
 
 
 def frame(payload: bytes) -> bytes:
@@ -51,8 +52,8 @@ class OutgoingConnection:
     """Sends frames to one member, and reconnects until it is stopped.
 
     Attributes:
-        url: the URL that is in use, or is tried next.
-        connected_at: the loop's time when it connected; None while it is not connected.
+        url: The URL in use, or the next one to try.
+        connected_at: The loop time when it connected, or None while disconnected.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class OutgoingConnection:
         opened: Callable[[], None],
         broken: Callable[[Exception], None],
     ) -> None:
-        """Try `urls` in turn. `broken` is called when a connection ends and when an attempt fails."""
+        """Try `urls` in turn. `broken` is called when a connection closes or an attempt fails."""
         self.url = urls[0]
         self.connected_at: float | None = None
         self._urls, self._path, self._certificates = urls, path, certificates
@@ -91,7 +92,8 @@ class OutgoingConnection:
             try:
                 await self._connect_and_serve()
             except (OSError, ValueError, CertificateError) as error:
-                # After a working connection retry soon: a refusal then shows that the member's process has died.
+                # Retry quickly after losing a connection: a refused connection then shows that the member's process has
+                # died.
                 worked = self.connected_at is not None and clock() - self.connected_at > _MAX_RETRY_SECONDS
                 delay = _MIN_RETRY_SECONDS if worked else min(_MAX_RETRY_SECONDS, 2 * delay or _MIN_RETRY_SECONDS)
                 self.connected_at = None
@@ -139,7 +141,7 @@ async def _read_response(reader: asyncio.StreamReader) -> None:
 
 
 class IncomingConnection:
-    """Receives the frames of one member. They are handled in the callback that read them."""
+    """Receives frames from one member and handles them directly in the read callback."""
 
     def __init__(self, exchange: Exchange, max_frame_bytes: int, receive: Callable[[list[bytes]], None]) -> None:
         """`exchange` is an Upgrade request. `receive` is called with the payloads of all complete frames."""
@@ -151,11 +153,11 @@ class IncomingConnection:
         self._failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def serve(self) -> None:
-        """Accept the request and receive frames until the sender falls silent. A closed connection cancels this.
+        """Accept the request and receive frames until the sender goes silent. Cancelled if the connection closes.
 
         Raises:
             Refused: A frame is too large.
-            Exception: What `receive` raised.
+            Exception: Any exception raised by `receive`.
         """
         await self._exchange.upgrade(UPGRADE, self._data_received)
         try:

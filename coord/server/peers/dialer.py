@@ -29,10 +29,10 @@ _OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
-    # Also the time limit of one attempt: with half a second, five members on one busy machine never connected.
+    # Also the timeout per attempt. Half a second is too short for five members on one busy machine to connect.
     ("grpc.min_reconnect_backoff_ms", 2000),
     ("grpc.max_reconnect_backoff_ms", 500),
-    # A restarted container has a new address. By default, the others would find it up to 30 seconds later.
+    # A restarted container has a new address. By default, its peers would take up to 30 seconds to resolve it.
     ("grpc.dns_min_time_between_resolutions_ms", 1000),
 )
 
@@ -41,7 +41,7 @@ class Dialer:
     """Opens gRPC channels to other members.
 
     Attributes:
-        certificates: for URLs with TLS.
+        certificates: Used for TLS URLs.
     """
 
     def __init__(self, certificates: Certificates, options: tuple[tuple[str, Any], ...] = _OPTIONS) -> None:
@@ -53,7 +53,7 @@ class Dialer:
         certificates.client_context()
         self.certificates = certificates
         self._options = options
-        self._problems: dict[str, str] = {}  # the last one of each URL
+        self._problems: dict[str, str] = {}  # the most recent one per URL
 
     def open(self, url: str) -> Any:
         """Open a channel to a member, with TLS and the current certificates if the URL is https."""
@@ -67,7 +67,7 @@ class Dialer:
         return TlsChannel(parsed, self.certificates, self._options, partial(self._report, url))
 
     async def call(self, url: str, method: Method, request: Any, timeout: float, metadata: Metadata = ()) -> Any:
-        """Make one unary call on a channel of its own.
+        """Make one unary call on a dedicated channel.
 
         Raises:
             Refused: The call failed.
@@ -89,13 +89,13 @@ def call_unary(channel: Any, method: Method, request: Any, timeout: float | None
 
 
 def is_failing(channel: Any) -> bool:
-    """Return whether the channel rejects calls until its next attempt to connect."""
+    """Return whether the channel rejects calls until its next connection attempt."""
     return bool(channel.get_state().name == "TRANSIENT_FAILURE")
 
 
 @contextmanager
 def as_refusal(closed: Status = NO_LEADER) -> Iterator[None]:
-    """Convert the errors of grpcio to `Refused`. `closed` is the status of a call whose channel was closed."""
+    """Convert grpcio errors to `Refused`. `closed` is the status of a call whose channel was closed."""
     import grpc
 
     try:
@@ -103,7 +103,8 @@ def as_refusal(closed: Status = NO_LEADER) -> Iterator[None]:
     except grpc.aio.AioRpcError as error:
         raise Refused(Status(int(error.code().value[0]), error.details() or "")) from error
     except asyncio.CancelledError:
-        # grpcio also cancels calls when their channel is closed. The caller was not cancelled then and needs an error.
+        # grpcio also cancels calls when their channel is closed. In that case the caller was not cancelled, so it needs
+        # an error.
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise

@@ -1,9 +1,9 @@
-"""How the first members of a cluster find each other without --initial-cluster.
+"""Discovery: how the initial members of a cluster find each other without --initial-cluster.
 
 With a discovery service, which is another cluster, each server registers its peer URLs under a token. The token has a
-size, and the servers that register first are the founders. With DNS, SRV records name the founders.
+size, and the servers that register first are the founders. With DNS, SRV records list the founders.
 
-Discovery only matters for the first start. The libraries for HTTP and DNS are imported when they are needed.
+Discovery applies only to the first start. The HTTP and DNS libraries are imported lazily.
 
 Source: etcd server/etcdserver/api/v2discovery and v3discovery, client/pkg/srv.
 """
@@ -35,7 +35,7 @@ REGISTRY: Final = "/_etcd/registry"
 """The directory of all tokens, in v2 and in v3."""
 
 SIZE: Final = "_config/size"
-"""The key below a token that has the size of the cluster."""
+"""The key under a token that holds the cluster size."""
 
 _RETRY_SECONDS: Final = 1.0
 
@@ -48,7 +48,7 @@ class DiscoveryError(CoordError):
 
 
 class ClusterFull(DiscoveryError):
-    """The cluster is complete without this server."""
+    """The cluster is already full."""
 
 
 class NotYet(DiscoveryError):
@@ -56,11 +56,11 @@ class NotYet(DiscoveryError):
 
 
 async def discover_cluster(config: ServerConfig) -> None:
-    """Wait until all founders are known, and enter them in `config`. Does nothing if discovery is not needed.
+    """Wait until all founders are known, and store them in `config`. Does nothing if discovery is not needed.
 
     Raises:
         ClusterFull: This server is not among the founders.
-        DiscoveryError: The token is unknown, or the discovery service refuses this server.
+        DiscoveryError: The token is unknown, or the discovery service rejects this server.
     """
     discovery = config.discovery
     if not discovery.enabled or config.started_before:
@@ -72,24 +72,24 @@ async def discover_cluster(config: ServerConfig) -> None:
         if own not in founders and config.initial_cluster_state == "existing":
             raise DiscoveryError(f"cannot find {own[0]} in the SRV records; add its record first")
     else:
-        # Not the whole URL: servers may ask different members of the service, and must compute the same ids.
+        # Not the whole URL: servers may contact different members of the service, and must compute the same IDs.
         config.initial_cluster_token = discovery.token or urlsplit(discovery.url).path.rstrip("/")
         entry = f"{member_id(own, config.initial_cluster_token):x}", _listed(config.name, own)
         founders = await find_founders(config, entry)
     if own not in founders:
         listed = ", ".join(urls[0] for urls in founders)
         raise ClusterFull(f"discovery: cluster is full: {own[0]} is not among {listed}")
-    # The others publish their names when they start. Until then their URLs stand in, which are unique.
+    # The others publish their names when they start. Until then, their URLs serve as unique placeholders.
     config.initial_cluster = ",".join(_listed(config.name if urls == own else urls[0], urls) for urls in founders)
     config.initial_advertise_peer_urls = own
     _log.info("found all needed peers", peers=[url for urls in founders for url in urls])
 
 
 async def find_founders(config: ServerConfig, entry: tuple[str, str] | None = None) -> list[PeerUrls]:
-    """Wait until all founders are known. `entry`, a member id and its ``name=url,…``, is registered if there is room.
+    """Wait until all founders are known. `entry`, a member ID and its ``name=url,…``, is registered if there is room.
 
     Raises:
-        DiscoveryError: The token is unknown, or the discovery service refuses this server.
+        DiscoveryError: The token is unknown, or the discovery service rejects this server.
     """
     discovery = config.discovery
     if discovery.domain:
@@ -99,7 +99,7 @@ async def find_founders(config: ServerConfig, entry: tuple[str, str] | None = No
 
 
 async def keep_trying(step: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a step while it raises `NotYet`. There is no time limit, because other machines may start much later."""
+    """Retry a step while it raises `NotYet`. There is no timeout, because other machines may start much later."""
     logged = ""
     while True:
         try:
@@ -125,7 +125,7 @@ async def _founders_in_service(service: _V2Service | _V3Service, entry: tuple[st
         own_id, value = entry
         if own_id not in entries and len(entries) < size:
             await service.register(own_id, value)
-            entries = await service.entries()  # others may have been faster
+            entries = await service.entries()  # other servers may have registered first
         if entries.get(own_id, value) != value:
             raise DiscoveryError(f"discovery: found duplicate id: {entries[own_id]} has the same peer URLs")
     if len(entries) < size:
@@ -142,7 +142,7 @@ def _parse_size(text: str | None) -> int:
 
 
 class _V2Service:
-    """A token that is a directory of the v2 API."""
+    """A token stored as a v2 directory."""
 
     def __init__(self, discovery: Discovery) -> None:
         self._discovery = discovery
@@ -152,7 +152,7 @@ class _V2Service:
         return (await request_v2(self._discovery, "GET", f"/{SIZE}", quorum="true")).get("value")
 
     async def entries(self) -> dict[str, str]:
-        """Return ``name=url,…`` by member id, in the order of registration."""
+        """Return ``name=url,…`` by member ID, in registration order."""
         nodes = (await request_v2(self._discovery, "GET", "", quorum="true")).get("nodes", [])
         nodes.sort(key=lambda node: node["createdIndex"])
         return {node["key"].rpartition("/")[2]: node["value"] for node in nodes if "value" in node}
@@ -163,11 +163,11 @@ class _V2Service:
 
 
 async def request_v2(discovery: Discovery, method: str, path: str, **fields: str) -> dict[str, Any]:
-    """Send a request for a key below the discovery URL. Returns its node; empty if it is missing or a condition fails.
+    """Send a request for a key under the discovery URL. Return its node, empty if missing or if a condition fails.
 
     Raises:
         NotYet: The service cannot be reached or has no leader.
-        DiscoveryError: It refuses the request, or does not speak the v2 API.
+        DiscoveryError: The service rejects the request or does not support the v2 API.
     """
     require_package("httpx2", "--discovery")
     import httpx2
@@ -183,7 +183,7 @@ async def request_v2(discovery: Discovery, method: str, path: str, **fields: str
         raise NotYet(f"the discovery service does not answer: {str(error) or type(error).__name__}") from error
     except (httpx2.InvalidURL, ValueError) as error:
         raise DiscoveryError(f"discovery: invalid URL: {error}") from error
-    problem = f"the discovery service answers {response.status_code}: {response.text[:200].strip()}"
+    problem = f"the discovery service returned {response.status_code}: {response.text[:200].strip()}"
     if response.is_server_error:
         raise NotYet(problem)
     try:
@@ -194,7 +194,7 @@ async def request_v2(discovery: Discovery, method: str, path: str, **fields: str
 
 
 class _V3Service:
-    """A token that is a prefix of v3 keys. The methods are those of `_V2Service`."""
+    """A token stored as a v3 key prefix. Has the same methods as `_V2Service`."""
 
     _REFUSALS: Final = (INVALID_ARGUMENT, PERMISSION_DENIED)
 
@@ -280,7 +280,7 @@ async def _srv_targets(discovery: Discovery, name: str) -> list[str]:
 
 
 async def _own_record(own: PeerUrls, founders: Sequence[PeerUrls]) -> PeerUrls:
-    """Return the founder that has an address of this server; `own` if there is none.
+    """Return the founder that shares an address with this server, or `own` if there is none.
 
     Records have host names, but a server may advertise its IP address.
     """
@@ -297,7 +297,7 @@ async def _own_record(own: PeerUrls, founders: Sequence[PeerUrls]) -> PeerUrls:
         except NotYet as error:
             unresolved = error
     if unresolved is not None:
-        raise unresolved  # it may be the name of this server, which must not become a proxy then
+        raise unresolved  # it may be this server's name, in which case it must not fall back to proxy mode
     return own
 
 

@@ -1,4 +1,4 @@
-"""Ids of members and clusters. The same configuration gives the same ids as in etcd."""
+"""Member and cluster IDs. The same configuration yields the same IDs as in etcd."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ class MemberIdentity:
 
 
 def member_id(peer_urls: Iterable[str], token: str, added_at: int | None = None) -> int:
-    """Compute the id of a member. `added_at` (Unix seconds) is set if it joins a running cluster."""
+    """Compute a member's ID. `added_at` (Unix seconds) is set if it joins a running cluster."""
     text = "".join(sorted(peer_urls)) + token + ("" if added_at is None else str(added_at))
     return _hash64(text.encode())
 
 
 def cluster_id(member_ids: Iterable[int]) -> int:
-    """Compute the id of the cluster that starts with these members."""
+    """Compute the ID of the cluster that starts with these members."""
     return _hash64(b"".join(one.to_bytes(8, "big") for one in sorted(member_ids)))
 
 

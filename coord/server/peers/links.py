@@ -7,11 +7,11 @@
 - Everything that the leader appends uses the other connection, with or without entries: a commit index that arrived
   before its entries would be rejected.
 
-Messages for a member that cannot be reached are dropped. Raft sends them again when needed, and queued ones would be
-outdated by then.
+Messages for a member that cannot be reached are dropped. Raft resends them when needed, and queued ones would be stale
+by then.
 
 The protocol is private. Only members of one cluster speak it, and they identify themselves first (`handshake`), so that
-a wrong address does not make a member take part in another cluster.
+a wrong address does not cause a member to participate in another cluster.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class PeerEvents:
     """Callbacks of `Peers`.
 
     Attributes:
-        dropped: called with each message that cannot be sent.
+        dropped: Called with each message that cannot be sent.
         disconnected: called with the id of a member when a connection to it breaks.
         removed: called when another member says that this one was removed from the cluster.
         refused: called with the id of a member each time that nothing listens at its address.

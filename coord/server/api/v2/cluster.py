@@ -1,4 +1,4 @@
-"""/v2/members, /v2/machines and /v2/stats. The members are those of v3, and change by the same rules.
+"""/v2/members, /v2/machines and /v2/stats. Membership is shared with v3 and follows the same rules.
 
 Source: etcd 3.4 etcdserver/api/v2http/client.go, etcdserver/api/v2stats.
 """
@@ -26,14 +26,14 @@ _COUNTED_ACTIONS: Final = ("get", "set", "delete", "update", "create", "compareA
 
 
 class HttpError(Exception):
-    """The request is answered with this status and a message."""
+    """An error that is sent as an HTTP status code and a message."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
         self.status = status
 
     async def send(self, exchange: Exchange) -> None:
-        """Answer a request with this error."""
+        """Send this error as the response."""
         await exchange.respond(self.status, to_json({"message": str(self)}), [JSON])
 
 
@@ -46,15 +46,15 @@ class MembersApi:
         self._v3 = ClusterApi(member)
 
     async def machines(self, exchange: Exchange) -> None:
-        """Answer with the client URLs of all members."""
+        """Respond with the client URLs of all members."""
         urls = sorted(url for member in self._members.list() for url in member.clientURLs)
         await exchange.respond(200, ", ".join(urls), [("Content-Type", "text/plain; charset=utf-8")])
 
     async def handle(self, exchange: Exchange) -> None:
-        """List, add, move or remove members.
+        """List, add, update or reupdate members.
 
         Raises:
-            HttpError: If the request is invalid or the change is refused.
+            HttpError: If the request is invalid or the change is rejected.
         """
         name = exchange.path.removeprefix("/v2/members").strip("/")
         if exchange.method == "GET":
@@ -121,7 +121,7 @@ def _member_fields(member: rpc_pb2.Member) -> dict[str, Any]:
 
 
 class StatsApi:
-    """Serves /v2/stats. All numbers count from the start of this server."""
+    """Serves /v2/stats. All counters start at zero when the server starts."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -133,10 +133,10 @@ class StatsApi:
         self._leader_since = time.time_ns()
 
     async def handle(self, exchange: Exchange) -> None:
-        """Answer with the statistics of this member, of its followers, or of the store.
+        """Respond with statistics for this member, its followers, or the store.
 
         Raises:
-            HttpError: If a member that does not lead is asked for its followers.
+            HttpError: If follower statistics are requested from a member that is not the leader.
         """
         page = {"self": self._self, "leader": self._leader, "store": self._store}[exchange.path.rpartition("/")[2]]
         await exchange.respond(200, to_json(page()), [JSON])

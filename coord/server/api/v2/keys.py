@@ -1,6 +1,6 @@
 """/v2/keys: turns forms into commands, and nodes and events into JSON.
 
-The responses have the same bytes as those of etcd, because shell scripts read them with grep.
+Responses are byte-for-byte identical to etcd's, because shell scripts parse them with grep.
 
 Source: etcd 3.4 etcdserver/api/v2http/client.go, etcdserver/apply_v2.go.
 """
@@ -29,15 +29,15 @@ from coord.server.transport.http1 import BodyTooLarge, Exchange, Headers
 JSON: Final = ("Content-Type", "application/json")
 
 FORM_GROWTH: Final = 3
-"""A form may be this many times as large as its contents, because an escaped byte has three characters."""
+"""A form may be this many times as large as its contents, because an escaped byte takes three characters."""
 
 MAX_DEPTH, MAX_KEY_LENGTH = 100, 4096
-"""Limits of a key. Each directory stores its whole path, so one URL of 64 KiB could otherwise take a gigabyte."""
+"""Key size limits. Each directory stores its whole path, so one URL of 64 KiB could otherwise take a gigabyte."""
 
 _SECOND: Final = 10**9
 _LATEST: Final = 2**63 - 1
 _MAX_FIELDS: Final = 1000
-_INLINE_BYTES: Final = 1 << 14  # a thread decodes larger forms
+_INLINE_BYTES: Final = 1 << 14  # larger forms are decoded in a thread
 _CHUNK_BYTES: Final = 2048  # Go sends larger responses in chunks
 
 
@@ -49,7 +49,7 @@ class KeysApi:
         self._store = replica.state.v2
 
     async def handle(self, exchange: Exchange, user: str) -> None:
-        """Answer a request of a user who may use the API.
+        """Handle a request from an authorized user.
 
         Raises:
             Refused: If the request is invalid or fails.
@@ -80,7 +80,8 @@ class KeysApi:
     async def _wait(self, exchange: Exchange, request: _Request) -> None:
         """Send the next event, or all of them for a stream.
 
-        A cancelled watcher leaves its response incomplete. That closes the connection, and clients try another member.
+        A cancelled watcher leaves its response incomplete. That closes the connection, and clients fail over to another
+        member.
         """
         history, changed = self._store.history, asyncio.Event()
         since = request.wait_index or history.last_index + 1
@@ -121,7 +122,7 @@ class _Request:
 
 
 class _Form(dict[str, str]):
-    """The fields of a request. Missing ones are 0 or false."""
+    """The form fields of a request. Missing fields default to 0 or false."""
 
     def number(self, name: str, error: Code) -> int:
         text = self.get(name, "0")
@@ -137,7 +138,7 @@ class _Form(dict[str, str]):
 
 
 async def _read_form(exchange: Exchange, max_bytes: int) -> _Form:
-    """Read the fields of the body and of the URL. The first value of a field counts."""
+    """Parse the fields of the body and the query string. If a field is repeated, the first value wins."""
     text = exchange.target.partition("?")[2]
     if exchange.method in ("PUT", "POST") and exchange.content_type == "application/x-www-form-urlencoded":
         try:
@@ -159,7 +160,7 @@ def _decode_form(text: str) -> _Form:
 
 
 def _parse(method: str, key: str, form: _Form) -> _Request:
-    """Check the fields in etcd's order, so that a request with several mistakes gets the same error."""
+    """Check the fields in etcd's order, so that a request with several problems gets the same error."""
     if key.count("/") > MAX_DEPTH or len(key) > MAX_KEY_LENGTH:
         raise V2Error(Code.INVALID_FIELD, f"a key may have at most {MAX_DEPTH} levels and {MAX_KEY_LENGTH} characters")
     command = V2Command(time=time.time_ns(), key=key, value=form.get("value"), prev_value=form.get("prevValue"))
@@ -200,14 +201,14 @@ def _action(method: str, exists: bool | None, *, compares: bool) -> str:
 
 
 async def send_error(exchange: Exchange, error: V2Error) -> None:
-    """Answer with an error."""
+    """Send an error response."""
     number, status, message = error.code.value
     fields = _without_empty(errorCode=number, message=message, cause=error.cause) | {"index": error.index}
     await _send(exchange, status, [JSON, ("X-Etcd-Index", str(error.index))], [to_json(fields), "\n"])
 
 
 async def _send(exchange: Exchange, status: int, headers: Headers, parts: Iterable[str]) -> None:
-    """Send a response. A long one is sent in chunks, and other requests are served between them."""
+    """Send a response. Long responses are chunked, and other requests are served between chunks."""
     chunk = b""
     for part in parts:
         chunk += part.encode()
@@ -236,7 +237,7 @@ def _get_json(node: V2Node, listing: Listing, now: int) -> Iterator[str]:
 
 
 def _tree_json(node: V2Node, listing: Listing, now: int) -> Iterator[str]:
-    """Yield a node and its contents piece by piece. They are always sorted: etcd's order is random otherwise."""
+    """Yield a node and its children incrementally. Children are always sorted; etcd's default order is random."""
     content, indexes, key = _content(node, now), _indexes(node), node.key
     children = [child for child in listing.get(key, ()) if not is_hidden(child.key, key)]
     if not children:
@@ -278,7 +279,7 @@ _ESCAPES: Final = [(character, f"\\u{ord(character):04x}") for character in "<>&
 
 
 def to_json(document: object) -> str:
-    """Encode like Go, which escapes the characters that have a meaning in HTML."""
+    """Encode like Go, which escapes the characters that are special in HTML."""
     text = _ENCODER.encode(document)
     for character, escaped in _ESCAPES:
         text = text.replace(character, escaped)

@@ -1,7 +1,7 @@
-"""Requests below /v2/: whether the API is on, who may use it, and which part answers.
+"""Routes requests under /v2/, after checking that the API is enabled and the caller is authorized.
 
-The permissions of v3 roles are ranges of v3 keys and say nothing about v2 keys. So with authentication, every request
-needs a user with the role ``root``.
+v3 role permissions are ranges of v3 keys and do not apply to v2 keys. When authentication is enabled, every request
+therefore requires a user with the ``root`` role.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class V2Api:
         self._keys, self._members, self._stats = KeysApi(member.replica), MembersApi(member), StatsApi(member)
 
     async def handle(self, exchange: Exchange) -> None:
-        """Answer a request."""
+        """Handle a request."""
         if not self._enabled[self._users.enabled]:
             await exchange.respond(404, "404 page not found: the v2 API is off; --enable-v2 turns it on\n", PLAIN)
             return
@@ -76,7 +76,7 @@ class V2Api:
         return await handler(exchange)
 
     async def _authenticate(self, exchange: Exchange) -> str:
-        """Return the user of a request; empty without authentication."""
+        """Return the request's user, or an empty string if authentication is disabled."""
         if not self._users.enabled:
             return ""
         user, password = _basic_credentials(exchange.header(b"authorization"))
@@ -87,7 +87,7 @@ class V2Api:
 
 
 def _basic_credentials(authorization: str) -> tuple[str, str]:
-    """Return user and password of HTTP Basic authentication; empty if the header has none."""
+    """Return the user name and password from a Basic authentication header; both are empty if absent."""
     try:
         user, _, password = b64decode(authorization.removeprefix("Basic ")).decode().partition(":")
     except ValueError:
@@ -96,7 +96,7 @@ def _basic_credentials(authorization: str) -> tuple[str, str]:
 
 
 async def _redirect(exchange: Exchange, path: str) -> None:
-    """Send the client to the path without ``//``, ``.`` and ``..``, as Go's HTTP server does."""
+    """Redirect the client to the path without ``//``, ``.`` and ``..``, as Go's HTTP server does."""
     _, mark, query = exchange.target.partition("?")
     location = quote(path) + mark + query
     headers, body = [("Location", location)], ""
