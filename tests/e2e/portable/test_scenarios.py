@@ -1,0 +1,144 @@
+"""Real processes on the local server, without anything that only one system has."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+
+import psutil
+import pytest
+
+import coord
+from coord._client.local_server import LocalServer
+
+Start = Callable[..., "subprocess.Popen[str]"]
+
+HOLD = "import coord, sys\nwith coord.lock('a', ttl=2): print('held', flush=True); sys.stdin.read()"
+COORD = ("-m", "coord")
+# Prints the process id of a grandchild, whose parent waits for it.
+FAMILY = (
+    "import subprocess, sys; "
+    "subprocess.run([sys.executable, '-c', "
+    "'import os, time; time.sleep(0.3); print(os.getpid(), flush=True); time.sleep(60)'])"
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def local(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalServer]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("COORD_LOCAL_DIR", str(tmp_path_factory.mktemp("l") / "l"))
+        patch.setenv("COORD_LOCAL", "1")
+        patch.delenv("COORD_ENDPOINTS", raising=False)
+        yield LocalServer()
+        LocalServer().stop()
+
+
+@pytest.fixture
+def client() -> Iterator[coord.Client]:
+    with coord.connect(timeout=60) as client:
+        yield client
+
+
+@pytest.fixture
+def python() -> Iterator[Start]:
+    with ExitStack() as stack:
+
+        def start(*arguments: str) -> subprocess.Popen[str]:
+            pipe = subprocess.PIPE
+            child = stack.enter_context(subprocess.Popen([sys.executable, *arguments], stdin=pipe, stdout=pipe, text=True))
+            stack.callback(child.kill)
+            return child
+
+        yield start
+
+
+def line(child: subprocess.Popen[str]) -> str:
+    assert child.stdout is not None
+    return child.stdout.readline().strip()
+
+
+def wait_for_exit(pid: int) -> None:
+    deadline = time.monotonic() + 20
+    with suppress(psutil.NoSuchProcess):
+        while psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
+            assert time.monotonic() < deadline, f"process {pid} is still running"
+            time.sleep(0.05)
+
+
+def test_two_processes_take_turns(python: Start, client: coord.Client) -> None:
+    program = (
+        "import coord\n"
+        "with coord.connect(timeout=60) as client:\n"
+        "    client.barrier('start', 2).wait()\n"
+        "    for _ in range(20):\n"
+        "        with client.lock('turns'): client.put('n', str(int(client.get('n').text) + 1))"
+    )
+    client.put("n", "0")
+    children = [python("-c", program) for _ in range(2)]
+    assert [child.wait() for child in children] == [0, 0]
+    assert (found := client.get("n"))
+    assert found.text == "40"
+
+
+def test_the_lock_of_a_killed_holder_passes_on(python: Start, client: coord.Client) -> None:
+    holder = python("-c", HOLD)
+    assert line(holder) == "held"
+    assert client.lock("a").locked()
+    holder.kill()
+    with client.lock("a", timeout=30):
+        pass
+
+
+def test_the_local_server_survives_a_kill(local: LocalServer, client: coord.Client) -> None:
+    value = b"\r\n\n\x1a"  # Windows changes these in a file that is open in text mode
+    with client.lock("b", ttl=60) as held:
+        held.put("kept", value)
+        killed = local.status().pid
+        psutil.Process(killed).kill()
+        wait_for_exit(killed)
+        assert (found := client.get("kept"))
+        assert found.value == value
+        held.put("kept", "still the owner")
+    assert local.status().pid != killed
+
+
+def test_a_command_runs_under_a_lock_and_its_exit_code_is_returned(python: Start) -> None:
+    command = "import os; print(os.environ['ETCD_LOCK_KEY']); raise SystemExit(7)"
+    child = python(*COORD, "lock", "c", "--", sys.executable, "-c", command)
+    assert line(child).startswith("c/")
+    assert child.wait() == 7
+
+
+@pytest.mark.parametrize("event", ["coord is killed", "the lock is lost"])
+def test_a_command_and_its_children_end_with_the_lock(python: Start, client: coord.Client, event: str) -> None:
+    child = python(*COORD, "lock", event, "--ttl", "4", "--", sys.executable, "-c", FAMILY)
+    grandchild = int(line(child))
+    if event == "coord is killed":
+        child.kill()
+    else:
+        client.lease.revoke(client.range(f"{event}/", prefix=True).items[0].lease)
+        assert child.wait() == 76
+    wait_for_exit(grandchild)
+
+
+def test_a_process_registers_the_port_that_it_serves(python: Start, client: coord.Client) -> None:
+    program = (
+        "import coord, socket, sys\n"
+        "with socket.create_server(('127.0.0.1', 0)) as server, coord.serving('web'):\n"
+        "    print(server.getsockname()[1], flush=True); sys.stdin.read()"
+    )
+    first = python("-c", program)
+    address = f"127.0.0.1:{line(first)}"
+    with client.discover("web") as view:
+        assert next(iter(view.changes())).instance.address == address
+
+
+def test_the_cluster_fixture_survives_the_loss_of_a_member(coord_cluster) -> None:
+    coord_cluster.members[0].process.kill()
+    with coord.connect(coord_cluster.url, timeout=30) as client, client.lock("d"):
+        pass

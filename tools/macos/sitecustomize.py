@@ -1,0 +1,66 @@
+"""Makes Python on Linux look like Python on macOS, also in child processes.
+
+It removes the names that macOS lacks, hides /proc and abstract sockets, and adds the names that coord uses on macOS.
+That shows that coord takes its macOS branches and that they work. It says nothing about the behavior of a real kernel.
+"""
+
+import errno
+import fcntl
+import os
+import select
+import signal
+import socket
+import struct
+import sys
+import sysconfig
+import time
+import types
+from typing import Any
+
+import psutil  # noqa: F401  # must choose its Linux implementation before the platform changes
+
+LINUX_ONLY = {
+    os: "eventfd eventfd_read eventfd_write EFD_CLOEXEC EFD_NONBLOCK fdatasync memfd_create pidfd_open pipe2 "
+    "posix_fadvise posix_fallocate sched_getaffinity sched_setaffinity O_TMPFILE",
+    select: "epoll POLLRDHUP",
+    signal: "pidfd_send_signal sigtimedwait sigwaitinfo",
+    socket: "SOCK_CLOEXEC SOCK_NONBLOCK SO_PEERCRED TCP_KEEPIDLE TCP_USER_TIMEOUT",
+    time: "CLOCK_BOOTTIME",
+}
+F_FULLFSYNC = 51
+LOCAL_PEERPID = (0, 2)
+
+real_fcntl, real_getsockopt, peer_credentials = fcntl.fcntl, socket.socket.getsockopt, socket.SO_PEERCRED
+
+
+def fcntl_with_full_sync(descriptor: Any, command: int, *arguments: Any) -> Any:
+    """Implement F_FULLFSYNC."""
+    return os.fsync(descriptor) if command == F_FULLFSYNC else real_fcntl(descriptor, command, *arguments)
+
+
+def getsockopt_with_peer_pid(self: socket.socket, *arguments: Any) -> Any:
+    """Implement LOCAL_PEERPID."""
+    if arguments == LOCAL_PEERPID:
+        return struct.unpack("3i", real_getsockopt(self, socket.SOL_SOCKET, peer_credentials, 12))[0]
+    return real_getsockopt(self, *arguments)
+
+
+def hide_linux(event: str, arguments: tuple[Any, ...]) -> None:
+    """Refuse abstract sockets, and access to /proc by anything but psutil."""
+    if event == "socket.bind" and arguments[1][:1] in ("\0", b"\0"):
+        raise FileNotFoundError(errno.ENOENT, "macOS has no abstract sockets")
+    is_proc = event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith("/proc")
+    if is_proc and not sys._getframe(1).f_globals.get("__name__", "").startswith("psutil"):
+        raise FileNotFoundError(errno.ENOENT, "macOS has no /proc", arguments[0])
+
+
+sysconfig.get_config_vars()  # loads a module that is named after the platform
+for module, names in LINUX_ONLY.items():
+    for name in names.split():
+        vars(module).pop(name, None)
+vars(fcntl).update(F_FULLFSYNC=F_FULLFSYNC, fcntl=fcntl_with_full_sync)
+socket.socket.getsockopt = getsockopt_with_peer_pid  # type: ignore[method-assign, assignment]  # the point of this file
+sys.modules["_scproxy"] = proxies = types.ModuleType("_scproxy")  # urllib imports it on macOS
+vars(proxies).update(_get_proxies=dict, _get_proxy_settings=lambda: {"exclude_simple": False})
+sys.addaudithook(hide_linux)
+vars(sys)["platform"] = "darwin"

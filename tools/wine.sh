@@ -1,0 +1,56 @@
+#!/bin/bash
+# Runs a Windows build of Python under Wine, with this checkout of coord and the packages that the portable tests need.
+#
+#   tools/wine.sh -m pytest tests/recipes        the arguments are those of python
+#
+# The first run creates the environment in .venv-windows (or WINE_HOME), which takes about a minute and 1.6 GB.
+# It needs wine, ld (binutils) and micromamba. `tools/wine.sh --stop` ends whatever still runs there.
+set -euo pipefail
+
+cd "$(dirname "$0")/.."
+home="${WINE_HOME:-$PWD/.venv-windows}"
+version=3.13
+
+windows_path() { echo "Z:${1//\//\\}"; }
+
+export WINEPREFIX="$home/prefix" WINEDEBUG=-all WINEPATH="$(windows_path "$home/python/Library/bin")"
+# Without Python's own ucrtbase, some errors arrive with errno 0.
+export WINEDLLOVERRIDES='mscoree=;mshtml=;winemenubuilder.exe=d;winedbg.exe=d;ucrtbase=n,b'
+export PYTHONTZPATH= # conda-forge ships time zones; Windows does not
+unset PYTHONPATH
+
+install_python() {
+    for program in wine ld micromamba; do
+        command -v "$program" >/dev/null && continue
+        echo "$0 needs $program: apt-get install wine wine64 binutils, and put micromamba on the PATH" >&2
+        exit 1
+    done
+    rm -rf "$home"
+    micromamba create --quiet --yes --prefix "$home/python" --platform win-64 --channel conda-forge "python=$version"
+    rm "$home/python/DLLs/_wmi.pyd" # with it, platform.machine() crashes Wine 8
+    # Extensions written in Rust need this library, which Wine 8 lacks.
+    printf 'LIBRARY bcryptprimitives.dll\nEXPORTS\nProcessPrng = advapi32.SystemFunction036\n' >"$home/forward.def"
+    ld -m i386pep --shared -e 0 -o "$home/python/bcryptprimitives.dll" "$home/forward.def"
+    (wineboot --init && wine winecfg -v win10) </dev/null >"$home/wineboot.log" 2>&1
+}
+
+install_packages() {
+    local packages="$home/python/Lib/site-packages"
+    .venv/bin/uv pip install --quiet --target "$packages" --python .venv/bin/python \
+        --python-platform x86_64-pc-windows-msvc --python-version "$version" \
+        --editable '.[tls,prometheus,fastapi,examples]' pytest pytest-timeout hypothesis h2
+    rm "$packages"/__editable__*coord* # they contain Linux paths
+    windows_path "$PWD" >"$packages/coord.pth"
+    cp pyproject.toml "$home/installed"
+}
+
+if [ "${1:-}" = --stop ]; then
+    wineserver -k || true # it fails if nothing runs
+    exit
+fi
+
+[ -e "$home/installed" ] || install_python
+cmp -s pyproject.toml "$home/installed" || install_packages
+
+# Python under Wine cannot use a terminal or a file as its standard streams.
+wine "$home/python/python.exe" "$@" </dev/null 2>&1 | cat
