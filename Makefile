@@ -12,13 +12,13 @@ export RECIPES ?=
 MINUTES ?= 20
 
 .DEFAULT_GOAL := help
-.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations console screenshots installations slow cluster matrix sim schedules soak pythons etcd-tests bench kubernetes deployment demo shop protos clean
+.PHONY: help test test-all ci prepare prepare-all format lint types style unit conformance core etcd releases process integrations console screenshots installations slow cluster matrix sim schedules soak pythons windows macos portability etcd-tests bench kubernetes deployment demo shop protos clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 TEST := lint types unit conformance core
-MORE := etcd process integrations console installations oldest pythons slow load cluster releases sim
+MORE := etcd process integrations console installations oldest pythons slow load cluster releases sim portability windows macos
 
 test: prepare ## what finds most mistakes: lint, types, unit tests, conformance, killed processes (needs only Python)
 	@BACKGROUND=types $(CHECKS) $(TEST)
@@ -30,7 +30,7 @@ test-all: prepare-all ## everything (an hour on two cores)
 # The checks in the background only compute, while most others wait for servers.
 ci: export OLDER = etcd34
 ci: prepare-all ## what .ci/run runs: every check that guards a promise
-	@BACKGROUND="types etcd-build sim" $(CHECKS) $(TEST) etcd-build $(MORE) etcd-tests
+	@BACKGROUND="types etcd-build sim portability" $(CHECKS) $(TEST) etcd-build $(MORE) etcd-tests
 
 prepare: ## .venv with all Python packages
 	@PYTHON="$(PYTHON)" tools/prepare.sh
@@ -100,6 +100,15 @@ soak: prepare ## three members under load and kills: flat memory, linearizable, 
 
 pythons: prepare ## start methods, exit, TLS and README on Python 3.12 to 3.14, with the oldest dependencies
 	@$(CHECKS) pythons
+
+windows: prepare ## the portable tests on a Windows build of Python (needs wine, binutils and micromamba)
+	@$(CHECKS) windows
+
+macos: prepare ## the portable tests on an imitation of macOS
+	@$(CHECKS) macos
+
+portability: prepare ## types for macOS and Windows, the GitHub workflow, a clone without symlinks
+	@$(CHECKS) portability
 
 etcd-tests: prepare-all ## a selection of etcd's own tests, with this server in place of etcd (2 minutes)
 	@$(CHECKS) etcd-tests

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from hypothesis import settings
 
+from coord._system.processes import HANGUP
 from tests.support.cluster_runs import FaultInjector
 from tests.support.faulty_cluster import FaultyCluster
 from tests.support.servers import CLUSTER, ETCD, KINDS, ServerMissing, ServerProcess, newest_etcd
@@ -39,8 +40,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
-        signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    if signal.getsignal(HANGUP) is signal.SIG_IGN:
+        signal.signal(HANGUP, signal.SIG_DFL)
     config.pluginmanager.register(FaultInjector())
 
 

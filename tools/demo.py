@@ -1,4 +1,4 @@
-"""The story of coord in half a minute, with real processes: `make demo`.
+"""The story of coord in half a minute, with real processes: `make demo` or `python tools/demo.py`.
 
 Every actor is a process of its own that runs the few lines a user would write; this program starts them, kills one of
 them, and tells what happens. It fails if anything happened that must not.
@@ -7,7 +7,6 @@ them, and tells what happens. It fails if anything happened that must not.
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 import sys
 import tempfile
@@ -39,23 +38,21 @@ def sleeper(name: str) -> None:
     """An actor that takes the lock and does not come back."""
     with coord.connect() as client, client.lock(NAME, ttl=TTL) as held:
         print(f"{name} enters, fence {held.fence}", flush=True)
-        signal.pause()
+        threading.Event().wait()
 
 
 def service(name: str, address: str) -> None:
     """An actor that offers a service."""
-    ended = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: ended.set())
     with coord.connect() as client, client.register("shop", address, metadata={"actor": name}, ttl=TTL):
         print(f"{name} is registered at {address}", flush=True)
-        ended.wait()
+        sys.stdin.read()
     print(f"{name} took itself out", flush=True)
 
 
 def visitor() -> None:
     """An actor that follows who offers the service."""
-    with coord.connect() as client:
-        for change in client.discover("shop").changes():
+    with coord.connect() as client, client.discover("shop") as view:
+        for change in view.changes():
             print(f"visitor sees: {change.instance.address} {change.kind.value}", flush=True)
 
 
@@ -77,7 +74,9 @@ class Stage:
 
     def command(self, *words: str) -> subprocess.Popen[str]:
         """Start any command and listen to it."""
-        child = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        child = subprocess.Popen(
+            words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
         self._actors.append(child)
         threading.Thread(target=self._listen, args=(child,), daemon=True).start()
         return child
@@ -141,7 +140,7 @@ def play(stage: Stage) -> None:
         child.wait(60)
     if any(child.returncode for child in workers) or stage.overlaps():
         raise SystemExit("the demo failed: two workers were inside at once, or one failed")
-    print("     → six turns, never two inside at once; the fence grew with every holder.")
+    print("     -> six turns, never two inside at once; the fence grew with every holder.")
 
     stage.tell("2. The holder is killed with kill -9. Its lease expires, and the lock passes on.")
     holder = stage.actor("sleeper", "dora")
@@ -149,10 +148,10 @@ def play(stage: Stage) -> None:
     stage.actor("worker", "emil", "1")
     time.sleep(1.0)
     killed = time.monotonic()
-    holder.send_signal(signal.SIGKILL)
+    holder.kill()
     print(f"  {killed - _START:5.1f} s  dora is killed", flush=True)
     passed = stage.wait_for("emil enters", since=killed, timeout=TTL + 10)
-    print(f"     → emil had the lock {passed - killed:.1f} s later; the TTL is {TTL} s.")
+    print(f"     -> emil had the lock {passed - killed:.1f} s later; the TTL is {TTL} s.")
     stage.wait_for("emil leaves", since=killed)
 
     stage.tell("3. A service registers and is discovered; one instance leaves in order, one is killed.")
@@ -161,15 +160,17 @@ def play(stage: Stage) -> None:
     second = stage.actor("service", "shop-2", "10.0.0.2:8000")
     stage.wait_for("10.0.0.1:8000 joined")
     stage.wait_for("10.0.0.2:8000 joined")
-    first.terminate()
+    assert first.stdin is not None
+    first.stdin.close()
     stage.wait_for("10.0.0.1:8000 left")
-    second.send_signal(signal.SIGKILL)
+    second.kill()
     stage.wait_for("10.0.0.2:8000 left", timeout=TTL + 10)
-    print("     → gone at once when it said so, within its TTL when it could not.")
+    print("     -> gone at once when it said so, within its TTL when it could not.")
 
     stage.tell("4. The same from the command line.")
     tool = (sys.executable, "-m", "coord.cli.main")
-    stage.command(*tool, "lock", NAME, "--", "sh", "-c", "echo the command runs under $ETCD_LOCK_KEY").wait(30)
+    program = "import os; print('the command runs under', os.environ['ETCD_LOCK_KEY'])"
+    stage.command(*tool, "lock", NAME, "--", sys.executable, "-c", program).wait(30)
     stage.wait_for("the command runs under")
     stage.command(*tool, "status").wait(30)
 
@@ -177,7 +178,7 @@ def play(stage: Stage) -> None:
 @contextmanager
 def own_server() -> Iterator[None]:
     """A local server of the demo's own, in a directory that is removed at the end."""
-    with tempfile.TemporaryDirectory(prefix="coord-demo-") as directory:
+    with tempfile.TemporaryDirectory(prefix="coord-demo-", ignore_cleanup_errors=True) as directory:
         os.environ.update(COORD_LOCAL="1", COORD_LOCAL_DIR=str(Path(directory) / "local"))
         for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
             os.environ.pop(name, None)

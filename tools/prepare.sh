@@ -171,6 +171,13 @@ install_postgres() {
     apt_install postgresql || say "apt-get could not install postgresql"
 }
 
+# `make windows` runs a Windows build of Python with it, and links a small library with ld.
+install_wine() {
+    [ "${CI:-}" = true ] || return 0
+    (command -v wine && command -v ld) >/dev/null && return
+    may_install && apt_install wine wine64 binutils || say "apt-get could not install wine, wine64 and binutils"
+}
+
 install_python() {
     tools/generate_protos.sh --prepare || say "the generated messages will not be compared with their sources" &
     install_everything
@@ -188,6 +195,7 @@ install_all() {
     install_proxies
     install_prometheus
     install_postgres
+    install_wine
     install_chromium
     install_etcd
     wait "$packages"

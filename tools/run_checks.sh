@@ -36,7 +36,10 @@ pytest() {
 
 # --- make test
 
-check_lint() { "$bin/ruff" format --check . && "$bin/ruff" check . && "$bin/lint-imports" --no-logo --no-cache; }
+check_lint() {
+    "$bin/ruff" format --check . && "$bin/ruff" check . && "$bin/lint-imports" --no-logo --no-cache &&
+        "$bin/ruff" check --config tools/portability.toml coord recipes integrations
+}
 
 check_types() {
     local failed=0
@@ -156,6 +159,39 @@ prepare_python() {
         "$bin/uv" pip install --quiet --python "$venv" --editable . \
             pytest pytest-{timeout,xdist} hypothesis gunicorn "psycopg[binary]" &&
         cp pyproject.toml "$venv/installed"
+}
+
+# --- make windows, make macos
+
+check_windows() {
+    local failed=0
+    tools/wine.sh -m pytest -q -p no:cacheprovider @tests/portable.txt || failed=1
+    pytest tests/e2e/portable/test_mixed.py -k windows --servers=bundled || failed=1
+    tools/wine.sh --stop
+    return "$failed"
+}
+
+check_macos() {
+    PYTHONPATH="$PWD/tools/macos" pytest -n "$waiting" @tests/portable.txt &&
+        pytest tests/e2e/portable/test_mixed.py -k macos --servers=bundled
+}
+
+# What needs no clock: types on the other systems, the workflow, and a clone without symlinks.
+check_portability() {
+    local failed=0 platform clone="$logs/clone"
+    for platform in darwin win32; do
+        "$bin/mypy" --platform "$platform" --cache-dir ".mypy_cache/$platform" coord || failed=1
+    done
+    [ -x .venv-actionlint/bin/actionlint ] ||
+        micromamba create --quiet --yes --prefix "$PWD/.venv-actionlint" --channel conda-forge actionlint ||
+        echo "actionlint is installed with micromamba, which must be on the PATH"
+    .venv-actionlint/bin/actionlint .github/workflows/*.yml || failed=1
+    git -c core.symlinks=false checkout-index --all --prefix="$clone/" && [ ! -L "$clone/coord/recipes" ] &&
+        "$bin/uv" venv --quiet --python "$bin/python" "$clone/.venv" &&
+        "$bin/uv" pip install --quiet --python "$clone/.venv" --editable "$clone" &&
+        (cd "$clone" && .venv/bin/python -c \
+            'import coord, coord.integrations.logging; coord.connect("memory://").counter("a").add()') || failed=1
+    return "$failed"
 }
 
 # --- make etcd-tests

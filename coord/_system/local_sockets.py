@@ -63,6 +63,9 @@ class LoopbackSocket(socket.socket):
         files.write_at(self._file, [_MAGIC, *self.secrets, b"%d" % port], 0)
 
     def connect(self, path: Any, /) -> None:
+        if isinstance(path, tuple):  # from an event loop, on behalf of this module's `connect`
+            super().connect(path)
+            return
         address, ours, theirs = _look_up(path)
         super().connect(address)
         self.sendall(ours)
@@ -121,14 +124,9 @@ async def connect(made: socket.socket, address: Any) -> None:
         await loop.sock_connect(made, address)
         return
     address, ours, theirs = _look_up(address)
-    with socket.socket(fileno=made.fileno()) as plain:  # the loop would call the overridden `connect`
-        try:
-            plain.setblocking(False)
-            await loop.sock_connect(plain, address)
-            await loop.sock_sendall(plain, ours)
-            await _expect(plain, theirs)
-        finally:
-            plain.detach()
+    await loop.sock_connect(made, address)
+    await loop.sock_sendall(made, ours)
+    await _expect(made, theirs)
 
 
 def needs_admission(listening: socket.socket) -> bool:

@@ -9,7 +9,6 @@ server of Kubernetes, which takes minutes to build; only `make kubernetes` needs
 
 from __future__ import annotations
 
-import fcntl
 import functools
 import os
 import shutil
@@ -53,6 +52,8 @@ def program(name: str, release: str = NEWEST) -> Path:
 def _built(name: str, release: str) -> tuple[Path, str]:
     module, path = MODULES / release, BUILT / release / name
     path.parent.mkdir(parents=True, exist_ok=True)
+    import fcntl  # not on Windows, where no test builds etcd
+
     with open(path.with_suffix(".lock"), "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if path.exists() and path.stat().st_mtime > max(each.stat().st_mtime for each in module.rglob("*")):

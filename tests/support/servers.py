@@ -11,7 +11,6 @@ etcd 3.5 and newer are built with Go (`tests/support/golang.py`), 3.4 is Debian'
 
 from __future__ import annotations
 
-import fcntl
 import functools
 import os
 import shutil
@@ -26,11 +25,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
-from typing import IO
 
 import grpc
 
 import coord
+from coord._system import files
+from coord._system.processes import user_name
+from coord._system.sockets import prepare_to_listen
 from coord._wire import rpc_pb2
 from coord.errors import CoordError
 from tests.support import golang
@@ -97,34 +98,28 @@ class Port:
     """A TCP port of 127.0.0.1 that no other test process takes while this object is open."""
 
     def __init__(self) -> None:
-        directory = Path(tempfile.gettempdir()) / f"coord-test-ports-{os.getuid()}"
+        directory = Path(tempfile.gettempdir()) / f"coord-test-ports-{user_name()}"
         directory.mkdir(mode=0o700, exist_ok=True)
         offset = int.from_bytes(os.urandom(4), "big")
         for step in range(len(_PORTS)):
             number = _PORTS[(offset + step) % len(_PORTS)]
-            lock = open(directory / str(number), "w")  # noqa: SIM115 - the lock is held until close()
-            if _locked(lock) and _bindable(number):
-                self.number, self._lock = number, lock
+            self._lock = files.try_lock(directory / str(number))
+            if self._lock is not None and _bindable(number):
+                self.number = number
                 return
-            lock.close()
+            self.close()
         raise ServerFailed("no free port")
 
     def close(self) -> None:
         """Give the port back."""
-        self._lock.close()
-
-
-def _locked(file: IO[str]) -> bool:
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
+        lock, self._lock = self._lock, None
+        if lock is not None:
+            files.unlock(lock)
 
 
 def _bindable(number: int) -> bool:
     with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        prepare_to_listen(probe)
         try:
             probe.bind(("127.0.0.1", number))
         except OSError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import time
@@ -13,10 +14,12 @@ import pytest
 
 import coord
 from coord._client.local_server import LocalServer
+from tests.support.documents import DOCUMENTS, ROOT
 
 Start = Callable[..., "subprocess.Popen[str]"]
 
 HOLD = "import coord, sys\nwith coord.lock('a', ttl=2): print('held', flush=True); sys.stdin.read()"
+README = DOCUMENTS[ROOT / "README.md"]
 COORD = ("-m", "coord")
 # Prints the process id of a grandchild, whose parent waits for it.
 FAMILY = (
@@ -50,7 +53,9 @@ def python() -> Iterator[Start]:
 
         def start(*arguments: str) -> subprocess.Popen[str]:
             pipe = subprocess.PIPE
-            child = stack.enter_context(subprocess.Popen([sys.executable, *arguments], stdin=pipe, stdout=pipe, text=True))
+            child = stack.enter_context(
+                subprocess.Popen([sys.executable, *arguments], stdin=pipe, stdout=pipe, text=True)
+            )
             stack.callback(child.kill)
             return child
 
@@ -136,6 +141,16 @@ def test_a_process_registers_the_port_that_it_serves(python: Start, client: coor
     address = f"127.0.0.1:{line(first)}"
     with client.discover("web") as view:
         assert next(iter(view.changes())).instance.address == address
+
+
+@pytest.mark.parametrize("number", range(len(README)))
+def test_the_readme_examples_run(number: int) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", README[number]], input="\n", capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    for expected in re.findall(r"# -> (.+)$", README[number], re.M):
+        assert expected in done.stdout
 
 
 def test_the_cluster_fixture_survives_the_loss_of_a_member(coord_cluster) -> None:

@@ -1,0 +1,40 @@
+"""A client on another system excludes one on Linux. `make windows` and `make macos` run this on Linux."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+import coord
+from tests.support.documents import ROOT
+
+PROGRAM = """
+import coord, sys
+with coord.connect(sys.argv[1], timeout=60) as client:
+    print(sys.platform, client.lock("held by linux").acquire(blocking=False), flush=True)
+    with client.lock("held by the other"):
+        client.event("acquired").set()
+        client.event("checked").wait(timeout=60)
+"""
+
+
+@pytest.mark.parametrize(
+    ("platform", "python"), [("win32", "wine.sh"), ("darwin", "macos.sh")], ids=["windows", "macos"]
+)
+def test_clients_on_two_systems_exclude_each_other(endpoint: str, platform: str, python: str) -> None:
+    command = [ROOT / "tools" / python, "-c", PROGRAM, endpoint]
+    with (
+        coord.connect(endpoint) as client,
+        client.lock("held by linux"),
+        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as other,
+    ):
+        assert other.stdout is not None
+        assert other.stdout.readline().split() == [platform, "False"]
+        assert client.event("acquired").wait(timeout=60)
+        assert client.lock("held by the other").acquire(blocking=False) is False
+        client.event("checked").set()
+        with client.lock("held by the other", timeout=60):
+            client.event("acquired").clear()
+            client.event("checked").clear()
+    assert other.returncode == 0
