@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import errno
 import os
-import stat
 from pathlib import Path
 
 import pytest
@@ -125,7 +124,7 @@ def test_with_a_seed_unsynced_writes_reach_the_disk_partly(tmp_path: Path) -> No
 def test_a_data_directory_can_be_entered_only_by_its_owner(tmp_path: Path) -> None:
     data = DataDir(RealFiles(), tmp_path / "data")
     for directory in (data.root, data.member, data.wal, data.db):
-        assert stat.S_IMODE(directory.stat().st_mode) == 0o700
+        assert system.is_private(directory)
     assert (data.wal, data.db) == (tmp_path / "data" / "member" / "wal", tmp_path / "data" / "member" / "db")
     data.close()
 
