@@ -163,13 +163,17 @@ class Answering:
         self._sockets: list[socket.socket] = []
         self._threads: list[threading.Thread] = []
         self._tls = tls
+        self._closing = False
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.endpoint = Endpoint(self.address, secure=tls is not None)
         self._start(self._listen)
 
     def close(self) -> None:
-        self._listener.shutdown(socket.SHUT_RDWR)
+        if self._closing:
+            return
+        self._closing = True
+        socket.create_connection(self._listener.getsockname()).close()  # only on Linux would a shutdown end accept()
         self._threads[0].join()
         for _ in self.connections:
             self.gone.release()
@@ -182,9 +186,9 @@ class Answering:
 
     def _listen(self) -> None:
         while True:
-            try:
-                client, _ = self._listener.accept()
-            except OSError:
+            client, _ = self._listener.accept()
+            if self._closing:
+                client.close()
                 return
             if self._tls is not None:
                 try:
