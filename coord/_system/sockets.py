@@ -34,18 +34,25 @@ READABLE, WRITABLE = 0x1, 0x4  # POLLIN and POLLOUT
 
 class _SelectPoll:
     def __init__(self) -> None:
-        self._sources: dict[int, list[int]] = {READABLE: [], WRITABLE: []}
+        self._descriptors: dict[int, list[int]] = {READABLE: [], WRITABLE: []}
+        self._sockets: list[socket.socket] = []
 
     def register(self, source: HasFileno, event: int) -> None:
-        self._sources[event].append(source.fileno())
+        self._descriptors[event].append(source.fileno())
+        if isinstance(source, socket.socket):
+            self._sockets.append(source)
 
     def poll(self, milliseconds: float) -> bool:
         try:
-            return any(select.select(self._sources[READABLE], self._sources[WRITABLE], [], milliseconds / 1000))
+            if any(select.select(self._descriptors[READABLE], self._descriptors[WRITABLE], [], milliseconds / 1000)):
+                return True
+            for each in self._sockets if milliseconds else ():
+                each.send(b"")  # fails if another thread has shut the socket down, which select() does not report
         except OSError as error:
             if error.errno is None:
                 raise  # from a signal handler
-            return True  # a socket was closed, which poll() reports as an event
+            return not isinstance(error, BlockingIOError)  # poll() reports a closed socket as an event
+        return False
 
 
 def can_poll() -> bool:

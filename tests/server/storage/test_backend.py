@@ -63,6 +63,7 @@ def test_rule_1_a_failed_flush_cannot_be_finished(backend: LmdbBackend) -> None:
     backend.finish_flush(job)
 
 
+@pytest.mark.linux
 def test_rule_2_a_flush_never_contains_part_of_an_entry(tmp_path: Path) -> None:
     files = LossyFiles()
     backend = LmdbBackend.open(files, tmp_path)
@@ -97,6 +98,7 @@ def test_rule_4_an_overlay_over_its_bound_lags_until_it_is_flushed(tmp_path: Pat
     backend.close()
 
 
+@pytest.mark.linux
 def test_effects_added_to_a_sealed_position_are_flushed_too(tmp_path: Path) -> None:
     """A compaction deletes records between two log entries, and the next entry may come much later."""
     files = LossyFiles()
@@ -282,6 +284,7 @@ def test_a_map_that_cannot_grow_yet_is_full_and_the_same_job_comes_back(tmp_path
     backend.close()
 
 
+@pytest.mark.linux
 def test_no_space_can_be_tried_again_and_another_failure_cannot(tmp_path: Path) -> None:
     for number, failure in ((errno.ENOSPC, BackendFull), (errno.EIO, BackendFailed)):
         directory = tmp_path / str(number)
@@ -339,6 +342,7 @@ def test_what_is_no_lmdb_file_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("skip", "lost"), [("backend-sync", True), (None, False)])
+@pytest.mark.linux
 def test_a_skipped_sync_loses_a_flush(tmp_path: Path, skip: str | None, lost: bool) -> None:
     files = LossyFiles(skip=[skip] if skip else [])
     backend = LmdbBackend.open(files, tmp_path)

@@ -13,7 +13,7 @@ from coord.server.storage.files import Files, RealFiles, RealLock, write_at
 from tests.support.faulty_files import PREFIX, WRITE, Fault, FaultyFiles, LossyFiles
 
 
-@pytest.fixture(params=["real", "lossy", "faulty"])
+@pytest.fixture(params=["real", pytest.param("lossy", marks=pytest.mark.linux), "faulty"])
 def files(request: pytest.FixtureRequest) -> Files:
     kinds: dict[str, Files] = {
         "real": RealFiles(),
@@ -79,6 +79,7 @@ def test_a_short_write_is_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert (tmp_path / "f").read_bytes() == b"abcdefghij"
 
 
+@pytest.mark.linux
 def test_a_crash_loses_bytes_names_renames_and_unlinks_that_were_not_synced(tmp_path: Path) -> None:
     files = LossyFiles()
     kept = files.create(tmp_path / "kept")
@@ -102,6 +103,7 @@ def test_a_crash_loses_bytes_names_renames_and_unlinks_that_were_not_synced(tmp_
         kept.write([b"more"])
 
 
+@pytest.mark.linux
 def test_with_a_seed_unsynced_writes_reach_the_disk_partly(tmp_path: Path) -> None:
     seen = set()
     for seed in range(40):
@@ -129,6 +131,7 @@ def test_a_data_directory_can_be_entered_only_by_its_owner(tmp_path: Path) -> No
     data.close()
 
 
+@pytest.mark.linux
 def test_a_new_data_directory_survives_a_crash(tmp_path: Path) -> None:
     files = LossyFiles()
     DataDir(files, tmp_path / "data").close()
