@@ -33,11 +33,12 @@ else:
 
 _MAGIC = b"coord socket 1\n"
 _SECRET_BYTES = 32
+_PID_BYTES = 4
 _HANDSHAKE_SECONDS = 5.0
 _LOOPBACK = "127.0.0.1"
 
-own_ports: set[int] = set()
-"""The ports that stand in for Unix sockets of this process."""
+own_ports: dict[int, dict[int, int]] = {}
+"""The ports that stand in for Unix sockets of this process, each with its clients' process IDs by their ports."""
 
 
 class LoopbackSocket(socket.socket):
@@ -59,7 +60,7 @@ class LoopbackSocket(socket.socket):
         if self._file is None:
             raise OSError(errno.EADDRINUSE, "Address already in use")
         port = self.getsockname()[1]
-        own_ports.add(port)
+        own_ports[port] = {}
         files.write_at(self._file, [_MAGIC, *self.secrets, b"%d" % port], 0)
 
     def connect(self, path: Any, /) -> None:
@@ -68,7 +69,7 @@ class LoopbackSocket(socket.socket):
             return
         address, ours, theirs = _look_up(path)
         super().connect(address)
-        self.sendall(ours)
+        self.sendall(_greeting(ours))
         received = b""
         while len(received) < _SECRET_BYTES and (part := self.recv(_SECRET_BYTES - len(received))):
             received += part
@@ -77,7 +78,7 @@ class LoopbackSocket(socket.socket):
     def close(self) -> None:
         file, self._file = self._file, None
         if file is not None:
-            own_ports.discard(self.getsockname()[1])
+            own_ports.pop(self.getsockname()[1], None)
             files.unlock(file)
         super().close()
 
@@ -95,6 +96,10 @@ def _look_up(path: str) -> tuple[tuple[str, int], bytes, bytes]:
     return (_LOOPBACK, int(rest[2 * size :])), rest[:size], rest[size : 2 * size]
 
 
+def _greeting(secret: bytes) -> bytes:
+    return secret + os.getpid().to_bytes(_PID_BYTES)
+
+
 def _verify(received: bytes, secret: bytes) -> None:
     from hmac import compare_digest
 
@@ -102,11 +107,11 @@ def _verify(received: bytes, secret: bytes) -> None:
         raise ConnectionRefusedError(errno.ECONNREFUSED, "The peer does not know the socket's secret")
 
 
-async def _expect(connected: socket.socket, secret: bytes) -> None:
+async def _receive(connected: socket.socket, size: int) -> bytes:
     loop, received = asyncio.get_running_loop(), b""
-    while len(received) < _SECRET_BYTES and (part := await loop.sock_recv(connected, _SECRET_BYTES - len(received))):
+    while len(received) < size and (part := await loop.sock_recv(connected, size - len(received))):
         received += part
-    _verify(received, secret)
+    return received
 
 
 def new_socket(family: int = FAMILY) -> socket.socket:
@@ -125,8 +130,8 @@ async def connect(made: socket.socket, address: Any) -> None:
         return
     address, ours, theirs = _look_up(address)
     await loop.sock_connect(made, address)
-    await loop.sock_sendall(made, ours)
-    await _expect(made, theirs)
+    await loop.sock_sendall(made, _greeting(ours))
+    _verify(await _receive(made, _SECRET_BYTES), theirs)
 
 
 def needs_admission(listening: socket.socket) -> bool:
@@ -144,7 +149,9 @@ async def admit(listening: socket.socket, accepted: socket.socket) -> None:
         theirs, ours = listening.secrets
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         async with asyncio.timeout(_HANDSHAKE_SECONDS):
-            await _expect(accepted, theirs)
+            _verify(await _receive(accepted, _SECRET_BYTES), theirs)
+            pid = int.from_bytes(await _receive(accepted, _PID_BYTES))
+            own_ports.get(accepted.getsockname()[1], {})[accepted.getpeername()[1]] = pid
             await asyncio.get_running_loop().sock_sendall(accepted, ours)
 
 

@@ -9,7 +9,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from coord._system.local_sockets import FAMILY
+from coord._system.local_sockets import FAMILY, LoopbackSocket, own_ports
 
 _UCRED = struct.Struct("iII")  # pid, uid, gid
 _SOL_LOCAL, _LOCAL_PEERPID = 0, 2
@@ -21,8 +21,12 @@ def peer_pid(connected: socket.socket) -> int:
     Over TCP, Linux finds only children of this process, and macOS only this process and its children.
     """
     try:
+        if isinstance(connected, LoopbackSocket):
+            return 0  # only clients introduce themselves
         if connected.family != FAMILY:
-            return _tcp_owner(connected.getpeername()[:2], connected.getsockname()[:2])
+            theirs, ours = connected.getpeername()[:2], connected.getsockname()[:2]
+            clients = own_ports.get(ours[1]) if ours[0] == "127.0.0.1" else None
+            return _tcp_owner(theirs, ours) if clients is None else clients.get(theirs[1], 0)
         if sys.platform == "linux":
             return int(_UCRED.unpack(connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size))[0])
         else:

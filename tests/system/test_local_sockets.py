@@ -14,6 +14,7 @@ import pytest
 
 from coord._system import event_loops, files, local_sockets
 from coord._system.local_sockets import LoopbackSocket
+from coord._system.peers import peer_pid
 
 
 @pytest.fixture
@@ -42,6 +43,7 @@ def admit(listening: socket.socket) -> None:
     with listening.accept()[0] as accepted:
         accepted.setblocking(False)
         event_loops.run(local_sockets.admit(listening, accepted))
+        assert peer_pid(accepted) == os.getpid()
 
 
 @pytest.mark.parametrize("flavor", ["blocking", "asyncio"])
@@ -67,7 +69,7 @@ def test_a_server_without_the_secret_gets_no_request(listening, path, flavor):
     with ThreadPoolExecutor() as threads:
         connected = threads.submit(connect, path, flavor)
         with listening.accept()[0] as impostor:
-            impostor.sendall(impostor.recv(32))
+            impostor.sendall(impostor.recv(64)[:32])
             assert impostor.recv(64) == b""
         with pytest.raises(ConnectionRefusedError, match="secret"):
             connected.result()

@@ -57,6 +57,7 @@ def silent(_connection: Connection, _stream_id: int) -> None:
     """Take a request and say nothing."""
 
 
+@pytest.mark.linux
 def test_a_connection_that_was_closed_meanwhile(server: Answering) -> None:
     async def main(calls: AsyncPool) -> None:
         await call(calls)
@@ -213,6 +214,7 @@ def test_a_response_before_a_connection_that_broke(server: Answering) -> None:
     run(server, main)
 
 
+@pytest.mark.linux
 def test_a_response_that_came_while_the_loop_was_blocked(server: Answering) -> None:
     """The loop reads a part of it, and then looks at the clock."""
     server.answer = lambda connection, stream_id: connection.say(stream_id, b"x" * 4_000_000)
@@ -326,6 +328,7 @@ def test_nobody_listens(server: Answering, caplog: pytest.LogCaptureFixture) -> 
     assert not caplog.records, "asyncio tells of errors that nobody looked at"
 
 
+@pytest.mark.linux
 def test_a_call_that_is_cancelled_at_any_moment(server: Answering) -> None:
     """The server is told, the next call works, and no task is left that makes a connection."""
 

@@ -131,6 +131,7 @@ def test_a_command_and_its_children_end_with_the_lock(python: Start, client: coo
     wait_for_exit(grandchild)
 
 
+@pytest.mark.socket_table
 def test_a_process_registers_the_port_that_it_serves(python: Start, client: coord.Client) -> None:
     program = (
         "import coord, socket, sys\n"

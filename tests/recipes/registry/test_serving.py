@@ -52,6 +52,7 @@ def test_a_process_with_several_ports_must_name_one(monkeypatch):
 
 
 @pytest.mark.parametrize("event_loop", [False, True])
+@pytest.mark.socket_table
 def test_a_side_port_that_opens_first_is_not_the_address(monkeypatch, event_loop):
     for name in ("COORD_ADVERTISE", "POD_IP"):
         monkeypatch.delenv(name, raising=False)
