@@ -45,6 +45,16 @@ def terminate(pid: int) -> None:
             raise
 
 
+def kill_tree(pid: int) -> None:
+    """Kill a process and its descendants."""
+    import psutil
+
+    parent = psutil.Process(pid)
+    for process in (parent, *parent.children(recursive=True)):
+        with contextlib.suppress(psutil.Error):
+            process.kill()
+
+
 def resume(pid: int) -> None:
     """Continue a process if it was stopped by a signal."""
     if sys.platform != "win32":

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import typer
 
+from coord._system.processes import kill_tree
 from coord.errors import CheckFailed
 
 
@@ -45,16 +46,11 @@ def _check_tcp(host: str, port: int, timeout: float) -> None:
 
 
 def _check_command(command: str, timeout: float) -> None:
-    import psutil
-
     with subprocess.Popen(command, shell=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL) as shell:
         try:
             code = shell.wait(timeout)
         except subprocess.TimeoutExpired:
-            parent = psutil.Process(shell.pid)
-            for process in (parent, *parent.children(recursive=True)):
-                with suppress(psutil.Error):
-                    process.kill()
+            kill_tree(shell.pid)
             raise
     if code:
         raise CheckFailed(f"the check command exited with code {code}")

@@ -70,6 +70,7 @@ def test_a_side_port_that_opens_first_is_not_the_address(monkeypatch, event_loop
         assert listening.served_address(event_loop=event_loop) == f"127.0.0.1:{server.getsockname()[1]}"
 
 
+@pytest.mark.linux
 def test_sigterm_reaches_the_server_after_the_instance_was_deregistered(coord_client):
     ended = threading.Event()
     found: list[object] = []
