@@ -211,5 +211,6 @@ def send_datagram(address: str, message: bytes) -> None:
     """Send a message to a Unix datagram socket. A leading ``@`` means Linux's abstract namespace."""
     if sys.platform == "win32":
         raise OSError(errno.EAFNOSUPPORT, "Windows has no Unix datagram sockets")
-    with socket.socket(FAMILY, socket.SOCK_DGRAM) as sender:
-        sender.sendto(message, "\0" + address[1:] if address.startswith("@") else address)
+    else:
+        with socket.socket(FAMILY, socket.SOCK_DGRAM) as sender:
+            sender.sendto(message, "\0" + address[1:] if address.startswith("@") else address)
