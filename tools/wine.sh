@@ -17,6 +17,7 @@ export WINEPREFIX="$home/prefix" WINEDEBUG=-all WINEPATH="$(windows_path "$home/
 # Without Python's own ucrtbase, some errors arrive with errno 0.
 export WINEDLLOVERRIDES='mscoree=;mshtml=;winemenubuilder.exe=d;winedbg.exe=d;ucrtbase=n,b'
 export PYTHONTZPATH= # conda-forge ships time zones; Windows does not
+export OPENSSL_CONF="$(windows_path /etc/ssl/openssl.cnf)" # the tests make certificates, and conda-forge ships none
 unset PYTHONPATH
 
 install_python() {
