@@ -1,4 +1,4 @@
-"""Alarms, and the commands that they forbid."""
+"""Alarms and the commands they block."""
 
 from typing import Final
 
@@ -15,7 +15,7 @@ _REFUSED_IF_CORRUPT: Final = frozenset(
 
 
 class Alarms:
-    """The active alarms. Commands in the log activate and deactivate them.
+    """The active alarms, which are activated and deactivated through the log.
 
     Source: etcd server/etcdserver/api/v3alarm/alarms.go, server/etcdserver/apply/apply.go (applierV3Capped,
     applierV3Corrupt).
@@ -23,7 +23,7 @@ class Alarms:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._active: dict[tuple[int, int], bytes] = {}  # (type, member id) -> stored record
+        self._active: dict[tuple[int, int], bytes] = {}  # (type, member ID) -> stored record
 
     def load(self) -> None:
         """Load the alarms from the backend."""
@@ -33,7 +33,7 @@ class Alarms:
             self._active[member.alarm, member.memberID] = stored
 
     def apply(self, request: pb.AlarmRequest) -> list[pb.AlarmMember]:
-        """List, activate or deactivate alarms. Returns the alarms for the response."""
+        """List, activate or deactivate alarms. Return the alarms to include in the response."""
         match request.action:
             case pb.AlarmRequest.GET:
                 return self.get(request.alarm)
@@ -45,9 +45,10 @@ class Alarms:
                 return []
 
     def get(self, alarm: int = pb.NONE) -> list[pb.AlarmMember]:
-        """Return the alarms of one type, or all.
+        """Return the alarms of one type, or of all types.
 
-        They are sorted, because the order in memory differs after a restart and all members must respond alike.
+        They are sorted because the in-memory order changes after a restart and all members must return the same
+        response.
         """
         return [
             pb.AlarmMember(memberID=member, alarm=kind)  # type: ignore[arg-type]  # stubs want the enum, wire has ints
@@ -63,10 +64,10 @@ class Alarms:
         return any(kind == alarm for kind, _ in self._active)
 
     def check(self, kind: str, envelope: Envelope) -> None:
-        """Check that no alarm forbids a command.
+        """Check that no alarm blocks a command.
 
         Raises:
-            Refused: CORRUPT, or NO_SPACE if the command could add data. A put in a branch that is not taken counts.
+            Refused: CORRUPT, or NO_SPACE if the command could add data. Puts count even in a branch that is not taken.
         """
         if kind in _REFUSED_IF_CORRUPT and self.is_set(pb.CORRUPT):
             raise Refused(CORRUPT)

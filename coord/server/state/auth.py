@@ -1,8 +1,8 @@
-"""Users, roles and permissions: the part of the replicated state that says who may do what.
+"""Users, roles and permissions: the access control part of the replicated state.
 
-Commands in the log change users and roles, so every member knows the same ones. Writes are checked before they are
-proposed and again when they are applied, and reads after their read barrier. So a permission that was revoked on one
-member is not accepted by another one that has not heard of it yet.
+Users and roles are changed through the log, so they are the same on every member. Writes are checked before they are
+proposed and again when they are applied; reads are checked after their read barrier. A lagging member therefore never
+honours a permission that has been revoked.
 
 Source: etcd server/auth/store.go, range_perm_cache.go, simple_token.go, server/etcdserver/apply/auth.go.
 """
@@ -25,10 +25,10 @@ from coord.server.state.ranges import OPEN_END, bounds
 from coord.server.storage.backend import Backend, Bucket
 
 ROOT: Final = "root"
-"""The user that must exist while authentication is enabled, and the role that permits everything."""
+"""The user that must exist while authentication is enabled, and the role that grants all permissions."""
 
 MAX_NAME_BYTES: Final = 511
-"""Limit for names of users and roles: they are keys of the backend, and LMDB's keys are not longer."""
+"""The maximum length of user and role names. They are backend keys, so LMDB's key size limit applies."""
 
 _ENABLED: Final = b"authEnabled"
 _REVISION: Final = b"authRevision"
@@ -37,11 +37,11 @@ _WRITES: Final = frozenset((Permission.WRITE, Permission.READWRITE))
 
 
 class Caller(Protocol):
-    """Who wants something: the envelope of a command, or the identity of a call.
+    """The originator of a request: a command's envelope or an RPC's identity.
 
     Attributes:
-        user: Name of the user, empty for a caller without one.
-        auth_revision: If not 0, the caller is refused once users or roles have changed since this auth revision.
+        user: The user name, or empty for an anonymous caller.
+        auth_revision: If non-zero, the caller is rejected if users or roles have changed since this auth revision.
     """
 
     @property
@@ -51,11 +51,11 @@ class Caller(Protocol):
 
 
 class AuthStore:
-    """Users and roles, and the checks of permissions. The checks are only for enabled authentication.
+    """Users, roles and permission checks. The checks are meant only for when authentication is enabled.
 
     Attributes:
         enabled: Whether authentication is enabled.
-        revision: Number of changes of users and roles, from 1.
+        revision: The auth revision. It starts at 1 and is incremented whenever users or roles change.
         on_switch: Called when `enabled` may have changed.
         logins: The simple tokens.
     """
@@ -69,7 +69,7 @@ class AuthStore:
         self._lessor = lessor
         self._users: dict[str, User] = {}
         self._roles: dict[str, Role] = {}
-        self._ranges: dict[tuple[str, bool], KeyRanges] = {}  # (user, for writing) -> keys; filled when needed
+        self._ranges: dict[tuple[str, bool], KeyRanges] = {}  # (user, is write) -> keys; populated lazily
         self.commands: dict[str, tuple[Callable[[Any], None], Any]] = {
             "auth_enable": (self._enable, pb.AuthEnableResponse),
             "auth_disable": (self._disable, pb.AuthDisableResponse),
@@ -83,7 +83,7 @@ class AuthStore:
             "role_grant_permission": (self._grant_permission, pb.AuthRoleGrantPermissionResponse),
             "role_revoke_permission": (self._revoke_permission, pb.AuthRoleRevokePermissionResponse),
         }
-        """The commands of administrators: what applies them, and the type of the response."""
+        """The handler and response type of each admin command."""
 
     def load(self) -> None:
         """Load everything from the backend."""
@@ -98,10 +98,10 @@ class AuthStore:
     # --- permissions
 
     def authorize(self, kind: str, envelope: Envelope) -> None:
-        """Check whether the user of a command may do this.
+        """Check that a command's user is authorized to run it.
 
         Raises:
-            Refused: If it may not.
+            Refused: If the user is not authorized.
         """
         match kind:
             case "put":
@@ -115,13 +115,13 @@ class AuthStore:
             case _ if kind in self.commands or kind == "v2":
                 self.check_admin(envelope)
             case _:
-                pass  # was checked before it was proposed, or comes from the server itself
+                pass  # checked before it was proposed, or issued by the server itself
 
     def check_admin(self, caller: Caller) -> None:
-        """Check that the caller has the role ``root``.
+        """Check that the caller has the ``root`` role.
 
         Raises:
-            Refused: If not.
+            Refused: If the caller lacks the role.
         """
         if not caller.user:
             raise Refused(statuses.USER_EMPTY)
@@ -129,10 +129,10 @@ class AuthStore:
             raise Refused(statuses.PERMISSION_DENIED_STATUS if caller.user in self._users else statuses.USER_NOT_FOUND)
 
     def check_keys(self, caller: Caller, key: bytes, range_end: bytes = b"", *, write: bool = False) -> None:
-        """Check the permission to read or write a whole range.
+        """Check for permission to read or write an entire range.
 
         Raises:
-            Refused: If the caller lacks it, or its token was issued before users or roles changed.
+            Refused: If the caller lacks permission, or its token was issued before users or roles changed.
         """
         name = caller.user
         if not name:
@@ -145,19 +145,19 @@ class AuthStore:
             raise Refused(statuses.PERMISSION_DENIED_STATUS)
 
     def check_txn(self, caller: Caller, request: pb.TxnRequest) -> None:
-        """Check the permissions for all comparisons and for the operations of both branches, taken or not.
+        """Check permissions for all comparisons and for the operations in both branches.
 
         Raises:
             Refused: See `check_keys`.
         """
         if not caller.user and (request.success or request.failure):
-            raise Refused(statuses.USER_EMPTY)  # even without keys: nested empty transactions would enter the log
+            raise Refused(statuses.USER_EMPTY)  # even without keys, or nested empty transactions could enter the log
         leases: set[int] = set()
         self._check_operations(caller, request, leases)
         self.check_leases(caller, leases, write=True)
 
     def _check_operations(self, caller: Caller, request: pb.TxnRequest, leases: set[int]) -> None:
-        """Check the keys of a transaction, and add the leases of its puts to `leases`."""
+        """Check the keys in a transaction, and add the leases of its puts to `leases`."""
         for compare in request.compare:
             self.check_keys(caller, compare.key, compare.range_end)
         for operation in chain(request.success, request.failure):
@@ -176,33 +176,34 @@ class AuthStore:
                     pass
 
     def check_leases(self, caller: Caller, lease_ids: Iterable[int], *, write: bool = False) -> None:
-        """Check the permissions for all keys that are attached to the leases. Leases that do not exist have none.
+        """Check permissions for all keys attached to the leases. A nonexistent lease has no keys.
 
         Raises:
             Refused: See `check_keys`.
         """
         if self.has_role(caller.user, ROOT):
-            return  # even with an old token, as in etcd
+            return  # even with a stale token, as in etcd
         for lease_id in lease_ids:
-            # One key stands for all others in the same permitted range, so the size of the lease does not matter.
+            # One key represents all others in the same permitted range, so the cost does not depend on the size of the
+            # lease.
             start: bytes | None = b""
             while start is not None and (key := self._lessor.first_key(lease_id, start)) is not None:
                 self.check_keys(caller, key, write=write)
                 start = self._permitted(caller.user, write).end_after(key)
 
     def check_put(self, caller: Caller, request: pb.PutRequest) -> None:
-        """Check the permissions for a put.
+        """Check permissions for a put.
 
         Raises:
             Refused: See `check_keys`.
         """
         self._check_write(caller, request.key, b"", request.prev_kv)
         if request.lease:
-            # Otherwise the caller could not revoke the lease to which it attaches the key.
+            # Otherwise the caller could attach the key to a lease that it is not allowed to revoke.
             self.check_leases(caller, (request.lease,), write=True)
 
     def check_delete(self, caller: Caller, request: pb.DeleteRangeRequest) -> None:
-        """Check the permissions for a deletion.
+        """Check permissions for a delete.
 
         Raises:
             Refused: See `check_keys`.
@@ -215,7 +216,7 @@ class AuthStore:
             self.check_keys(caller, key, range_end)
 
     def _permitted(self, name: str, write: bool) -> KeyRanges:
-        """The keys that a user may read or write, from all its roles together."""
+        """The keys that a user may read or write, across all of the user's roles."""
         found = self._ranges.get((name, write))
         if found is None:
             kinds = _WRITES if write else _READS
@@ -238,7 +239,7 @@ class AuthStore:
         """Return a user.
 
         Raises:
-            Refused: If there is none with this name.
+            Refused: If the user does not exist.
         """
         if name not in self._users:
             raise Refused(statuses.USER_NOT_FOUND)
@@ -248,7 +249,7 @@ class AuthStore:
         """Return a role.
 
         Raises:
-            Refused: If there is none with this name.
+            Refused: If the user does not exist.
         """
         if name not in self._roles:
             raise Refused(statuses.ROLE_NOT_FOUND)
@@ -263,10 +264,10 @@ class AuthStore:
         return sorted(self._roles)
 
     def password_of(self, name: str) -> bytes:
-        """Return the hashed password with which a user can log in.
+        """Return a user's password hash.
 
         Raises:
-            Refused: If authentication is disabled, there is no such user, or it has no password.
+            Refused: If authentication is disabled, or the user does not exist or has no password.
         """
         if not self.enabled:
             raise Refused(statuses.AUTH_NOT_ENABLED)
@@ -279,7 +280,7 @@ class AuthStore:
     # --- commands
 
     def login(self, request: Login) -> None:
-        """Accept a token from now on.
+        """Register a token.
 
         Raises:
             Refused: See `password_of`.
@@ -395,7 +396,7 @@ class AuthStore:
         self._changed()
 
     def _keep_root(self, name: str) -> None:
-        """Refuse to remove the user or the role ``root`` while authentication is enabled."""
+        """Reject removal of the ``root`` user or role while authentication is enabled."""
         if self.enabled and name == ROOT:
             raise Refused(statuses.INVALID_AUTH_MANAGEMENT)
 
@@ -421,19 +422,19 @@ def _check_name(name: str, empty: statuses.Status) -> None:
 
 
 class Logins:
-    """The simple tokens: whose they are, and when they expire.
+    """Simple tokens, with their users and expiry times.
 
-    Every member learns them from the log. They are not stored, and each member forgets a token by its own clock.
+    Tokens are replicated through the log but not persisted. Each member expires them by its own clock.
     """
 
     def __init__(self, now: Callable[[], float], ttl: float) -> None:
-        """`ttl` is the number of seconds that a token lives after it was last used."""
+        """`ttl` is the number of seconds that a token remains valid after its last use."""
         self._now = now
         self._ttl = ttl
-        self._tokens: dict[str, tuple[str, float]] = {}  # token -> user, expiry; the next one to expire is first
+        self._tokens: dict[str, tuple[str, float]] = {}  # token -> (user, expiry), in order of expiry
 
     def add(self, token: str, user: str) -> None:
-        """Remember a new token."""
+        """Add a new token."""
         now = self._now()
         while self._tokens and next(iter(self._tokens.values()))[1] <= now:
             del self._tokens[next(iter(self._tokens))]
@@ -443,7 +444,7 @@ class Logins:
         return token in self._tokens
 
     def use(self, token: str) -> str | None:
-        """Return the user of a token, which then lives longer; None if it is unknown or has expired."""
+        """Return a token's user and extend its lifetime. Return None if it is unknown or has expired."""
         user, expiry = self._tokens.pop(token, ("", 0.0))
         now = self._now()
         if not user or expiry <= now:
@@ -452,9 +453,9 @@ class Logins:
         return user
 
     def remove(self, user: str) -> None:
-        """Forget all tokens of a user."""
+        """Invalidate all of a user's tokens."""
         self._tokens = {token: login for token, login in self._tokens.items() if login[0] != user}
 
     def clear(self) -> None:
-        """Forget all tokens."""
+        """Invalidate all tokens."""
         self._tokens = {}

@@ -1,4 +1,4 @@
-"""What a request counts towards the quota.
+"""The quota cost of requests.
 
 Source: etcd server/storage/quota.go.
 """
@@ -9,19 +9,19 @@ from typing import Final
 from coord._wire import rpc_pb2 as pb
 
 PUT_OVERHEAD: Final = 256
-"""Bytes that the quota counts for a put in addition to key and value."""
+"""The quota overhead of a put in bytes, in addition to its key and value."""
 
 LEASE_OVERHEAD: Final = 64
-"""Bytes that the quota counts for a lease."""
+"""The quota cost of a lease in bytes."""
 
 
 def put_cost(request: pb.PutRequest) -> int:
-    """Return the bytes that the quota counts for a put."""
+    """Return the quota cost of a put in bytes."""
     return PUT_OVERHEAD + len(request.key) + len(request.value)
 
 
 def txn_cost(request: pb.TxnRequest) -> int:
-    """Return the bytes that the quota counts for a transaction: those of its larger branch, executed or not."""
+    """Return the quota cost of a transaction in bytes: the cost of its larger branch, whether or not it runs."""
     return max(_branch_cost(request.success), _branch_cost(request.failure))
 
 

@@ -1,4 +1,4 @@
-"""Compares the hashes of all members to find corrupt ones."""
+"""Compares member hashes to detect corruption."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -8,26 +8,26 @@ from coord._wire.rpc_pb2 import HashKVResponse
 from coord._wire.statuses import COMPACTED, FUTURE_REVISION, Status
 
 UNKNOWN_MEMBER: Final = 0
-"""Result of `find_corrupt_members` if members differ but no majority agrees."""
+"""Returned by `find_corrupt_members` if the hashes differ and there is no majority."""
 
 
 def comparable_hashes(
     own: HashKVResponse, answers: Mapping[int, HashKVResponse | Status], revision: int, compacted: int
 ) -> dict[int, int | None]:
-    """Select the hashes that can be compared. Members with a different history are included with None.
+    """Select the comparable hashes. Members with a divergent history map to None.
 
-    Each member responds after it has applied everything that this member had applied when it asked. Afterwards this
-    member looks at its own revision again. So a member that lacks the revision or a compaction, or is ahead of this
-    member, has a different history. etcd only considers it slow, and did not find members with different revisions
-    (#13766).
+    Each member responds only after applying everything that this member had applied when it sent the request, and this
+    member then re-reads its own revision. A member that lacks the revision or a compaction, or is ahead of this member,
+    must therefore have diverged. etcd treats it as merely slow, and so failed to detect members with different
+    revisions (#13766).
 
     Source: etcd server/etcdserver/corrupt.go.
 
     Args:
-        own: Hash of this member.
-        answers: Responses of the others for the same revision, or the reason why there is none.
-        revision: Revision of this member after all responses.
-        compacted: Compacted revision of this member after all responses.
+        own: This member's hash.
+        answers: Each peer's response for the same revision, or the reason it is missing.
+        revision: This member's revision after all responses arrived.
+        compacted: This member's compact revision after all responses arrived.
     """
     found: dict[int, int | None] = {own.header.member_id: own.hash}
     for member, answer in answers.items():
@@ -42,17 +42,17 @@ def comparable_hashes(
 
 
 def find_corrupt_members(found: Mapping[int, int | None], members: int) -> list[int]:
-    """Return the members whose hash differs from that of a majority.
+    """Return the members whose hash differs from the majority's.
 
     The majority decides, as in etcd 3.6 (#14828). Earlier versions blamed the members that differed from the leader,
     even if the leader was the corrupt one (#14849).
 
     Args:
-        found: Result of `comparable_hashes`.
-        members: Number of all members.
+        found: The result of `comparable_hashes`.
+        members: The total number of members.
 
     Returns:
-        Member ids, or `UNKNOWN_MEMBER` if the hashes differ and no majority agrees.
+        Member IDs, or `UNKNOWN_MEMBER` if the hashes differ and there is no majority.
     """
     counted = Counter(found.values())
     if len(counted) <= 1:

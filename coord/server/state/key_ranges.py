@@ -38,7 +38,7 @@ class KeyRanges:
             starts[first:last], ends[first:last] = [merged[0]], [merged[1]]
 
     def contain(self, start: bytes, end: bytes | None) -> bool:
-        """Return whether a whole range is in the union."""
+        """Return whether the union covers an entire range."""
         at = bisect_right(self._starts, start) - 1
         if at < 0:
             return False

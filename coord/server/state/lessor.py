@@ -1,7 +1,8 @@
-"""Leases: their existence, their keys, and when they expire.
+"""Tracks leases, their attached keys and their expiry.
 
-Existence and TTL are replicated through the log and stored in the backend. Expiry times are known only to the member
-that decides about expiry, the primary. They depend on when it received a renewal, and they never enter the log.
+Leases and their TTLs are replicated through the log and stored in the backend. Expiry times are known only to the
+primary, the member responsible for expiring leases. They depend on when it received each renewal and are never written
+to the log.
 
 The caller passes the current time as `now` and revokes expired leases through the log.
 
@@ -27,40 +28,40 @@ from coord.server.storage.backend import Backend, Bucket
 
 MAX_TTL: Final = 9_000_000_000
 REVOKE_RETRY_SECONDS: Final = 3.0
-"""Time after which `Lessor.due` returns an expired lease again if it still exists."""
+"""The delay before `Lessor.due` returns an expired lease again if it still exists."""
 REVOKES_PER_SECOND: Final = 1000
 SCHEDULED_PER_CALL: Final = 400
-"""The leases that one call puts into the expiry queue at most: with 100,000, all of them take half a second."""
+"""The maximum number of leases added to the expiry queue per call. Adding 100,000 in one call takes half a second."""
 _ID_MASK: Final = (1 << 64) - 1
 _MIN_TTL: Final = 1
 _UNSORTED_KEYS_MAX: Final = 16
 
 
 class Lessor:
-    """All leases of the store.
+    """Manages all leases in the store.
 
-    Times inside of this class exclude pauses of the process; see `lengthen_all`.
+    Times within this class exclude process pauses; see `lengthen_all`.
 
     Attributes:
-        min_ttl: Smallest TTL that this member proposes, whatever the client requests. It is a setting of this member,
-            so it must not influence how log entries are applied. When it did, a member with another setting ended a
-            lease after 2 s although its holder had been told 8 s.
+        min_ttl: The minimum TTL that this member proposes, regardless of what the client requests. It is a local
+            setting, so it must not affect how log entries are applied. Otherwise a member with a different setting
+            could expire a lease after 2 s even though the client was granted 8 s.
         primary: Whether this member decides which leases have expired.
     """
 
     def __init__(self, backend: Backend, *, min_ttl: int = 2, checkpoint_interval: float = 0.0) -> None:
-        """Create the lessor. Without an interval this member proposes no checkpoints, but applies those of others."""
+        """Create the lessor. Without an interval, it applies other members' checkpoints but proposes none."""
         self._backend = backend
         self.min_ttl = min_ttl
         self._leases: dict[int, Lease] = {}
         self._of_key: dict[bytes, int] = {}  # attached key -> lease; mirrors Lease.keys
-        self._queue: SortedList = SortedList()  # (queued, id), one for each lease that can expire
-        self._revoking: set[int] = set()  # returned by `due` and not revoked yet
+        self._queue: SortedList = SortedList()  # (queued, ID) for each lease that can expire
+        self._revoking: set[int] = set()  # returned by `due` but not yet revoked
         self._paused_seconds = 0.0
         self.primary = False
-        self._epoch = 0  # counts changes of role; see `_get`
-        self._inherited: list[int] = []  # leases from before the promotion that may not be in the queue yet
-        self._inherited_from = 0.0  # the time from which their TTLs count
+        self._epoch = 0  # incremented on each role change; see `_get`
+        self._inherited: list[int] = []  # leases that predate the promotion and may not be queued yet
+        self._inherited_from = 0.0  # the time from which their TTLs are measured
         self._inherited_ttls: Counter[int] = Counter()
         self._checkpoints = CheckpointSchedule(checkpoint_interval)
 
@@ -70,7 +71,7 @@ class Lessor:
         """Create a lease and return its TTL.
 
         Raises:
-            Refused: If the TTL is too large or the id is taken.
+            Refused: If the TTL is too large or the ID is already in use.
         """
         if not lease_id:
             raise Refused(LEASE_NOT_FOUND)
@@ -78,7 +79,7 @@ class Lessor:
             raise Refused(LEASE_TTL_TOO_LARGE)
         if lease_id in self._leases:
             raise Refused(LEASE_EXISTS)
-        # Older versions applied the minimum here instead of before proposing, so their entries can contain any TTL.
+        # Older versions enforced the minimum here instead of before proposing, so their entries can contain any TTL.
         lease = Lease(lease_id, max(ttl, _MIN_TTL))
         lease.epoch = self._epoch
         self._leases[lease_id] = lease
@@ -98,7 +99,7 @@ class Lessor:
             raise Refused(LEASE_NOT_FOUND)
 
     def forget(self, lease_id: int) -> None:
-        """Remove a lease. Its keys must have been deleted before."""
+        """Remove a lease. Its keys must already have been deleted."""
         lease = self._leases.pop(lease_id)
         invariant(not lease.keys, "a lease was removed while keys were attached", lease=lease_id)
         self._revoking.discard(lease_id)
@@ -106,7 +107,7 @@ class Lessor:
         self._backend.delete(Bucket.LEASE, _stored_id(lease_id))
 
     def attach(self, lease_id: int, key: bytes) -> None:
-        """Attach `key` to a lease and detach it from any other. With 0 it is only detached."""
+        """Attach `key` to a lease, detaching it from any other. A lease ID of 0 only detaches it."""
         old = self._of_key.get(key)
         if old == lease_id:
             return
@@ -125,22 +126,22 @@ class Lessor:
             self._leases[old].keys.discard(key)
 
     def checkpoint(self, lease_id: int, remaining_ttl: int) -> None:
-        """Store the remaining TTL that the leader reported, 0 for the full TTL. It is used when leadership changes."""
+        """Store the remaining TTL reported by the leader (0 for the full TTL), for use after a leader change."""
         lease = self._leases.get(lease_id)
         if lease is not None:
             lease.remaining_ttl = remaining_ttl
-            # Checkpoints that were proposed before a renewal and are not applied before it were lost.
+            # Any checkpoint proposed before a renewal and still unapplied at this point has been lost.
             lease.unapplied_checkpoints = max(0, lease.unapplied_checkpoints - 1) if remaining_ttl else 0
             self._persist(lease)
 
     # --- expiry, known only to the primary
 
     def promote(self, now: float, extend: float) -> None:
-        """Make this member the primary. Every lease gets its full TTL again, plus `extend` seconds.
+        """Make this member the primary. Every lease is reset to its full TTL plus `extend` seconds.
 
-        A lease with a checkpoint that was not renewed since gets the remaining TTL of the checkpoint. This member does
-        not know the renewals that the previous leader received. With less time, a lease could end although its holder
-        keeps it alive.
+        A lease that has not been renewed since its last checkpoint gets the checkpointed TTL instead. This member has
+        not seen the renewals that the previous leader received, so with any less time a lease could expire while its
+        holder is keeping it alive.
         """
         self.demote()
         self.primary = True
@@ -148,19 +149,19 @@ class Lessor:
         self._schedule_inherited()
 
     def demote(self) -> None:
-        """Stop being the primary. Leases do not expire here any more."""
+        """Step down as the primary. Leases no longer expire on this member."""
         self.primary = False
         self._epoch += 1
         self._queue, self._revoking, self._inherited, self._inherited_ttls = SortedList(), set(), [], Counter()
         self._checkpoints.clear()
 
     def renew(self, lease_id: int, now: float) -> int:
-        """Give a lease its full TTL again. Returns the TTL, or 0 if the lease does not exist or has expired.
+        """Reset a lease to its full TTL. Return the TTL, or 0 if the lease does not exist or has expired.
 
-        If `is_checkpointed`, the renewal must be written to the log before the client is told.
+        If `is_checkpointed`, the renewal must be written to the log before it is acknowledged.
 
-        An expired lease cannot be renewed while its revocation is pending, even if a pause of the process would extend
-        it. Its keys are about to be deleted, so no client may be told that it is alive.
+        An expired lease cannot be renewed while its revocation is pending, even if a process pause would extend it. Its
+        keys are about to be deleted, so it must not be reported as alive.
         """
         invariant(self.primary, "a lease was renewed on a member that is not primary", lease=lease_id)
         lease = self._get(lease_id)
@@ -169,14 +170,14 @@ class Lessor:
             return 0
         self._checkpoints.plan(lease, now)
         lease.expiry = now + lease.ttl
-        if lease.queued > lease.expiry:  # an entry that is too early is corrected by `due` when it comes up
+        if lease.queued > lease.expiry:  # `due` reschedules a queue entry that fires too early
             self._enqueue(lease, lease.expiry)
         return lease.ttl
 
     def due(self, now: float, limit: int = 500) -> list[int]:
         """Return expired leases that must be revoked through the log, oldest expiry first.
 
-        A lease is returned again after `REVOKE_RETRY_SECONDS` if it still exists. One call does a limited amount of
+        A lease is returned again after `REVOKE_RETRY_SECONDS` if it still exists. Each call does a bounded amount of
         work; see `is_behind`.
         """
         now -= self._paused_seconds
@@ -197,26 +198,26 @@ class Lessor:
         return expired
 
     def is_behind(self, now: float) -> bool:
-        """Return whether `due` has leases left to look at."""
+        """Return whether `due` has more leases to process."""
         due = self.next_due()
         return bool(self._inherited) or (due is not None and due <= now)
 
     def next_due(self) -> float | None:
-        """Return the time before which `due` returns nothing, or None if no lease can expire."""
+        """Return the earliest time at which `due` can return a lease, or None if no lease can expire."""
         return self._queue[0][0] + self._paused_seconds if self._queue else None
 
     def lengthen_all(self, pause: float) -> None:
-        """Extend all leases by the time that the process was stopped. Holders could not renew them meanwhile."""
+        """Extend all leases by the duration of a process pause, during which they could not be renewed."""
         self._paused_seconds += pause
 
     def checkpoints(self, now: float, limit: int) -> list[tuple[int, int]]:
-        """Return (id, remaining seconds) of leases whose remaining TTL should be written to the log."""
+        """Return (ID, remaining seconds) for leases that are due for a checkpoint."""
         return self._checkpoints.due(self._leases, now - self._paused_seconds, limit)
 
     def is_checkpointed(self, lease_id: int) -> bool:
         """Return whether a new leader would give the lease less than its full TTL, now or soon.
 
-        A client may be told of a renewal only if the next leader respects it. So the renewal of such a lease must be
+        A renewal may be acknowledged only if the next leader would honour it, so renewals of such a lease must be
         written to the log first.
         """
         lease = self._get(lease_id)
@@ -231,11 +232,11 @@ class Lessor:
         return lease_id in self._leases
 
     def keys_of(self, lease_id: int) -> list[bytes]:
-        """Return the keys that are attached to a lease, in no particular order."""
+        """Return the keys attached to a lease, in no particular order."""
         return list(self._leases[lease_id].keys)
 
     def first_key(self, lease_id: int, start: bytes) -> bytes | None:
-        """Return the lowest key of a lease from `start` on; None if there is none, or no such lease."""
+        """Return a lease's first key at or after `start`, or None if there is no such key or lease."""
         lease = self._leases.get(lease_id)
         if lease is None:
             return None
@@ -243,7 +244,7 @@ class Lessor:
         if not isinstance(keys, SortedSet):
             if len(keys) <= _UNSORTED_KEYS_MAX:
                 return min((key for key in lease.keys if key >= start), default=None)
-            # Only permission checks need the order, so other leases do not pay for keeping it.
+            # Only permission checks need sorted keys, so other leases avoid the cost of maintaining the order.
             keys = lease.keys = SortedSet(keys)
         return next(keys.irange(start), None)
 
@@ -252,11 +253,11 @@ class Lessor:
         return self._leases[lease_id].ttl
 
     def failover_ttl(self, lease_id: int) -> int:
-        """Return the TTL that a lease gets from a new leader."""
+        """Return the TTL that a new leader would give a lease."""
         return self._leases[lease_id].failover_ttl
 
     def remaining(self, lease_id: int, now: float) -> float:
-        """Return the seconds until a lease expires. A member that is not the primary returns the granted TTL."""
+        """Return the seconds until a lease expires, or the granted TTL if this member is not the primary."""
         lease = self._get(lease_id)
         if lease is None or lease_id in self._revoking:
             return 0.0
@@ -265,7 +266,7 @@ class Lessor:
         return max(0.0, lease.expiry - (now - self._paused_seconds))
 
     def is_expired(self, lease_id: int, now: float) -> bool:
-        """Return whether a lease exists but has expired, so that its revocation is due or pending."""
+        """Return whether a lease has expired but has not yet been revoked."""
         lease = self._get(lease_id)
         return lease is not None and (lease_id in self._revoking or lease.expiry <= now - self._paused_seconds)
 
@@ -277,7 +278,7 @@ class Lessor:
     # --- restoring
 
     def load(self, keys: dict[bytes, int]) -> Steps[None]:
-        """Load a new lessor from the backend, and attach the keys that the store found to those leases that exist."""
+        """Load a new lessor from the backend, and attach the store's keys to the leases that exist."""
         for _, record in self._backend.scan(Bucket.LEASE):
             lease = decode(record)
             self._leases[lease.id] = lease
@@ -288,7 +289,7 @@ class Lessor:
             yield 1
 
     def adopt(self, loaded: Lessor) -> None:
-        """Take over the leases of a lessor that was just loaded. They do not expire before `promote`."""
+        """Adopt the leases of a freshly loaded lessor. They do not expire until `promote` is called."""
         self._leases, self._of_key = loaded._leases, loaded._of_key
         self.demote()
 
@@ -304,18 +305,18 @@ class Lessor:
         self._queue.add((time, lease.id))
 
     def _unqueue(self, lease: Lease) -> None:
-        """Remove the queue entry of a lease. Entries of removed leases would otherwise stay for the whole TTL."""
+        """Remove a lease's queue entry, which would otherwise outlive a revoked lease by up to its TTL."""
         if math.isfinite(lease.queued):
             self._queue.discard((lease.queued, lease.id))
 
     def _get(self, lease_id: int) -> Lease | None:
-        """Return a lease with its times for the present role. A change of role cannot visit all leases in one step."""
+        """Return a lease, lazily updating its times for the current role. A role change cannot visit every lease."""
         lease = self._leases.get(lease_id)
         if lease is not None and lease.epoch != self._epoch:
             lease.epoch, lease.unapplied_checkpoints = self._epoch, 0
             lease.expiry = lease.queued = lease.checkpoint_at = math.inf
             if self.primary:
-                # Like etcd's Promote, delay expiries that coincide, so that not all must be revoked within a second.
+                # Spread out coinciding expiries to limit the revocation rate, like etcd's Promote.
                 ttl = lease.failover_ttl
                 self._expire_at(lease, self._inherited_from + ttl + self._inherited_ttls[ttl] // REVOKES_PER_SECOND)
                 self._inherited_ttls[ttl] += 1
@@ -332,18 +333,18 @@ class Lessor:
 
 @dataclass(eq=False, slots=True)
 class Lease:
-    """One lease. Id, TTL, keys and remaining TTL are the same on every member; the other attributes are local.
+    """A lease. The ID, TTL, keys and remaining TTL are replicated; the other attributes are local.
 
     Attributes:
-        id: Id of the lease.
-        ttl: Seconds that were granted.
-        remaining_ttl: Seconds that were left at the last checkpoint, 0 for the full TTL.
-        keys: Keys that are attached to it.
+        id: The lease ID.
+        ttl: The granted TTL in seconds.
+        remaining_ttl: Seconds remaining at the last checkpoint, or 0 for the full TTL.
+        keys: The attached keys.
         epoch: The lessor's epoch for which the following attributes are valid.
-        expiry: When it expires; infinite unless this member is the primary.
-        queued: Time of its entry in the expiry queue. At most `expiry`, unless a revocation is pending.
+        expiry: The expiry time; infinite unless this member is the primary.
+        queued: The time of its entry in the expiry queue. No later than `expiry`, unless a revocation is pending.
         checkpoint_at: When to check whether a checkpoint is due; infinite for most leases.
-        unapplied_checkpoints: Checkpoints that this member has proposed and not yet seen applied.
+        unapplied_checkpoints: Checkpoints that this member has proposed but not yet applied.
     """
 
     id: int
@@ -358,18 +359,18 @@ class Lease:
 
     @property
     def failover_ttl(self) -> int:
-        """Seconds that the lease gets from a new leader."""
+        """The TTL in seconds that a new leader would give this lease."""
         return self.remaining_ttl or self.ttl
 
 
 def encode(lease: Lease) -> bytes:
-    """Encode a lease as leasepb.Lease. A snapshot for etcd can then contain the record unchanged."""
+    """Encode a lease as leasepb.Lease, so that the record can be copied unchanged into an etcd snapshot."""
     out = b"\x08%b\x10%b" % (varint(lease.id), varint(lease.ttl))
     return b"%b\x18%b" % (out, varint(lease.remaining_ttl)) if lease.remaining_ttl else out
 
 
 def decode(record: bytes) -> Lease:
-    """Decode a record that `encode` created."""
+    """Decode a record created by `encode`."""
     fields = {}
     at = 0
     while at < len(record):
@@ -384,37 +385,38 @@ def _stored_id(lease_id: int) -> bytes:
 
 
 class CheckpointSchedule:
-    """Decides when the remaining TTL of a lease should be written to the log.
+    """Schedules checkpoints, which write a lease's remaining TTL to the log.
 
-    A new leader does not know of renewals and gives every lease its full TTL again, or the remaining TTL of the last
-    checkpoint. A checkpoint is due when a new leader would extend the lease by more than the interval. A lease that is
-    renewed regularly never needs one.
+    A new leader has not seen past renewals, so it resets every lease to its full TTL or to its last checkpointed TTL. A
+    checkpoint is due when a new leader would extend the lease by more than the interval. A lease that is renewed
+    regularly never needs one.
 
     Source: etcd server/lease/lessor.go scheduleCheckpointIfNeeded, findDueScheduledCheckpoints.
     """
 
     def __init__(self, interval: float) -> None:
-        """Create an empty schedule. With an interval of 0 there are no checkpoints."""
+        """Create an empty schedule. An interval of 0 disables checkpoints."""
         self._interval = interval
-        # (time, id). An entry is outdated if its time is not the lease's `checkpoint_at`; `due` then drops it.
+        # (time, ID). An entry is stale if its time differs from the lease's `checkpoint_at`, in which case `due` drops
+        # it.
         self._queue: list[tuple[float, int]] = []
 
     def clear(self) -> None:
-        """Drop the schedule."""
+        """Clear the schedule."""
         self._queue = []
 
     def inherit(self, lease: Lease) -> None:
-        """Schedule a lease from before this member's promotion."""
+        """Schedule a lease that predates this member's promotion."""
         if self._interval and lease.failover_ttl > self._interval:
             self._schedule(lease, self._due_time(lease))
 
     def plan(self, lease: Lease, now: float) -> None:
-        """Schedule a lease that was granted or renewed, unless it is scheduled already."""
+        """Schedule a newly granted or renewed lease, unless it is already scheduled."""
         if self._interval and lease.ttl > self._interval and lease.checkpoint_at == math.inf:
             self._schedule(lease, now + self._interval)
 
     def due(self, leases: Mapping[int, Lease], now: float, limit: int) -> list[tuple[int, int]]:
-        """Return (id, remaining seconds, rounded up) of leases that need a checkpoint now."""
+        """Return (ID, remaining seconds rounded up) for leases that need a checkpoint now."""
         queue, interval = self._queue, self._interval
         checkpoints: list[tuple[int, int]] = []
         while queue and queue[0][0] <= now and len(checkpoints) < limit:
@@ -430,7 +432,8 @@ class CheckpointSchedule:
                 if left > interval:
                     self._schedule(lease, now + interval)
             elif due > now and lease.failover_ttl > interval:
-                # `failover_ttl` may be about to change: the entry that clears the checkpoint may not be applied yet.
+                # `failover_ttl` may be about to change, because the entry that clears the checkpoint may not have been
+                # applied yet.
                 self._schedule(lease, min(due, now + interval))
         return checkpoints
 

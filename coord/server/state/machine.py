@@ -1,8 +1,8 @@
-"""The replicated state machine: applies committed commands and answers reads.
+"""The replicated state machine: applies committed commands and serves reads.
 
-Only this module changes keys, leases, alarms, members and users. The same commands in the same order lead to the same
-state and the same responses on every member. So the result never depends on the clock, on randomness or on the settings
-of a member. A command that raises `Refused` has changed nothing.
+Only this module modifies keys, leases, alarms, members and users. The same commands in the same order must produce the
+same state and responses on every member, so results never depend on the clock, randomness or local settings. A command
+that raises `Refused` has no effect.
 
 Source: etcd server/etcdserver/apply/apply.go.
 """
@@ -33,15 +33,15 @@ from coord.server.state.v2.store import V2Store
 from coord.server.storage.backend import Backend
 from coord.server.watch.hub import WatchHub
 
-Response = Any  # one of the response messages of rpc.proto
+Response = Any  # a response message from rpc.proto
 Handler = Callable[[Any], Response]
 
 
 class StateMachine:
     """The replicated state: keys, leases, alarms, members and users. It also feeds the watchers.
 
-    Methods that end in `_steps` are for work that may take long; see `coord.server.runtime.steps`. Reads may run
-    between the steps of a command. They see the keys as they were before it, or with all of its changes.
+    Methods ending in `_steps` do potentially slow work incrementally; see `coord.server.runtime.steps`. Reads may run
+    between the steps of a command, and see either none or all of its changes to the keys.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class StateMachine:
     # --- commands
 
     def apply(self, envelope: Envelope) -> Response:
-        """Apply one command without a break.
+        """Apply a command without yielding.
 
         Raises:
             Refused: See `begin`.
@@ -100,13 +100,13 @@ class StateMachine:
         return finish(response) if isinstance(response, GeneratorType) else response
 
     def begin(self, envelope: Envelope, *, answered: bool = True) -> Response | Steps[Response]:
-        """Apply one command and return its response, or steps that must end before the next command begins.
+        """Apply a command and return its response, or steps that must finish before the next command starts.
 
-        If no request waits for the response, `answered` is False.
+        `answered` is False if no request is waiting for the response.
 
         Raises:
-            Refused: If the command is refused. Every member refuses it and nothing has changed. The exception is
-                RESPONSE_TOO_LARGE: the command was applied, and only the response is missing.
+            Refused: If the command is rejected. Every member rejects it, and it has no effect. The one exception is
+                RESPONSE_TOO_LARGE, where the command was applied and only the response is lost.
         """
         kind = str(envelope.WhichOneof("body"))
         handler = self._handlers.get(kind, _unknown)
@@ -115,7 +115,7 @@ class StateMachine:
         if self.auth.enabled:
             self.auth.authorize(kind, envelope)
         if not answered:
-            # Only now: every member must have checked the permission to read the same keys.
+            # This must come after the permission check, so that every member checks the same keys.
             drop_reads(envelope)
         return handler(getattr(envelope, kind, kind))
 
@@ -177,7 +177,7 @@ class StateMachine:
 
     def _member_attributes(self, attributes: Any) -> pb.MemberUpdateResponse:
         members = self.members.publish(attributes)
-        # As in etcd, headers of cluster responses have no revision.
+        # As in etcd, cluster response headers have no revision.
         return pb.MemberUpdateResponse(header=self.header(revision=0), members=members)
 
     def _membership_change(self, change: Any) -> list[pb.Member]:
@@ -196,7 +196,7 @@ class StateMachine:
     # --- reads
 
     def range(self, request: pb.RangeRequest) -> bytes:
-        """Return the encoded RangeResponse without a break. Meant for single keys; see `range_steps`.
+        """Return the encoded RangeResponse without yielding. Meant for single keys; see `range_steps`.
 
         Raises:
             Refused: If the revision is compacted or in the future.
@@ -206,7 +206,7 @@ class StateMachine:
         return self.header_field() + ranges.single_key(self.store, request)
 
     def range_steps(self, request: pb.RangeRequest) -> Steps[list[bytes]]:
-        """Read at the revision of the first step, and return the parts of the encoded RangeResponse.
+        """Read at the revision current at the first step, and return the parts of the encoded RangeResponse.
 
         The parts of a large response are never joined: copying 300 MB would block the server for half a second.
 
@@ -224,7 +224,7 @@ class StateMachine:
         return parts
 
     def read_txn_steps(self, request: pb.TxnRequest) -> Steps[pb.TxnResponse]:
-        """Run a read-only transaction at the revision of the first step; see `txn.is_readonly`.
+        """Run a read-only transaction at the revision current at the first step; see `txn.is_readonly`.
 
         Raises:
             Refused: If a requested revision is compacted or in the future, or the response would be too large.
@@ -236,7 +236,7 @@ class StateMachine:
         return response
 
     def lease_time_to_live(self, request: pb.LeaseTimeToLiveRequest) -> pb.LeaseTimeToLiveResponse:
-        """Return the remaining and the granted TTL. For a lease that does not exist, the TTL is -1."""
+        """Return the remaining and granted TTLs. The TTL is -1 if the lease does not exist."""
         response = pb.LeaseTimeToLiveResponse.FromString(self.header_field())
         response.ID = request.ID
         if request.ID not in self.lessor:
@@ -260,7 +260,7 @@ class StateMachine:
         return self.lessor.renew(lease_id, self._now())
 
     def hash_kv_steps(self, revision: int) -> Steps[pb.HashKVResponse]:
-        """Compute the hash of all keys at `revision`, 0 for the current one.
+        """Compute the hash of all keys at `revision`, or at the current revision if it is 0.
 
         Raises:
             Refused: If the revision is compacted or in the future.
@@ -284,29 +284,29 @@ class StateMachine:
 
     @property
     def compact_revision(self) -> int:
-        """The last compacted revision, -1 if nothing was ever compacted. Reads of earlier revisions are refused."""
+        """The last compacted revision, or -1 if there is none. Reads at earlier revisions are rejected."""
         return self.store.compact_revision
 
     @property
     def scrubbed_revision(self) -> int:
-        """The last compacted revision whose data was removed completely."""
+        """The last compacted revision whose data has been fully removed."""
         return self.store.finished_compaction
 
     # --- compaction
 
     @property
     def compaction_pending(self) -> bool:
-        """Whether data of a compacted revision remains to be removed."""
+        """Whether any compacted data has yet to be removed."""
         return is_compaction_pending(self.store)
 
     def compaction_steps(self) -> Steps[None]:
-        """Remove the data of compacted revisions; see `compact_steps`. To be run while `compaction_pending`."""
+        """Remove compacted data; see `compact_steps`. Run this while `compaction_pending` is true."""
         return compact_steps(self.store)
 
     # --- restoring
 
     def restore_steps(self) -> Steps[None]:
-        """Load the state from the backend. Leases do not expire before the lessor is promoted."""
+        """Load the state from the backend. Leases do not expire until the lessor is promoted."""
         self.alarms.load()
         self.members.load()
         self.auth.load()
@@ -314,7 +314,7 @@ class StateMachine:
         yield from self.lessor.load((yield from self.store.load()))
 
     def adopt(self, loaded: StateMachine) -> None:
-        """Take over a state that was loaded from the snapshot that has just replaced the backend's data."""
+        """Adopt the state loaded from the snapshot that has just replaced the backend's data."""
         skipped = self.store.revision + 1
         self.store.adopt(loaded.store)
         self.lessor.adopt(loaded.lessor)
@@ -341,7 +341,7 @@ class StateMachine:
         )
 
     def header_field(self) -> bytes:
-        """Return the current header, encoded as field 1 of a response. It is cached until revision or term change."""
+        """Return the current header encoded as response field 1. It is cached until the revision or term changes."""
         now = self.store.revision, self._term()
         if now != self._header_for:
             self._header = self.encode_header(now[0])
@@ -367,5 +367,5 @@ def _with_header(response: Response | None, header: bytes) -> Response:
 
 
 def _unknown(kind: object) -> Response:
-    """Stop at an entry that this version does not know. To skip it would make this member's state differ."""
+    """Fail on an entry that this version does not recognize. Skipping it would make this member diverge."""
     invariant(False, "a log entry has an unknown kind", kind=kind)

@@ -1,6 +1,7 @@
-"""The members of the cluster and the attributes that they publish, stored in the backend.
+"""Cluster members and their published attributes, stored in the backend.
 
-A removed id is never accepted again. The removed member may still be running, and would vote with a log of its own.
+A removed ID is never accepted again, because the removed member may still be running and would vote based on a
+divergent log.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ _REMOVED: Final = b"removed/"
 
 
 class Members:
-    """The current members, and the ids of removed ones."""
+    """The current members and the IDs of removed ones."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
@@ -37,7 +38,7 @@ class Members:
                 self._members[int.from_bytes(stored, "big")] = pb.Member.FromString(record)
 
     def publish(self, attributes: MemberAttributes) -> list[pb.Member]:
-        """Set name and client URLs of a member and return all members. An unknown member is ignored."""
+        """Set a member's name and client URLs, and return all members. Unknown members are ignored."""
         member = self._members.get(attributes.member_id)
         if member is None:
             return self.list()
@@ -55,7 +56,7 @@ class Members:
         """Apply one membership change and return all members.
 
         Raises:
-            Refused: If the change is not possible with the current members.
+            Refused: If the change is invalid for the current membership.
         """
         member = change.member
         if change.kind == MembershipChange.ADD:
@@ -83,7 +84,7 @@ class Members:
         self.put(member)
 
     def _remove(self, member_id: int) -> None:
-        # The check before the proposal is not enough, because two removals can be proposed at the same time.
+        # Checking before proposing is not enough, because two removals can be proposed concurrently.
         if all(each.isLearner or member_id == each.ID for each in self._members.values()):
             raise Refused(statuses.NOT_ENOUGH_STARTED)
         del self._members[member_id]
@@ -97,7 +98,7 @@ class Members:
             raise Refused(statuses.PEER_URLS_EXIST)
 
     def is_removed(self, member_id: int) -> bool:
-        """Return whether a member with this id was removed."""
+        """Return whether the member with this ID has been removed."""
         return member_id in self._removed
 
     def is_learner(self, member_id: int) -> bool:
@@ -106,11 +107,11 @@ class Members:
         return member is not None and member.isLearner
 
     def get(self, member_id: int) -> pb.Member | None:
-        """Return the member with this id, or None."""
+        """Return the member with this ID, or None."""
         return self._members.get(member_id)
 
     def list(self) -> list[pb.Member]:
-        """Return all members, sorted by id."""
+        """Return all members, sorted by ID."""
         return [self._members[member_id] for member_id in sorted(self._members)]
 
     def _put(self, member: pb.Member) -> None:
@@ -122,12 +123,12 @@ def _member_key(member_id: int) -> bytes:
 
 
 def decode_members(pairs: Iterable[tuple[bytes, bytes]]) -> list[pb.Member]:
-    """Decode the members among the records of the MEMBERS bucket, which also contains the removed ids."""
+    """Decode the members in the MEMBERS bucket, which also holds the IDs of removed members."""
     return [pb.Member.FromString(record) for stored, record in pairs if not stored.startswith(_REMOVED)]
 
 
 def conf_state_of(members: Iterable[pb.Member]) -> ConfState:
-    """Return the Raft configuration with these members."""
+    """Return the Raft configuration for these members."""
     known = sorted(members, key=lambda each: each.ID)
     return ConfState(
         tuple(each.ID for each in known if not each.isLearner),

@@ -1,7 +1,7 @@
-"""Range requests: they select records and join the stored bytes into an encoded RangeResponse.
+"""Range requests: selects records and concatenates their stored bytes into an encoded RangeResponse.
 
-Every read is done at one revision, and in steps, so that a range over a million keys does not block the server. There
-may be writes between the steps. The caller pins the revision, or checks after each step that it is not compacted.
+Each read runs at a single revision, in steps, so that a range over a million keys does not block the server. Writes may
+run between steps. The caller either pins the revision or checks after each step that it has not been compacted.
 
 Source: etcd server/etcdserver/txn/range.go.
 """
@@ -21,16 +21,16 @@ from coord.server.mvcc.store import Store
 from coord.server.runtime.steps import UNIT_BYTES
 
 SLICE: Final = 500
-"""Keys that are processed in one step."""
+"""The number of keys processed per step."""
 
 LARGE: Final = 1000
 
 OPEN_END: Final = b"\x00"
-"""Value of `range_end` for a range without upper bound."""
+"""The `range_end` of a range with no upper bound."""
 
 Range = pb.RangeRequest
 Parts: TypeAlias = Iterator[tuple[int, bytes]]
-"""Units of work and fields of an encoded response, for each step. A step that only scans yields b""."""
+"""The work units and encoded response fields of each step. A step that only scans yields b""."""
 
 _FIELDS: Final = {Range.KEY: 0, Range.CREATE: 1, Range.MOD: 2, Range.VERSION: 3, Range.VALUE: 4}
 """Positions of the sort targets in a `Record`."""
@@ -48,7 +48,7 @@ def check_streamable(request: pb.RangeRequest) -> None:
     """Check that RangeStream supports the request.
 
     Raises:
-        Refused: If it has a filter or another order than by key.
+        Refused: If it has a filter or is not sorted by key.
     """
     if request.sort_order != Range.NONE and not _ordered_by_key(request):
         raise Refused(Status(UNIMPLEMENTED, "RangeStream does not support custom sort orders"))
@@ -57,7 +57,7 @@ def check_streamable(request: pb.RangeRequest) -> None:
 
 
 def is_large(store: Store, request: pb.RangeRequest) -> bool:
-    """Return whether a read may have to look at many keys. Takes O(log n)."""
+    """Return whether a read may have to scan many keys. Runs in O(log n)."""
     if not request.range_end:
         return False
     start, end = bounds(request.key, request.range_end)
@@ -69,7 +69,7 @@ def is_large(store: Store, request: pb.RangeRequest) -> bool:
 
 
 def single_key(store: Store, request: pb.RangeRequest) -> bytes:
-    """Read the newest record of a single key, even if it is not committed. Most reads are of this kind."""
+    """Read the latest record for a single key, even if uncommitted. This is the most common type of read."""
     if request.count_only:
         return _encode_count(int(request.key in store.index.live))
     record = store.get(request.key)
@@ -85,7 +85,7 @@ def single_key(store: Store, request: pb.RangeRequest) -> bytes:
 
 
 def read(store: Store, request: pb.RangeRequest, default_revision: int) -> Parts:
-    """Read a range whose revision is readable. The response has no header."""
+    """Read a range at a readable revision. The response has no header."""
     revision = request.revision if request.revision > 0 else default_revision
     is_newest = revision == store.read_revision
     if is_newest and not request.range_end:
@@ -104,7 +104,7 @@ def stream_parts(store: Store, request: pb.RangeRequest, encode_header: Callable
     The revision is not pinned, as in etcd: a client that stops reading must not delay compaction.
 
     Raises:
-        Refused: If the revision is in the future, or is compacted before the end.
+        Refused: If the revision is in the future or is compacted before the read finishes.
     """
     revision, header = request.revision if request.revision > 0 else store.revision, encode_header()
     store.check_readable(revision)
@@ -137,9 +137,9 @@ def _has_filter(request: pb.RangeRequest) -> bool:
 
 
 def _make_filter(request: pb.RangeRequest) -> Callable[[int, int], bool]:
-    """Return a function that checks (create revision, mod revision) against the bounds of the request.
+    """Return a predicate that checks (create revision, mod revision) against the request's bounds.
 
-    A bound of 0 is not set. Negative bounds are compared as numbers.
+    A bound of 0 means unset. Negative bounds have no special meaning.
     """
     min_mod, max_mod = request.min_mod_revision, request.max_mod_revision
     min_create, max_create = request.min_create_revision, request.max_create_revision
@@ -158,7 +158,7 @@ def _make_filter(request: pb.RangeRequest) -> Callable[[int, int], bool]:
 def scan(
     store: Store, key: bytes, range_end: bytes, revision: int, first_size: int = 0
 ) -> Iterator[tuple[int, list[tuple[bytes, bytes]]]]:
-    """Yield units of work and (key, revision key) of the keys that exist at `revision`, in slices and in key order."""
+    """Yield work units and slices of (key, revision key) for the keys that exist at `revision`, in key order."""
     index, size = store.index, first_size or SLICE
     if not range_end:
         stored = index.find(key, revision)
@@ -166,8 +166,8 @@ def scan(
         return
     end = bounds(key, range_end)[1]
     while True:
-        # A read of the newest revision can skip deleted keys. This matters for the wait queue of a lock: each release
-        # leaves a deleted key until the next compaction.
+        # A read at the latest revision can skip deleted keys. This matters for a lock's wait queue, where each release
+        # leaves a tombstone until the next compaction.
         if revision == store.read_revision:
             keys, live = index.select(key, end, size), index.live
             yield 2 + len(keys) // 4, [(each, live[each][:REVISION_KEY_LEN]) for each in keys]
@@ -180,7 +180,7 @@ def scan(
 
 
 def describe(store: Store, key: bytes, stored: bytes, *, complete: bool) -> tuple[int, Record | tuple[Any, ...]]:
-    """Return units of work and the fields of a record. Value and lease may be missing, unless it must be `complete`."""
+    """Return work units and a record's fields. The value and lease may be omitted unless `complete` is true."""
     entry = store.index.live.get(key)
     if not complete and entry is not None and entry.startswith(stored):
         return 1, (key, *store.index.metadata(key))
@@ -189,7 +189,7 @@ def describe(store: Store, key: bytes, stored: bytes, *, complete: bool) -> tupl
 
 
 def _in_key_order(store: Store, request: pb.RangeRequest, revision: int) -> Parts:
-    """Read records in key order. At an old revision, the scan continues after the limit to count the keys."""
+    """Read records in key order. At an old revision, the scan continues past the limit to count the keys."""
     limit = max(request.limit, 0)
     count = None
     if limit and revision == store.read_revision:
@@ -210,9 +210,10 @@ def _in_key_order(store: Store, request: pb.RangeRequest, revision: int) -> Part
 
 
 def _filtered_or_sorted(store: Store, request: pb.RangeRequest, revision: int) -> Parts:
-    """Read records with a filter or another order than by key. Each slice is sorted, and the slices are merged."""
+    """Read records with a filter or a custom sort order. Each slice is sorted, then the slices are merged."""
     limit, passes = max(request.limit, 0), _make_filter(request) if _has_filter(request) else None
-    # Without an explicit order etcd fetches limit + 1 keys in key order and sorts only those. Clients can see this.
+    # Without an explicit order, etcd fetches limit + 1 keys in key order and sorts only those. This is visible to
+    # clients.
     cut = limit + 1 if limit and request.sort_order == Range.NONE and passes is None else 0
     descending = request.sort_order == Range.DESCEND
     field, by_value = _FIELDS[request.sort_target], request.sort_target == Range.VALUE
@@ -255,7 +256,7 @@ def _encode_kvs(records: list[bytes], request: pb.RangeRequest) -> bytes:
 def _without_value(request: pb.RangeRequest, record: bytes) -> bytes:
     """Return the record for a `keys_only` request.
 
-    Since version 3.7 etcd answers from its index, which does not contain the lease, unless it sorts by value.
+    Since 3.7, etcd serves these requests from its index, which does not contain the lease, unless sorting by value.
     """
     return without_value(record, lease=request.sort_target == Range.VALUE)
 

@@ -1,8 +1,8 @@
-"""Transactions and the write operations, and checks of requests that need no store.
+"""Transactions and write operations.
 
-A transaction runs in three phases. First all comparisons are evaluated, including those of nested transactions on the
-chosen path. Then every operation on this path is checked. Only then are the operations executed, and none of them can
-fail.
+A transaction runs in three phases. First, all comparisons are evaluated, including those in nested transactions on the
+chosen path. Next, every operation on that path is checked. Only then are the operations executed, at which point none
+of them can fail.
 
 Source: etcd server/etcdserver/txn/txn.go.
 """
@@ -27,24 +27,25 @@ from coord.server.state.ranges import bounds
 
 
 def drop_reads(envelope: Envelope) -> None:
-    """Remove the reads from a command whose response is not needed. Its effects and refusals stay the same.
+    """Strip the reads from a command whose response is not needed, preserving its effects and errors.
 
-    Every member applies a command, and again when it replays its log, but at most one client waits for the response. A
-    transaction of 1 KB that read 2 GB once crashed all members at the same time, and then each of them on every start.
+    Every member applies each command, and applies it again on log replay, but at most one client waits for the
+    response. Without this, a 1 KB transaction that reads 2 GB could crash all members simultaneously, and again on
+    every restart.
 
-    Source: etcd server/etcdserver/server.go removeNeedlessRangeReqs. etcd removes the reads completely, together with
-    the check of their revision. So the member whose client waits can refuse a transaction that the others apply.
+    Source: etcd server/etcdserver/server.go removeNeedlessRangeReqs. etcd removes the reads entirely, including their
+    revision check, so the member serving the client can reject a transaction that the others apply.
     """
     _drop_reads(envelope, str(envelope.WhichOneof("body")))
 
 
 def _drop_reads(message: Any, field: str) -> None:
-    """Remove the reads from one field of an envelope or of a transaction's operation."""
+    """Strip the reads from one field of an envelope or transaction operation."""
     match field.removeprefix("request_"):
         case "put" | "delete_range":
             getattr(message, field).prev_kv = False
         case "range":
-            # The revision must stay, because it decides whether the transaction is refused.
+            # Keep the revision, because it determines whether the transaction is rejected.
             message.request_range.range_end = b""
             message.request_range.count_only = True
         case "txn":
@@ -58,8 +59,9 @@ def _drop_reads(message: Any, field: str) -> None:
 Compare = pb.Compare
 
 MAX_RESPONSE_BYTES: Final = 128 << 20
-"""Limit for the records in a response to a transaction or delete. Each of a hundred ranges can read the whole database.
-A response of this size already blocks the event loop for half a second, and an election starts after one second."""
+"""The size limit for the records in a transaction or delete response, since each of a hundred ranges could read the
+whole database. A response this large already blocks the event loop for half a second, and an election starts after one
+second."""
 
 RESPONSE_TOO_LARGE: Final = Status(UNKNOWN, "the transaction was applied, but its response would be too large")
 """The code is UNKNOWN, because clients take other codes to mean that the transaction was not applied."""
@@ -72,16 +74,16 @@ _COMPARED: Final = {
     Compare.VALUE: (4, "value"),
     Compare.LEASE: (5, "lease"),
 }
-"""For each target of a comparison, its position in a `Record` and the field that holds the operand."""
+"""For each comparison target, its position in a `Record` and the field that holds the operand."""
 
 _OPERATION_UNITS: Final = 4
 _DELETED_PER_STEP: Final = 64
 
 
 class Transaction:
-    """One transaction, or one delete. The caller commits the store afterwards.
+    """A single transaction or delete. The caller commits the store afterwards.
 
-    Nothing else may write between the steps, unless the transaction is read-only and its revisions are pinned.
+    No other writes may run between steps, unless the transaction is read-only and its revisions are pinned.
     """
 
     __slots__ = ("_bytes_left", "_compact_revision", "_revision", "_store", "_writer")
@@ -89,15 +91,15 @@ class Transaction:
     def __init__(self, store: Store, writer: Writer) -> None:
         self._store = store
         self._writer = writer
-        self._revision = store.revision  # at which it reads
+        self._revision = store.revision  # the revision to read at
         self._compact_revision = store.compact_revision
         self._bytes_left = MAX_RESPONSE_BYTES  # negative if the response is too large
 
     def run(self, request: pb.TxnRequest) -> Steps[pb.TxnResponse | None]:
-        """Run a transaction. Returns the response without its header, or None if it would be too large.
+        """Run a transaction. Return the response without its header, or None if it would be too large.
 
         Raises:
-            Refused: If an operation on the chosen path is not possible. Nothing was written.
+            Refused: If an operation on the chosen path is invalid. Nothing is written in that case.
         """
         path = yield from self._choose_path(request)
         for operation in _flatten(path) if path.nested else path.operations:
@@ -110,7 +112,7 @@ class Transaction:
     def delete(
         self, request: pb.DeleteRangeRequest, response: pb.DeleteRangeResponse
     ) -> Steps[pb.DeleteRangeResponse | None]:
-        """Delete a range. Returns `response` without its header, or None if it would be too large."""
+        """Delete a range. Return `response` without its header, or None if it would be too large."""
         store, index = self._store, self._store.index
         start, end = bounds(request.key, request.range_end)
         keys = index.select(start, end, _DELETED_PER_STEP) if request.range_end else [start] * (start in index.live)
@@ -140,8 +142,8 @@ class Transaction:
     def _holds(self, compare: pb.Compare) -> Steps[bool]:
         """Return whether every key in the compared range satisfies the comparison.
 
-        A range without keys is treated as one key whose revisions, version and lease are 0. It has no value, so a
-        comparison of values is false whatever the operator. An unknown target compares 0 with 0.
+        An empty range is treated as a single key whose revisions, version and lease are 0. That key has no value, so
+        value comparisons are false regardless of the operator. An unknown target compares 0 with 0.
         """
         if compare.target not in _COMPARED:
             return _satisfies(compare.result, 0, 0)
@@ -161,17 +163,17 @@ class Transaction:
     # --- phase 2: checks
 
     def _check(self, operation: pb.RequestOp) -> None:
-        """Refuse the transaction if an operation on the path is not possible, as etcd does since version 3.6."""
+        """Reject the transaction if any operation on the path is invalid, as etcd has done since 3.6."""
         kind = operation.WhichOneof("request")
         if kind == "request_put":
-            # As in etcd, the order differs from that of a single put.
+            # As in etcd, the checks run in a different order than for a standalone put.
             self._writer.check_existing(operation.request_put)
             self._writer.check_lease(operation.request_put)
         elif kind == "request_range":
             self._check_revision(operation.request_range.revision)
 
     def _check_revision(self, revision: int) -> None:
-        """Check a requested revision. Unlike in a single read, a negative one does not mean the current revision."""
+        """Check a requested revision. Unlike in a standalone read, a negative value does not mean the latest."""
         if not revision:
             return
         if revision > self._revision:
@@ -210,7 +212,7 @@ class Transaction:
             yield _OPERATION_UNITS
 
     def _add(self, response: Message, fields: bytes) -> bool:
-        """Add encoded fields to a response. Returns False, and adds nothing, if the limit is exceeded."""
+        """Add encoded fields to a response. If they would exceed the limit, add nothing and return False."""
         self._bytes_left -= len(fields)
         if self._bytes_left >= 0:
             response.MergeFromString(fields)
@@ -218,7 +220,7 @@ class Transaction:
 
 
 class _Path(NamedTuple):
-    """The branch that a transaction takes, and the paths of the nested transactions in it, in order."""
+    """The branch that a transaction takes, and the paths of its nested transactions, in order."""
 
     succeeded: bool
     operations: Sequence[pb.RequestOp]
@@ -226,7 +228,7 @@ class _Path(NamedTuple):
 
 
 def _flatten(path: _Path) -> Iterator[pb.RequestOp]:
-    """Yield every operation of a path in order of execution, with those of nested transactions in their place."""
+    """Yield the operations on a path in execution order, flattening nested transactions."""
     nested = iter(path.nested)
     for operation in path.operations:
         if operation.WhichOneof("request") == "request_txn":
@@ -251,13 +253,13 @@ def _satisfies(result: int, stored: int | bytes, operand: int | bytes) -> bool:
 
 
 class Writer:
-    """Puts and deletes, alone or in a transaction. Keys and lease attachments change together.
+    """Puts and deletes, standalone or in a transaction. Keys and lease attachments are updated together.
 
-    All puts of a request must be checked before the first one is executed.
+    All puts in a request must be checked before the first one is executed.
 
     Attributes:
-        puts: how many keys were set since the start of the process.
-        deletes: how many were deleted.
+        puts: The number of keys written since the process started.
+        deletes: The number of keys deleted since the process started.
     """
 
     def __init__(self, store: Store, lessor: Lessor) -> None:
@@ -267,7 +269,7 @@ class Writer:
         self.deletes = 0
 
     def check_lease(self, request: pb.PutRequest) -> None:
-        """Check that the lease of a put exists.
+        """Check that a put's lease exists.
 
         Raises:
             Refused: If it does not (LEASE_NOT_FOUND).
@@ -285,7 +287,7 @@ class Writer:
             raise Refused(KEY_NOT_FOUND)
 
     def put(self, request: pb.PutRequest) -> bytes | None:
-        """Execute a put that was checked. Returns the previous record if requested."""
+        """Execute a validated put. Return the previous record if requested."""
         store = self._store
         key, value, lease = request.key, request.value, request.lease
         previous = None
@@ -302,17 +304,17 @@ class Writer:
         return previous
 
     def _keep_existing(self, request: pb.PutRequest) -> tuple[bytes, int]:
-        """Return value and lease for a put that keeps one or both of them.
+        """Return the value and lease for a put that keeps either or both.
 
-        The key may have been deleted earlier in the same transaction, after the check. Then it is treated as a key
-        without value and lease. etcd panics in this case.
+        The key may have been deleted earlier in the same transaction, after the check. It is then treated as having no
+        value and no lease, whereas etcd panics.
         """
         record = self._store.get(request.key)
         value, lease = (b"", 0) if record is None else decode_record(record)[4:]
         return value if request.ignore_value else request.value, lease if request.ignore_lease else request.lease
 
     def delete(self, keys: list[bytes]) -> int:
-        """Delete existing keys in the given order. Returns the units of work."""
+        """Delete existing keys in the given order. Return the number of work units."""
         self.deletes += len(keys)
         delete, detach = self._store.delete, self._lessor.detach
         for key in keys:
@@ -321,7 +323,7 @@ class Writer:
         return 3 * len(keys) + sum(map(len, keys)) // UNIT_BYTES
 
     def revoke(self, lease_id: int) -> Steps[pb.LeaseRevokeResponse]:
-        """Delete a lease, and its keys in ascending order. Returns the response without its header.
+        """Delete a lease and its keys, in ascending key order. Return the response without its header.
 
         Raises:
             Refused: If the lease does not exist (LEASE_NOT_FOUND).

@@ -11,8 +11,9 @@ from coord._wire.statuses import Refused
 from coord.server.state.key_ranges import KeyRanges
 
 MAX_TXN_DEPTH: Final = 32
-"""Maximum nesting of transactions. protobuf reads messages up to 100 levels deep, but also writes deeper ones. Without
-this limit, a log entry with 49 nested transactions could be written but not read, and the server could not start."""
+"""The maximum transaction nesting depth. protobuf parses messages only up to 100 levels deep, but will serialize deeper
+ones. Without this limit, a log entry with 49 nested transactions could be written but not read back, and the server
+would fail to start."""
 
 _SORT_ORDERS: Final = frozenset(pb.RangeRequest.SortOrder.values())
 _SORT_TARGETS: Final = frozenset(pb.RangeRequest.SortTarget.values())
@@ -34,7 +35,7 @@ def check_put(request: pb.PutRequest) -> None:
     """Check a Put request.
 
     Raises:
-        Refused: If the key is missing, or a value or lease is given although the existing one is to be kept.
+        Refused: If the key is missing, or a value or lease is given together with the flag to keep the existing one.
     """
     if not request.key:
         raise Refused(statuses.KEY_NOT_PROVIDED)
@@ -55,7 +56,7 @@ def check_delete(request: pb.DeleteRangeRequest) -> None:
 
 
 def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
-    """Check a Txn request: first the operations, then whether a key is written twice.
+    """Check a Txn request: first its operations, then for duplicate keys.
 
     Raises:
         Refused: If there are too many operations, an operation is invalid or empty, or a key is written twice.
@@ -66,7 +67,7 @@ def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
 
 
 def _check_operations(request: pb.TxnRequest, max_ops: int, depth_left: int = MAX_TXN_DEPTH) -> bool:
-    """Check all operations. Returns whether a key may be written twice, because a branch has several writes."""
+    """Check all operations. Return whether a branch has several writes, and so could have duplicate keys."""
     longest = max(len(request.compare), len(request.success), len(request.failure))
     if longest > max_ops or not depth_left:
         raise Refused(statuses.TOO_MANY_OPS)
@@ -127,7 +128,7 @@ def _check_nested(request: pb.TxnRequest, puts: set[bytes], deletes: KeyRanges) 
 
 
 def _add_puts(keys: Iterable[bytes], conflicting: set[bytes], puts: set[bytes], deletes: KeyRanges) -> None:
-    """Add `keys` to `puts`. Refuse the request if one of them is in `conflicting` or `deletes`."""
+    """Add `keys` to `puts`. Reject the request if any of them is in `conflicting` or `deletes`."""
     for key in keys:
         if key in conflicting or deletes.contain(key, key + b"\0"):
             raise Refused(statuses.DUPLICATE_KEY)
@@ -135,7 +136,7 @@ def _add_puts(keys: Iterable[bytes], conflicting: set[bytes], puts: set[bytes], 
 
 
 def is_readonly(request: pb.TxnRequest) -> bool:
-    """Return whether no branch can write, so that no log entry is needed. A nested transaction counts as a write."""
+    """Return True if neither branch writes, so no log entry is needed. A nested transaction counts as a write."""
     return all(
         operation.WhichOneof("request") == "request_range"
         for branch in (request.success, request.failure)
@@ -144,7 +145,7 @@ def is_readonly(request: pb.TxnRequest) -> bool:
 
 
 def is_serializable(request: pb.TxnRequest) -> bool:
-    """Return whether a read-only transaction may be answered from local state. Without operations it may."""
+    """Return whether a read-only transaction can be served from local state. An empty one always can."""
     return all(
         operation.request_range.serializable for branch in (request.success, request.failure) for operation in branch
     )

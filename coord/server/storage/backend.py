@@ -1,15 +1,15 @@
 """The backend: a durable map of byte strings in named buckets, on which the state machine is built.
 
-`LmdbBackend` stores the map in LMDB. Writes go to an overlay in memory first, and a flush on a worker thread moves them
-to LMDB. `MemoryBackend` is for tests, the simulator and `memory://`.
+`LmdbBackend` stores the map in LMDB. Writes go to an in-memory overlay first and are flushed to LMDB on a worker
+thread. `MemoryBackend` is for tests, the simulator and `memory://`.
 
-The log position up to which all effects have been written is set by `seal`. Four rules ensure that a crash never
-exposes a state that did not exist:
+`seal` sets the log position up to which all effects have been written. Four rules ensure that a crash never exposes a
+state that did not exist:
 
-1. Overlay entries are dropped only after their flush has been reported and the read transaction has been renewed. So no
-   read misses them in between.
-2. A flush contains all changes up to a sealed position, never a part of a log entry, and stores the position in the
-   same LMDB transaction.
+1. Overlay entries are dropped only after their flush has completed and the read transaction has been renewed, so reads
+   never miss them.
+2. A flush contains all changes up to a sealed position, never a partial log entry, and stores the position in the same
+   LMDB transaction.
 3. `durable_applied` is the position of a synced commit. The log may be purged only up to it.
 4. The overlay is bounded: while `lagging` is true, the server delays writes.
 """
@@ -22,34 +22,34 @@ from typing import Protocol
 
 
 class Bucket(enum.Enum):
-    """The buckets of the backend. The value is the name on disk."""
+    """The backend's buckets. Each value is the bucket's name on disk."""
 
     KEY = "key"  # 17-byte revision -> encoded mvccpb.KeyValue; 18 bytes with a trailing "t" for a tombstone
-    LEASE = "lease"  # 8-byte big-endian lease id -> lease record
+    LEASE = "lease"  # 8-byte big-endian lease ID -> lease record
     META = "meta"  # applied index and term, compaction marks, format version
-    ALARM = "alarm"  # member id and alarm type -> empty
+    ALARM = "alarm"  # member ID and alarm type -> empty
     MEMBERS = "members"
     AUTH = "auth"
     AUTH_USERS = "authUsers"
     AUTH_ROLES = "authRoles"
     V2 = "v2"  # nodes and recent events of the v2 API
 
-    # Every read looks up its bucket in a dict. `Enum.__hash__` is a Python function that takes as long as the read
+    # Every read looks up its bucket in a dict, and `Enum.__hash__` is a Python function that is as slow as the read
     # itself.
     __hash__ = object.__hash__
 
 
 class Backend(Protocol):
-    """A durable map of byte strings in named buckets, as the state machine uses it.
+    """A durable map of byte strings in named buckets, as seen by the state machine.
 
-    Reads see all writes immediately. Writes become durable with a later flush. All methods are called on the event loop
-    of the server. None of them waits for the disk, except `scan` at startup.
+    Writes are visible to reads immediately and become durable with a later flush. All methods are called on the
+    server's event loop. None of them blocks on the disk, except `scan` at startup.
     """
 
     def get(self, bucket: Bucket, key: bytes) -> bytes | None: ...
 
     def get_many(self, bucket: Bucket, keys: Sequence[bytes]) -> list[bytes]:
-        """Return the values of `keys` in their order. Every key must exist.
+        """Return the values for `keys`, in order. Every key must exist.
 
         Raises:
             InvariantBroken: If a key is missing.
@@ -61,21 +61,21 @@ class Backend(Protocol):
     def delete(self, bucket: Bucket, key: bytes) -> None: ...
 
     def scan(self, bucket: Bucket, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield pairs with start <= key < end in key order. The bucket must not change meanwhile."""
+        """Yield pairs with start <= key < end in key order. The bucket must not change during the scan."""
         ...
 
     def seal(self, index: int, term: int) -> None:
-        """Declare that all effects up to the log position (index, term) have been written. A flush may include them."""
+        """Mark all effects up to the log position (index, term) as written and eligible for flushing."""
         ...
 
     @property
     def applied(self) -> tuple[int, int]:
-        """The last sealed (index, term). After a start, the position of the durable state."""
+        """The last sealed (index, term). At startup, this is the position of the durable state."""
         ...
 
     @property
     def size(self) -> int:
-        """Bytes allocated on disk, plus an estimate of what is not flushed yet."""
+        """Bytes allocated on disk, plus an estimate of the unflushed data."""
         ...
 
     @property
@@ -83,14 +83,14 @@ class Backend(Protocol):
 
 
 FORMAT = 2
-"""The newest format. Formats are numbered like `version.DATA_VERSION`."""
+"""The latest format version, numbered like `version.DATA_VERSION`."""
 
 BUCKET_FORMATS = {Bucket.AUTH: 2, Bucket.AUTH_USERS: 2, Bucket.AUTH_ROLES: 2, Bucket.V2: 2}
-"""The format of a database with records in these buckets. Older servers would ignore them, and so let everybody in."""
+"""The format required once these buckets have records. Older servers would ignore them and bypass authentication."""
 
 APPLIED_INDEX = b"consistent_index"
 APPLIED_TERM = b"term"
 FORMAT_KEY = b"coordFormat"
-"""Keys of the META bucket that belong to the storage layer. The first two have the same names as in etcd."""
+"""META bucket keys owned by the storage layer. The first two have the same names as in etcd."""
 
 Pair = tuple[bytes, bytes]

@@ -1,8 +1,7 @@
-"""Files of bbolt, the database of etcd. A snapshot of etcd is such a file.
+"""Reads and writes bbolt files, the format of etcd's database and snapshots.
 
-A file consists of pages. Pages 0 and 1 describe it, the others are the nodes of B+ trees. Each bucket is a tree of its
-keys and values. One more tree, the root, contains the buckets: a name and the page of its tree. Integers are
-little-endian.
+A file consists of pages. Pages 0 and 1 are meta pages; the rest are B+ tree nodes. Each bucket is a tree of keys and
+values, and the root tree maps bucket names to their root pages. Integers are little-endian.
 
 Source: bbolt internal/common (page.go, meta.go, bucket.go), node.go.
 """
@@ -22,39 +21,39 @@ from coord.server.storage.errors import StorageError
 PAGE: Final = 4096
 
 _BRANCH, _LEAF, _META = 1, 2, 4  # kinds of pages
-_BUCKET: Final = 1  # flag of a value that is a bucket
+_BUCKET: Final = 1  # marks a value as a bucket
 
-_HEADER: Final = struct.Struct("<QHHI")  # page number, kind, elements, further pages that belong to this one
-_LEAF_ELEMENT: Final = struct.Struct("<IIII")  # flags, distance from here to the key, lengths of key and value
-_BRANCH_ELEMENT: Final = struct.Struct("<IIQ")  # distance from here to the key, its length, page of the child
-_BUCKET_VALUE: Final = struct.Struct("<QQ")  # page of the tree, a counter that etcd does not use
+_HEADER: Final = struct.Struct("<QHHI")  # page number, type, element count, overflow page count
+_LEAF_ELEMENT: Final = struct.Struct("<IIII")  # flags, key offset, key length, value length
+_BRANCH_ELEMENT: Final = struct.Struct("<IIQ")  # key offset, key length, child page
+_BUCKET_VALUE: Final = struct.Struct("<QQ")  # root page, sequence (unused by etcd)
 _META_FIELDS: Final = struct.Struct("<IIIIQQQQQ")
 _CHECKSUM: Final = struct.Struct("<Q")
 
 _MAGIC: Final = 0xED0CDAED
 _VERSION: Final = 2
 _NO_FREE_PAGES: Final = (1 << 64) - 1
-_CHILDREN: Final = 100  # of a branch page: with etcd's keys for revisions, they fill it
+_CHILDREN: Final = 100  # etcd's revision keys fill a branch page at this count
 _PAGE_SIZES: Final = frozenset(1024 << n for n in range(15))
-_BUCKETS_MAX: Final = 64  # etcd has about a dozen; thousands that share one tree would take hours to read
+_BUCKETS_MAX: Final = 64  # etcd has about a dozen; thousands sharing one tree would take hours to read
 
 
 class DamagedFile(StorageError):
-    """A file is not a bbolt database, or is damaged."""
+    """The file is not a bbolt database or is corrupt."""
 
 
 # --- Writing
 
 
 def tree_pages(buckets: Iterable[tuple[bytes, Iterable[Pair]]]) -> Iterator[bytes]:
-    """Yield all pages of a file except the first two. Buckets and pairs must come in the order of their keys.
+    """Yield all pages of a file except the two meta pages. Buckets and pairs must be sorted by key.
 
     Apart from the current page, only the first key of each page is kept in memory.
     """
     number = 2
     roots: list[Pair] = []
     for name, pairs in buckets:
-        nodes: list[tuple[bytes, int]] = []  # first key and number of each page of the current level
+        nodes: list[tuple[bytes, int]] = []  # first key and page number of each page at the current level
         for group in _leaves(pairs):
             page = _leaf_page(number, group)
             nodes.append((group[0][0] if group else b"", number))
@@ -73,7 +72,7 @@ def tree_pages(buckets: Iterable[tuple[bytes, Iterable[Pair]]]) -> Iterator[byte
 
 
 def first_pages(tree_size: int) -> bytes:
-    """Return the first two pages of a file, given the size of all pages from `tree_pages` in bytes."""
+    """Return the two meta pages, given the total size in bytes of the pages from `tree_pages`."""
     pages = 2 + tree_size // PAGE
     root = pages - 1
     found = b""
@@ -84,7 +83,7 @@ def first_pages(tree_size: int) -> bytes:
 
 
 def _leaves(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
-    """Divide pairs among pages. A pair that is larger than a page gets one of its own. An empty bucket has one page."""
+    """Split pairs into pages. An oversized pair gets its own page, and an empty bucket has one page."""
     group: list[Pair] = []
     size = _HEADER.size
     for pair in pairs:
@@ -98,7 +97,7 @@ def _leaves(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
 
 
 def _siblings(nodes: list[tuple[bytes, int]]) -> Iterator[list[tuple[bytes, int]]]:
-    """Divide nodes among parents. The last one may get one more, because bbolt cannot delete from an only child."""
+    """Split nodes among parents. The last may get an extra node, as bbolt cannot delete from an only child."""
     starts = range(0, len(nodes) - 1, _CHILDREN)
     for start in starts:
         yield nodes[start:] if start == starts[-1] else nodes[start : start + _CHILDREN]
@@ -140,7 +139,7 @@ def _fnv64(data: bytes) -> int:
 
 
 class FileBytes:
-    """Slices of an open file. With mmap, a slow disk blocks all threads and an I/O error ends the process."""
+    """Slice access to an open file. With mmap, a slow disk blocks all threads and an I/O error kills the process."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -165,11 +164,11 @@ class Database:
         """Read the meta pages and the list of buckets.
 
         Raises:
-            DamagedFile: If they are damaged, or the file is truncated.
+            DamagedFile: If they are corrupt or the file is truncated.
         """
         self._data = data
-        # Only the first meta page says where the second one is. Any other offset may lie in a stored value, and a
-        # value can look like a meta page.
+        # Only the first meta page can locate the second. Any other offset may fall inside a stored value, which could
+        # look like a meta page.
         first = self._meta(0)
         if first is None:
             raise DamagedFile("this is not a snapshot of etcd")
@@ -185,7 +184,7 @@ class Database:
             raise DamagedFile("the snapshot's list of buckets is damaged")
 
     def _meta(self, at: int) -> tuple[int, int, int, int] | None:
-        """Read the meta page at `at`: transaction, page size, root page and number of pages. None if it is invalid."""
+        """Return the transaction ID, page size, root page and page count of the meta page at `at`, or None."""
         start = at + _HEADER.size
         end = start + _META_FIELDS.size
         fields = self._data[start:end]
@@ -201,21 +200,21 @@ class Database:
         return list(self._buckets)
 
     def scan(self, bucket: bytes) -> Iterator[Pair]:
-        """Yield the pairs of a bucket in order; none if there is no such bucket.
+        """Yield a bucket's pairs in order, or nothing if the bucket does not exist.
 
         Raises:
-            DamagedFile: If a page is damaged.
+            DamagedFile: If a page is corrupt.
         """
         value = self._buckets.get(bucket)
         if value is None:
             return
         root, _ = _BUCKET_VALUE.unpack_from(value)
-        # The only page of a small bucket is not in the file, but here.
+        # A small bucket's only page is stored inline.
         yield from _in_order(self._leaves(root) if root else [value[_BUCKET_VALUE.size :]], 0)
 
     def _leaves(self, root: int) -> Iterator[bytes]:
         """Yield the leaf pages below a page."""
-        unread = self.size  # the branches of a damaged file may form a cycle
+        unread = self.size  # the branches of a corrupt file may form a cycle
         waiting = [root]
         while waiting:
             number = waiting.pop()
@@ -236,7 +235,7 @@ class Database:
 
 
 def _in_order(leaves: Iterable[bytes], flags: int) -> Iterator[Pair]:
-    """Yield the pairs of leaf pages. All must have `flags`, and their keys must ascend."""
+    """Yield the pairs in leaf pages. All must have `flags`, and their keys must be in ascending order."""
     previous = b""
     for page in leaves:
         for found, key, value in _read_leaf(page):
@@ -247,7 +246,7 @@ def _in_order(leaves: Iterable[bytes], flags: int) -> Iterator[Pair]:
 
 
 def _read_leaf(page: bytes) -> Iterator[tuple[int, bytes, bytes]]:
-    """Yield flags, key and value of each record. Records follow each other without gaps and never overlap."""
+    """Yield the flags, key and value of each record. Records must be contiguous and must not overlap."""
     elements = _HEADER.unpack_from(page)[2] if len(page) >= _HEADER.size else 0
     end = _HEADER.size + elements * _LEAF_ELEMENT.size
     if end > len(page):

@@ -1,4 +1,4 @@
-"""The layout of a data directory, and its lock."""
+"""Data directory layout and locking."""
 
 from pathlib import Path
 
@@ -11,21 +11,21 @@ LOG_LOCK_NAME = "wal.lock"
 
 
 class DataDir:
-    """An opened and locked data directory.
+    """An open, locked data directory.
 
     Attributes:
         root: The data directory.
-        member: The directory `member` in it, as in etcd.
-        wal: The directory of the log.
-        db: The directory of the backend.
-        incoming: The directory of a backend that is being received from another member.
+        member: Its `member` subdirectory, as in etcd.
+        wal: The WAL directory.
+        db: The backend directory.
+        incoming: The directory for a backend being received from another member.
     """
 
     def __init__(self, files: Files, root: Path) -> None:
-        """Create missing directories durably and lock the data directory.
+        """Durably create any missing directories and lock the data directory.
 
         Raises:
-            DataDirLocked: If another process uses it.
+            DataDirLocked: If another process is using it.
             OSError: If it cannot be created or accessed.
         """
         self.root = root
@@ -41,10 +41,10 @@ class DataDir:
             files.sync_directory(directory.parent)
 
     def lock_log(self, path: Path) -> None:
-        """Also lock the directory of a log outside the data directory. Two servers that write to one log destroy it.
+        """Also lock a WAL directory outside the data directory, since two writers would corrupt the log.
 
         Raises:
-            DataDirLocked: If another process uses it.
+            DataDirLocked: If another process is using it.
         """
         self._locks.append(self._lock(path / LOG_LOCK_NAME))
 
@@ -62,7 +62,7 @@ class DataDir:
 
 
 def make_directories(files: Files, directory: Path) -> None:
-    """Create `directory` and its missing parents, so that they survive a power failure.
+    """Create `directory` and any missing parents so that they survive a power failure.
 
     Raises:
         OSError: If a directory cannot be created.

@@ -1,10 +1,10 @@
-"""Errors of the storage layer."""
+"""Storage layer errors."""
 
 from pathlib import Path
 
 
 class StorageError(Exception):
-    """Base class of storage errors.
+    """Base class for storage errors.
 
     ::
 
@@ -16,24 +16,24 @@ class StorageError(Exception):
         ├── BackendFull         a flush found no space; it may be repeated
         └── DataDirLocked       another process uses the data directory
 
-    These are not part of the public errors. The server turns them into an exit message or an alarm.
+    These errors are internal. The server turns them into an exit message or an alarm.
     """
 
 
 class WalFailed(StorageError):
-    """A write or sync of the log failed.
+    """Writing or syncing the log failed.
 
-    It is never repeated: after a failed fdatasync, the kernel may drop the dirty pages and report success for the next
-    one, although the data is lost.
+    The operation is never retried: after a failed fdatasync, the kernel may drop the dirty pages and report success for
+    the next call even though the data is lost.
     """
 
 
 class WalCorrupted(StorageError):
-    """The log is damaged in a way that a crash cannot explain.
+    """The log is corrupt in a way that a crash cannot explain.
 
     Attributes:
-        path: The damaged file.
-        offset: The position in bytes at which reading stopped.
+        path: The corrupt file.
+        offset: The byte offset at which reading stopped.
     """
 
     def __init__(self, path: Path, offset: int, why: str) -> None:
@@ -46,16 +46,16 @@ class WalCorrupted(StorageError):
 
 
 class UnsupportedFormat(StorageError):
-    """The files have a format that this version cannot read."""
+    """The files are in a format that this version cannot read."""
 
 
 class BackendFailed(StorageError):
-    """A flush failed for a reason that repeating it cannot fix."""
+    """A flush failed and cannot be retried."""
 
 
 class BackendFull(StorageError):
-    """A flush found no space. Its data is still in memory and in the log, and it may be repeated."""
+    """A flush ran out of disk space. The data is still in memory and in the log, so it can be retried."""
 
 
 class DataDirLocked(StorageError):
-    """Another process uses the data directory."""
+    """Another process is using the data directory."""

@@ -1,10 +1,10 @@
-"""File access of the storage layer.
+"""File access for the storage layer.
 
-The write-ahead log and the data directory access files only through the `Files` protocol, so that tests can lose
-unsynced data and let single calls fail. `RealFiles` only forwards to system calls. LMDB
-accesses its files itself; `Files.database` is the equivalent for it.
+The write-ahead log and the data directory access files only through the `Files` protocol, so that tests can drop
+unsynced data and inject failures into individual calls. `RealFiles` is a thin wrapper around the system calls. LMDB
+does its own file access, for which `Files.database` is the equivalent hook.
 
-An `OpenFile` may be used by one thread at a time, `Files` by any thread.
+`Files` is thread-safe. An `OpenFile` must be used by one thread at a time.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from coord._system import files as system
 
 DATABASE_FILE = "data.mdb"  # LMDB's name
 SECTOR = 512
-"""The smallest unit that a disk writes atomically. After a crash, each sector is either old or new."""
+"""The smallest unit that a disk writes atomically. After a crash, each sector holds either the old or the new data."""
 
 
 class OpenFile(Protocol):
@@ -49,13 +49,13 @@ class OpenFile(Protocol):
 
 
 class FileLock(Protocol):
-    """A file lock, held until it is released or the process ends."""
+    """A file lock, held until it is released or the process exits."""
 
     def release(self) -> None: ...
 
 
 class DatabaseFiles(Protocol):
-    """The directory of one LMDB environment.
+    """The directory of an LMDB environment.
 
     Attributes:
         directory: The directory to pass to `lmdb.open`.
@@ -73,14 +73,14 @@ class DatabaseFiles(Protocol):
 
 
 class Files(Protocol):
-    """All file access of the storage layer."""
+    """The file operations used by the storage layer."""
 
     def create(self, path: Path) -> OpenFile:
-        """Create a file, which must not exist."""
+        """Create a file, which must not already exist."""
         ...
 
     def open(self, path: Path, position: int) -> OpenFile:
-        """Open an existing file for writing from `position`."""
+        """Open an existing file for writing at `position`."""
         ...
 
     def read(self, path: Path) -> bytes: ...
@@ -96,11 +96,11 @@ class Files(Protocol):
     def unlink(self, path: Path) -> None: ...
 
     def mkdir(self, path: Path) -> None:
-        """Create a directory that only its owner can access. Does nothing if it exists."""
+        """Create a directory that only its owner can access, unless it already exists."""
         ...
 
     def sync_directory(self, path: Path) -> None:
-        """Make created, renamed and deleted names in `path` durable."""
+        """Make file creations, renames and deletions in the directory `path` durable."""
         ...
 
     def lock(self, path: Path) -> FileLock | None:
@@ -110,7 +110,7 @@ class Files(Protocol):
     def database(self, directory: Path) -> DatabaseFiles: ...
 
     def replace_database(self, source: Path, target: Path) -> None:
-        """Atomically and durably move the closed database in directory `source` over the one in `target`."""
+        """Atomically and durably replace the database in `target` with the closed one in `source`."""
         ...
 
     def remove_database(self, directory: Path) -> None:
@@ -119,7 +119,7 @@ class Files(Protocol):
 
 
 class RealFile:
-    """An `OpenFile` on a file descriptor."""
+    """An `OpenFile` backed by a file descriptor."""
 
     def __init__(self, descriptor: int, position: int) -> None:
         self._descriptor = descriptor
@@ -141,7 +141,7 @@ class RealFile:
 
 
 class RealLock:
-    """A `FileLock` on a file descriptor."""
+    """A `FileLock` backed by a file descriptor."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -153,7 +153,7 @@ class RealLock:
 
 
 class RealDatabaseFiles:
-    """LMDB in its own directory, with its own syncs."""
+    """An LMDB directory on the real file system, synced by LMDB itself."""
 
     sync = True
 
@@ -215,7 +215,7 @@ class RealFiles:
 
 
 def write_at(descriptor: int, buffers: Sequence[bytes], position: int) -> int:
-    """Write all `buffers` at `position` with as few system calls as possible. Return the position after them."""
+    """Write all `buffers` at `position` with as few system calls as possible. Return the end position."""
     rest = iter(buffers)
     while group := list(islice(rest, system.IOV_MAX)):
         position += _write_group(descriptor, group, position)
@@ -226,8 +226,7 @@ def _write_group(descriptor: int, group: list[bytes], position: int) -> int:
     total = sum(map(len, group))
     done = system.write_at(descriptor, group, position)
     if done < total:
-        # The kernel may write only a part, after a signal or on a nearly full disk. The rest is written from one
-        # buffer.
+        # A signal or a nearly full disk can cause a short write. The remainder is written from a single buffer.
         rest = memoryview(b"".join(group))
         while done < total:
             done += system.write_at(descriptor, [rest[done:]], position + done)

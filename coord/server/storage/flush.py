@@ -27,7 +27,7 @@ def needed_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucke
 
 
 def write_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> None:
-    """Store the oldest format that covers the contents, so that a downgrade works until a new feature is used."""
+    """Record the oldest format that covers the contents, so that downgrades work until a new feature is used."""
     transaction.put(FORMAT_KEY, needed_format(transaction, databases).to_bytes(2, "big"), db=databases[Bucket.META])
 
 
@@ -37,18 +37,18 @@ PLANNED, DONE, FULL, FAILED = "planned", "done", "full", "failed"
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """Sizes of an LMDB environment in bytes: allocated in the file, and used by records."""
+    """The allocated and in-use sizes of an LMDB environment, in bytes."""
 
     allocated: int
     in_use: int
 
 
 class FlushJob:
-    """One flush: writes all sealed changes in one synced LMDB transaction, on a worker thread.
+    """A flush that writes all sealed changes in one synced LMDB transaction, on a worker thread.
 
     Attributes:
-        applied: The (index, term) that the disk contains after the flush.
-        state: Written by the worker. The event loop reads it after the worker has finished.
+        applied: The (index, term) on disk after the flush.
+        state: Written by the worker, and read by the event loop once the worker has finished.
         sizes: The sizes of the environment after the flush.
     """
 
@@ -73,14 +73,14 @@ class FlushJob:
 
         Raises:
             BackendFull: If the disk is full. `begin_flush` then returns this job again.
-            BackendFailed: If the disk failed in another way. The process must end.
+            BackendFailed: On any other disk failure. The process must exit.
         """
         invariant(self.state in (PLANNED, FULL), "a flush must run only once", state=self.state)
         self.state = FAILED
         try:
             with self._environment.begin(write=True) as transaction:
                 self._write(transaction)
-            # LMDB has committed and synced the transaction when the block ends.
+            # LMDB commits and syncs the transaction when the block exits.
             self._database_files.after_commit(self._environment.copy)
         except (lmdb.Error, OSError) as error:
             raise self._failure(error) from error
@@ -110,9 +110,9 @@ class FlushJob:
         return BackendFailed(f"a flush up to {self.applied[0]} failed: {error}")
 
     def _is_short_write(self, error: Exception) -> bool:
-        """Return True if LMDB reported an I/O error because a full disk accepted only a part of a write.
+        """Return True if LMDB's I/O error was caused by a short write to a full disk.
 
-        Trying again is safe: the transaction was aborted, and the next one writes all of its pages again.
+        Retrying is safe: the transaction was aborted, and the next one rewrites all of its pages.
         """
         if not isinstance(error, lmdb.Error) or os.strerror(errno.EIO) not in str(error):
             return False

@@ -1,4 +1,4 @@
-"""The backend on disk: LMDB, with an overlay of unflushed changes. `backend.py` states its guarantees."""
+"""The on-disk backend: LMDB with an overlay of unflushed changes. See `backend.py` for the guarantees."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from coord.server.storage.overlay import BucketOverlay
 from coord.server.storage.reading import DatabaseReader, read_applied, read_chunks, read_format, read_many
 
 OVERLAY_LIMIT = 128 << 20
-"""The size of the overlay in bytes above which `lagging` is true."""
+"""The overlay size in bytes above which `lagging` is true."""
 
 _MAP_RESERVE = 16 << 20  # added to the estimated size of a flush, for free lists and split pages
-_FLUSH_PAGES = 4  # a flush may copy the path from each record to the root before it frees the old pages
+_FLUSH_PAGES = 4  # a flush may copy each record's path to the root before freeing the old pages
 _READERS_MAX = 512
 _COPY = "copy"
 
@@ -32,7 +32,7 @@ _COPY = "copy"
 def default_map_size(quota: int) -> int:
     """Return the size of the memory map for a quota in bytes.
 
-    It is generous where only written pages use disk space. Elsewhere it starts small and grows with the data.
+    The map is oversized on systems with sparse files. Elsewhere it starts small and grows with the data.
     """
     return max(16 << 30, 8 * quota) if SPARSE_MAPS else 2 * _MAP_RESERVE
 
@@ -40,8 +40,8 @@ def default_map_size(quota: int) -> int:
 class LmdbBackend:
     """The durable backend.
 
-    All methods must be called on the thread of the event loop. Only `FlushJob.run` and an open `DatabaseReader` may be
-    used on other threads.
+    All methods must be called on the event loop thread. Only `FlushJob.run` and an open `DatabaseReader` may be used on
+    other threads.
 
     Attributes:
         applied: The last sealed (index, term). After a start, the position of the durable state.
@@ -98,12 +98,12 @@ class LmdbBackend:
         return cls(environment, database_files, databases, overlay_limit or OVERLAY_LIMIT)
 
     def get(self, bucket: Bucket, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if there is none."""
+        """Return the value for `key`, or None if it does not exist."""
         found, value = self._overlays[bucket].find(key)
         return value if found else self._read_transaction.get(key, None, self._databases[bucket])
 
     def get_many(self, bucket: Bucket, keys: Sequence[bytes]) -> list[bytes]:
-        """Return the values of `keys` in their order.
+        """Return the values for `keys`, in order.
 
         Raises:
             InvariantBroken: If a key is missing.
@@ -117,7 +117,7 @@ class LmdbBackend:
         return [next(stored) if value is None else value for value in found]
 
     def put(self, bucket: Bucket, key: bytes, value: bytes) -> None:
-        """Set `key`. The change becomes durable with the next flush after the next seal."""
+        """Set `key`. The change becomes durable once it has been sealed and flushed."""
         self._overlays[bucket].put(key, value)
         self._fresh_bytes += len(key) + len(value) + _LMDB_RECORD_OVERHEAD
 
@@ -127,17 +127,17 @@ class LmdbBackend:
         self._fresh_bytes += len(key) + _LMDB_RECORD_OVERHEAD
 
     def scan(self, bucket: Bucket, start: bytes = b"", end: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-        """Yield pairs with start <= key < end in key order. Flushes may run meanwhile, but not writes."""
+        """Yield pairs with start <= key < end in key order. Flushes may run during the scan, but writes may not."""
         stored = read_chunks(lambda: self._read_transaction, self._databases[bucket], start, end)
         overlay = self._overlays[bucket]
         return chain.from_iterable(stored) if overlay.empty else overlay.merged_with(stored, start, end)
 
     def seal(self, index: int, term: int) -> None:
-        """Declare that all effects up to the log position (index, term) have been written. A flush may include them."""
+        """Mark all effects up to the log position (index, term) as written and eligible for flushing."""
         invariant((index, term) >= self.applied, "the sealed position went back", index=index, before=self.applied)
         for overlay in self._overlays.values():
             fresh = overlay.fresh
-            if fresh.keys or fresh.deleted:  # inlined, because it runs for every entry and bucket
+            if fresh.keys or fresh.deleted:  # inlined because it runs for every entry and bucket
                 overlay.seal()
         self._sealed_bytes += self._fresh_bytes
         self._fresh_bytes = 0
@@ -150,7 +150,7 @@ class LmdbBackend:
 
     @property
     def pending_bytes(self) -> int:
-        """The estimated size of all changes that no finished flush contains."""
+        """The estimated size of all unflushed changes."""
         return self._fresh_bytes + self._sealed_bytes + self._frozen_bytes
 
     @property
@@ -160,19 +160,19 @@ class LmdbBackend:
 
     @property
     def size(self) -> int:
-        """Bytes allocated on disk, plus an estimate of what is not flushed yet."""
+        """Bytes allocated on disk, plus an estimate of the unflushed data."""
         return self._sizes.allocated + self.pending_bytes
 
     @property
     def size_in_use(self) -> int:
-        """Bytes of the pages that contain records. The rest of `size` can be reused."""
+        """Bytes in pages that contain records. The rest of `size` can be reused."""
         return min(self._sizes.in_use + self.pending_bytes, self.size)
 
     def begin_flush(self) -> FlushJob | None:
         """Return a job that flushes the sealed changes, for a worker to `run()`.
 
-        Returns None if there is nothing to flush or a flush is running. A job that failed because the disk was full is
-        returned again: its changes are the oldest and must be flushed first.
+        The result is None if there is nothing to flush or a flush is already running. A job that failed because the
+        disk was full is returned again, since its changes are the oldest and must be flushed first.
         """
         if self._job is not None:
             if self._job.state != FULL:
@@ -213,24 +213,24 @@ class LmdbBackend:
             self.finish_flush(job)
 
     def database_reader(self) -> DatabaseReader:
-        """Return a reader of the last commit for a worker thread. Close it soon, because the file grows meanwhile."""
+        """Return a reader of the last commit for a worker thread. The file grows until the reader is closed."""
         token = object()
         reader = DatabaseReader(self._environment.begin(), self._databases, lambda: self._readers.discard(token))
         self._readers.add(token)
         return reader
 
     def copy_without_free_pages(self) -> None:
-        """Write a copy for `adopt_copy`. Runs on a worker thread, while there are no flushes.
+        """Write a copy for `adopt_copy`. Runs on a worker thread while flushes are suspended.
 
         Raises:
-            BackendFull: If it cannot be written, most likely for lack of space. The database is unchanged.
+            BackendFull: If the copy cannot be written, most likely for lack of space. The database is unchanged.
         """
         copy = self._database_files.directory / _COPY
         try:
-            shutil.rmtree(copy, ignore_errors=True)  # left by a crash
+            shutil.rmtree(copy, ignore_errors=True)  # left over from a crash
             copy.mkdir(mode=0o700)
             self._environment.copy(str(copy), compact=True)
-            (copy / DATABASE_FILE).chmod(0o600)  # LMDB ignores the mode of the environment
+            (copy / DATABASE_FILE).chmod(0o600)  # LMDB ignores the environment's file mode
             with open(copy / DATABASE_FILE, "r+b") as file:
                 os.fsync(file.fileno())
         except (lmdb.Error, OSError) as error:
@@ -240,7 +240,7 @@ class LmdbBackend:
     def adopt_copy(self) -> bool:
         """Replace the database with the copy. If the old file is in use, remove the copy and return False.
 
-        This waits for the sync of a directory. Later flushes would be lost if a crash brought the old file back.
+        This blocks on a directory sync, because later flushes would be lost if a crash restored the old file.
         """
         directory = self._database_files.directory
         if self._readers or self._job is not None:
@@ -265,11 +265,11 @@ class LmdbBackend:
         """Switch to the database that has replaced this one in `directory`. Unflushed changes are dropped."""
         map_size = self._environment.info()["map_size"]
         self.close()
-        # The whole state machine refers to this object, so it takes over the new one's fields.
+        # The whole state machine holds references to this object, so it adopts the new backend's fields.
         vars(self).update(vars(self.open(files, directory, map_size=map_size, overlay_limit=self._overlay_limit)))
 
     def close(self) -> None:
-        """Close the files. Changes that were not flushed are in the log."""
+        """Close the files. Unflushed changes can be recovered from the log."""
         invariant(self._job is None or self._job.state in (FULL, FAILED, DONE), "closed while a flush is running")
         invariant(not self._readers, "closed while snapshot readers are open", open=len(self._readers))
         self._read_transaction.abort()
@@ -281,9 +281,10 @@ class LmdbBackend:
         self._read_transaction = self._environment.begin()
 
     def _grow_map(self) -> None:
-        """Map more address space if the next flush might not fit. No transaction may be open meanwhile."""
+        """Grow the memory map if the next flush might not fit. No transaction may be open."""
         map_size = self._environment.info()["map_size"]
-        # A compaction may remove one small record from every page. All pages are then written again before any is free.
+        # A compaction may remove one small record from every page, in which case all pages are rewritten before any are
+        # freed.
         need = self._sizes.allocated + self._sizes.in_use + _FLUSH_PAGES * self._frozen_bytes + _MAP_RESERVE
         if need <= map_size or self._readers:
             return
@@ -298,7 +299,7 @@ def _open_environment(database_files: DatabaseFiles, map_size: int) -> lmdb.Envi
         map_size=map_size,
         max_dbs=len(Bucket),
         max_readers=_READERS_MAX,
-        writemap=False,  # with it, stray memory writes reach the disk and the file has the size of the map
+        writemap=False,  # it would let stray memory writes reach the disk and make the file as large as the map
         sync=database_files.sync,
         metasync=database_files.sync,
         mode=0o600,
@@ -316,10 +317,10 @@ def _check_format(environment: lmdb.Environment, databases: Mapping[Bucket, Any]
     if not 1 <= version <= FORMAT:
         age = "a newer version of coord; run that version" if version > FORMAT else "an unknown version of coord"
         raise UnsupportedFormat(f"{directory}: backend format {version} was written by {age} (this one reads {FORMAT})")
-    if version < needed:  # the first servers with users stored them as format 1
+    if version < needed:  # early versions stored users under format 1
         with environment.begin(write=True) as transaction:
             write_format(transaction, databases)
 
 
 _LMDB_RECORD_OVERHEAD = 48
-"""The approximate number of bytes that LMDB needs for a record besides its key and value."""
+"""LMDB's approximate overhead per record, in bytes."""

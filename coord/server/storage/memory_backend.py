@@ -1,4 +1,4 @@
-"""A backend without a disk."""
+"""An in-memory backend."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from coord.server.runtime.invariant import invariant
 from coord.server.storage.backend import Bucket
 
-_MEMORY_RECORD_OVERHEAD = 32  # what a B+tree spends on a pair besides its bytes
+_MEMORY_RECORD_OVERHEAD = 32  # B+ tree overhead per pair
 
 
 class MemoryBackend:
@@ -21,24 +21,24 @@ class MemoryBackend:
 
     def __init__(self) -> None:
         self._maps: dict[Bucket, dict[bytes, bytes]] = {bucket: {} for bucket in Bucket}
-        # Sorted keys of each bucket, or None if they have to be sorted again. A scan sorts
-        # them, because scans are rarer than writes.
+        # The sorted keys of each bucket, or None if they need re-sorting. They are sorted on scan, because scans are
+        # rarer than writes.
         self._sorted: dict[Bucket, list[bytes] | None] = dict.fromkeys(Bucket, None)
         self.applied = (0, 0)
         self.size = 0
 
     def get(self, bucket: Bucket, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if there is none."""
+        """Return the value for `key`, or None if it does not exist."""
         return self._maps[bucket].get(key)
 
     def get_many(self, bucket: Bucket, keys: Sequence[bytes]) -> list[bytes]:
-        """Return the values of `keys` in their order.
+        """Return the values for `keys`, in order.
 
         Raises:
             InvariantBroken: If a key is missing.
         """
         records = self._maps[bucket]
-        invariant(all(key in records for key in keys), "a record of the index is missing", bucket=bucket.value)
+        invariant(all(key in records for key in keys), "an indexed record is missing", bucket=bucket.value)
         return [records[key] for key in keys]
 
     def put(self, bucket: Bucket, key: bytes, value: bytes) -> None:
@@ -49,8 +49,8 @@ class MemoryBackend:
             self.size += len(key) + _MEMORY_RECORD_OVERHEAD
             ordered = self._sorted[bucket]
             if ordered is not None:
-                # Records of the store arrive in ascending order, so the list usually stays sorted while a watcher
-                # catches up.
+                # The store writes records in ascending order, so the list usually stays sorted while a watcher catches
+                # up.
                 if not ordered or ordered[-1] < key:
                     ordered.append(key)
                 else:
@@ -79,8 +79,8 @@ class MemoryBackend:
             yield key, records[key]
 
     def seal(self, index: int, term: int) -> None:
-        """Declare that all effects up to the log position (index, term) have been written."""
-        invariant(index >= self.applied[0], "the sealed position went back", index=index, applied=self.applied)
+        """Mark all effects up to the log position (index, term) as written."""
+        invariant(index >= self.applied[0], "the sealed position moved backwards", index=index, applied=self.applied)
         self.applied = (index, term)
 
     @property
@@ -89,7 +89,7 @@ class MemoryBackend:
         return self.size
 
     def copy(self) -> MemoryBackend:
-        """Return an independent copy: what a new process would find if this one were killed after a complete flush."""
+        """Return an independent copy, simulating a restart after a complete flush."""
         copy = MemoryBackend()
         copy._maps = {bucket: dict(records) for bucket, records in self._maps.items()}
         copy.applied = self.applied

@@ -1,4 +1,4 @@
-"""The changes that are not flushed yet, layered over the data in LMDB."""
+"""Unflushed changes, layered over the data in LMDB."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from coord.server.storage.backend import Pair
 
 
 class Layer:
-    """Written values and deleted keys of one bucket. No key is in both."""
+    """The written values and deleted keys in a bucket. No key is in both."""
 
     __slots__ = ("_sorted_length", "deleted", "keys", "values")
 
     def __init__(self) -> None:
         self.values: dict[bytes, bytes] = {}
         self.deleted: set[bytes] = set()
-        self.keys: list[bytes] = []  # every key ever written, in order of arrival until a scan sorts them
-        self._sorted_length = 0  # length of the sorted part at the beginning of `keys`
+        self.keys: list[bytes] = []  # every key ever written, in insertion order until a scan sorts them
+        self._sorted_length = 0  # length of the sorted prefix of `keys`
 
     @property
     def has_changes(self) -> bool:
         return bool(self.values or self.deleted)
 
     def merge(self, newer: Layer) -> None:
-        """Add the changes of a newer layer. That layer is not modified, because a scan may still use it."""
+        """Merge in a newer layer. That layer is not modified, because a scan may still be using it."""
         if self.deleted:
             self.deleted.difference_update(newer.values)
         self.values.update(newer.values)
@@ -37,7 +37,7 @@ class Layer:
             self.deleted |= newer.deleted
 
     def keys_between(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
-        """Yield the written keys with start <= key < end in order. Some may occur repeatedly or be deleted by now."""
+        """Yield the written keys with start <= key < end in order, including duplicates and since-deleted keys."""
         order = self._sort()
         low = bisect_left(order, start) if start else 0
         high = len(order) if end is None else bisect_left(order, end)
@@ -47,7 +47,7 @@ class Layer:
         order, done = self.keys, self._sorted_length
         if done < len(order):
             added = order[done:]
-            # Records of the store arrive in ascending order, so the part that is sorted already usually stays as it is.
+            # The store writes records in ascending order, so the sorted prefix usually stays unchanged.
             if (done and added[0] < order[done - 1]) or added != sorted(added):
                 order.sort()
             self._sorted_length = len(order)
@@ -55,12 +55,12 @@ class Layer:
 
 
 class BucketOverlay:
-    """The unflushed changes of one bucket, in three layers. Reads use the newest layer that has the key.
+    """A bucket's unflushed changes, in three layers. Reads use the newest layer that has the key.
 
     Attributes:
-        fresh: Changes since the last seal, possibly only a part of a log entry.
-        sealed: Changes of complete log entries.
-        frozen: Changes in a running flush. They stay readable until the read transaction sees the commit.
+        fresh: Changes since the last seal, possibly from a partially applied log entry.
+        sealed: Changes from fully applied log entries.
+        frozen: Changes being flushed. They stay readable until the read transaction sees the commit.
     """
 
     __slots__ = ("fresh", "frozen", "sealed")
@@ -89,7 +89,7 @@ class BucketOverlay:
         self.fresh.deleted.add(key)
 
     def find(self, key: bytes) -> tuple[bool, bytes | None]:
-        """Return whether the overlay has a change of `key`, and the value (None if deleted)."""
+        """Return whether the overlay has a change for `key`, and the value (None if deleted)."""
         for layer in (self.fresh, self.sealed, self.frozen):
             value = layer.values.get(key)
             if value is not None:
@@ -99,7 +99,7 @@ class BucketOverlay:
         return False, None
 
     def find_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the values of `keys` in their order, with None for keys that the overlay does not contain.
+        """Return the values for `keys` in order, with None for keys that are not in the overlay.
 
         Raises:
             InvariantBroken: If a key is deleted.
@@ -108,7 +108,7 @@ class BucketOverlay:
         for layer in (self.fresh, self.sealed, self.frozen):
             if layer.deleted:
                 lost = [key for key, value in zip(keys, found, strict=True) if value is None and key in layer.deleted]
-                invariant(not lost, "no key asked for is deleted", keys=lost)
+                invariant(not lost, "a requested key is deleted", keys=lost)
             if layer.values:
                 get = layer.values.get
                 found = [get(key) if value is None else value for key, value in zip(keys, found, strict=True)]
@@ -127,7 +127,7 @@ class BucketOverlay:
 
     def freeze(self) -> Layer:
         """Move the sealed changes to the frozen layer and return it. The flush must not modify it."""
-        invariant(not self.frozen.has_changes, "one flush at a time")
+        invariant(not self.frozen.has_changes, "a flush is already in progress")
         self.frozen, self.sealed = self.sealed, Layer()
         return self.frozen
 
@@ -137,11 +137,11 @@ class BucketOverlay:
             self.frozen = Layer()
 
     def merged_with(self, stored: Iterator[list[Pair]], start: bytes, end: bytes | None) -> Iterator[Pair]:
-        """Merge chunks of stored pairs, in key order, with the changes of this overlay.
+        """Merge chunks of stored pairs with this overlay's changes, in key order.
 
         The cost depends on the number of keys between `start` and `end`, not on the size of the overlay. The iterator
-        keeps the layers it began with. If a flush finishes meanwhile, a key may come from both sides; it is yielded
-        once.
+        keeps the layers it started with. If a flush finishes during iteration, a key may appear in both sources but is
+        yielded only once.
         """
         layers = [layer for layer in (self.fresh, self.sealed, self.frozen) if layer.has_changes]
         deleted = [layer.deleted for layer in layers if layer.deleted]

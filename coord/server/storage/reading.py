@@ -1,4 +1,4 @@
-"""Reads LMDB in bounded chunks, and opens consistent views of the flushed data."""
+"""Chunked reads from LMDB, and consistent views of the flushed data."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from coord.server.storage.backend import APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY
 
 
 def read_format(transaction: lmdb.Transaction[bytes], databases: Mapping[Bucket, Any]) -> int:
-    """Return the format that the database declares."""
+    """Return the format version recorded in the database."""
     return int.from_bytes(transaction.get(FORMAT_KEY, db=databases[Bucket.META]) or b"\1", "big")
 
 
 CHUNK = 2048
 CHUNK_BYTES = 2 << 20
-"""The number of pairs and bytes read in one call; takes about 2 ms."""
+"""The maximum number of pairs and bytes read per call, which takes about 2 ms."""
 _KEY = itemgetter(0)
 
 
@@ -30,8 +30,8 @@ def read_chunks(
 ) -> Iterator[list[Pair]]:
     """Yield non-empty lists of pairs with start <= key < end, in order.
 
-    `transaction()` is called again for each chunk, and no cursor stays open across a `yield`: the read transaction may
-    be renewed in between.
+    `transaction()` is called for each chunk and no cursor stays open across a `yield`, because the read transaction may
+    be renewed between chunks.
     """
     after: bytes | None = None
     while True:
@@ -66,19 +66,19 @@ def _read_chunk(transaction: lmdb.Transaction[bytes], database: Any, start: byte
 
 
 def read_many(transaction: lmdb.Transaction[bytes], database: Any, keys: Sequence[bytes]) -> list[bytes]:
-    """Return the values of `keys`, all of which must be stored.
+    """Return the values for `keys`, all of which must exist.
 
     Raises:
         InvariantBroken: If a key is missing.
     """
     with transaction.cursor(database) as cursor:
         found = cursor.getmulti(keys)
-    invariant(len(found) == len(keys), "every key asked for is stored", asked=len(keys), found=len(found))
+    invariant(len(found) == len(keys), "a requested key is missing", asked=len(keys), found=len(found))
     return [value for _, value in found]
 
 
 def read_applied(transaction: lmdb.Transaction[bytes], meta: Any) -> tuple[int, int]:
-    """Return the (index, term) up to which the environment contains all effects."""
+    """Return the (index, term) of the last entry applied to the environment."""
     index = transaction.get(APPLIED_INDEX, db=meta)
     term = transaction.get(APPLIED_TERM, db=meta)
     if index is None or term is None:
@@ -87,12 +87,12 @@ def read_applied(transaction: lmdb.Transaction[bytes], meta: Any) -> tuple[int, 
 
 
 class DatabaseReader:
-    """Reads the durable state at one position. It may be used by one thread at a time.
+    """A point-in-time view of the durable state. Use it from one thread at a time.
 
-    LMDB cannot reuse the pages that an open reader sees, so the file grows while it is open.
+    LMDB cannot reuse pages that are visible to an open reader, so the file grows until the reader is closed.
 
     Attributes:
-        applied: The (index, term) of the position.
+        applied: The (index, term) of the last applied entry.
         format: The format of the state.
     """
 
@@ -106,11 +106,11 @@ class DatabaseReader:
         self.format = read_format(transaction, databases)
 
     def get(self, bucket: Bucket, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None if there is none."""
+        """Return the value for `key`, or None if it does not exist."""
         return self._transaction.get(key, db=self._databases[bucket])
 
     def get_many(self, bucket: Bucket, keys: Sequence[bytes]) -> list[bytes]:
-        """Return the values of `keys` in their order.
+        """Return the values for `keys`, in order.
 
         Raises:
             InvariantBroken: If a key is missing.
@@ -127,7 +127,7 @@ class DatabaseReader:
         return read_chunks(lambda: self._transaction, self._databases[bucket], start, end)
 
     def close(self) -> None:
-        """End the transaction, so that LMDB can reuse the pages."""
+        """Close the transaction so that LMDB can reuse its pages."""
         if self._closed is not None:
             self._transaction.abort()
             self._closed()

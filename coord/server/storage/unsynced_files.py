@@ -1,4 +1,4 @@
-"""Files for ``--unsafe-no-fsync``, for tests on slow disks. A crash of the machine loses data."""
+"""File access for ``--unsafe-no-fsync``, meant for tests on slow disks. A machine crash loses data."""
 
 import os
 from pathlib import Path

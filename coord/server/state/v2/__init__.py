@@ -1,1 +1,1 @@
-"""The replicated store of the v2 API. Start with `store.py`."""
+"""The replicated store behind the v2 API. Start with `store.py`."""

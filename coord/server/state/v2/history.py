@@ -1,4 +1,4 @@
-"""Recent events of the v2 store, and its watchers."""
+"""The v2 store's event history and watchers."""
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -12,20 +12,20 @@ from coord.server.storage.backend import Backend, Bucket
 
 HISTORY_EVENTS: Final = 1000
 HISTORY_BYTES: Final = 64 << 20
-"""Users cannot compact the history, and a thousand large events would fill the quota for good."""
+"""Users cannot compact the history, so a thousand large events would fill the quota permanently."""
 
 
 @dataclass(eq=False, slots=True)
 class Watcher:
-    """A client that waits for events.
+    """A client waiting for events.
 
     Attributes:
-        key: The key that it watches.
-        recursive: It also watches everything below.
-        since: The first index that it wants.
-        wake: Called when `events` or `cancelled` has changed.
-        events: The events that it has not sent yet.
-        cancelled: It gets no more events.
+        key: The watched key.
+        recursive: Whether to watch the key's descendants too.
+        since: The first index to deliver.
+        wake: Called when `events` or `cancelled` changes.
+        events: The events not yet sent.
+        cancelled: Whether the watcher has been cancelled.
     """
 
     key: str
@@ -37,7 +37,7 @@ class Watcher:
 
 
 class History:
-    """The recent events, and the watchers of this member.
+    """The recent events and this member's watchers.
 
     Attributes:
         last_index: The index of the last event.
@@ -57,7 +57,7 @@ class History:
 
     @property
     def first_index(self) -> int:
-        """The oldest index that a watcher may ask for."""
+        """The oldest index that a watcher can start from."""
         cleared = self.last_index - len(self._events)
         return cleared + 1 if cleared > INITIAL_INDEX else max(1, self.last_index + 1 - HISTORY_EVENTS)
 
@@ -67,10 +67,10 @@ class History:
         return [watcher for watchers in self._watchers.values() for watcher in watchers]
 
     def add(self, event: V2Event, deleted: Sequence[str]) -> None:
-        """Record an event and pass it to its watchers. `deleted` are the keys that it has deleted."""
+        """Record an event and notify its watchers. `deleted` lists the keys that the event deleted."""
         self._append(event)
         self._backend.put(Bucket.V2, _event_record(event), event.SerializeToString())
-        # The last event always stays, because a restart takes the index from it.
+        # Always keep the last event, because the index is recovered from it on restart.
         while len(self._events) > (1 if self._bytes > HISTORY_BYTES else HISTORY_EVENTS):
             oldest = self._events.popleft()
             self._bytes -= oldest.ByteSize()
@@ -85,7 +85,7 @@ class History:
         self.last_index = event.node.modified_index
 
     def _watchers_of(self, key: str, deleted: Sequence[str]) -> Iterator[Watcher]:
-        # As in etcd, a stream gets the deletion of its own key twice.
+        # As in etcd, a stream receives the deletion of its own key twice.
         for each in (*filter(self._watchers.__contains__, deleted), key):
             yield from self._watchers.get(each, ())
         for parent in parents_of(key):
@@ -94,13 +94,13 @@ class History:
 
     def _notify(self, watcher: Watcher, event: V2Event) -> None:
         if watcher.events and watcher.events[0].node.modified_index < self.first_index:
-            self.cancel(watcher)  # a client that does not read would otherwise keep every event in memory
+            self.cancel(watcher)  # a stalled client would otherwise keep every event in memory
         elif self.last_index >= watcher.since:
             watcher.events.append(event)
             watcher.wake()
 
     def watch(self, watcher: Watcher) -> None:
-        """Give a watcher its past events, and all new ones until it is cancelled.
+        """Deliver past events to a watcher, then new ones until it is cancelled.
 
         Raises:
             V2Error: If the history does not go back far enough.
@@ -113,7 +113,7 @@ class History:
         self._watchers.setdefault(watcher.key, set()).add(watcher)
 
     def cancel(self, watcher: Watcher) -> None:
-        """Give a watcher no more events."""
+        """Stop delivering events to a watcher."""
         if not watcher.cancelled:
             watcher.cancelled = True
             watcher.wake()
@@ -123,9 +123,9 @@ class History:
 
 
 def _matches_past(watcher: Watcher, event: V2Event) -> bool:
-    """Apply etcd's rule for past events, which is wider than for new ones.
+    """Apply etcd's matching rule for past events, which is broader than the rule for new ones.
 
-    It includes hidden keys, and a watcher of ``/ab`` gets the deletion of the directory ``/a``.
+    It matches hidden keys, and a watcher on ``/ab`` receives the deletion of the directory ``/a``.
     """
     key = event.node.key
     if event.action in ("delete", "expire") and event.node.dir and watcher.key.startswith(key):

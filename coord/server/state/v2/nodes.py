@@ -7,13 +7,13 @@ from typing import Final
 from coord._wire.statuses import UNKNOWN, Refused, Status
 
 INITIAL_INDEX: Final = 3
-"""The index of a new etcd, which has stored its own member and version by then."""
+"""The index of a fresh etcd cluster, which has already stored its own member and version."""
 
-NODE, EVENT = b"n", b"e"  # prefixes of the records in the backend
+NODE, EVENT = b"n", b"e"  # record prefixes in the backend
 
 
 class Code(enum.Enum):
-    """The errors of the API: number, HTTP status and message."""
+    """The API's errors: code, HTTP status and message."""
 
     KEY_NOT_FOUND = 100, 404, "Key not found"
     COMPARE_FAILED = 101, 412, "Compare failed"
@@ -35,12 +35,12 @@ class Code(enum.Enum):
 
 
 class V2Error(Refused):
-    """A request is refused and has changed nothing.
+    """The request was rejected and had no effect.
 
     Attributes:
-        code: The kind of error.
-        cause: The key or the field that caused it.
-        index: The index of the store; 0 if the request did not reach the store.
+        code: The error code.
+        cause: The key or field that caused the error.
+        index: The store index, or 0 if the request did not reach the store.
     """
 
     def __init__(self, code: Code, cause: str, index: int = 0) -> None:
@@ -54,12 +54,12 @@ def parent_of(key: str) -> str:
 
 
 def parents_of(key: str) -> Iterator[str]:
-    """Yield the keys of all directories above `key`, innermost first."""
+    """Yield the keys of all ancestor directories of `key`, innermost first."""
     while key:
         key = parent_of(key)
         yield key
 
 
 def is_hidden(key: str, directory: str) -> bool:
-    """Return whether listings and watchers of `directory` leave out `key`, which is below it."""
+    """Return whether `key`, a descendant of `directory`, is hidden from its listings and watchers."""
     return "/_" in key[len(directory) :]

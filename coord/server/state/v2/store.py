@@ -1,9 +1,10 @@
-"""The keys of the v2 API: a tree of directories and keys, its recent events, and its watchers.
+"""The v2 keyspace: a tree of directories and keys, with its event history and watchers.
 
-This is a part of the replicated state machine. Everything is in memory, and each change is also written to the backend.
-Each event raises the index by one. The store reads no clock: a command carries the time at which it was proposed.
+This is part of the replicated state machine. All data is held in memory, and each change is also written to the
+backend. Each event increments the index. The store never reads the clock; each command carries the time at which it was
+proposed.
 
-A key is a path such as ``/a/b``. The key of the root directory is empty.
+A key is a path such as ``/a/b``. The root directory has the empty key.
 
 Source: etcd 3.4 etcdserver/api/v2store.
 """
@@ -29,15 +30,15 @@ _RECORD_BYTES: Final = 256
 
 
 Listing = dict[str, list[V2Node]]
-"""The contents of directories, by their keys."""
+"""Directory contents, indexed by key."""
 
 
 class V2Store:
-    """The tree. Nodes are replaced and never changed, so a reader may keep them while commands are applied.
+    """The v2 tree. Nodes are immutable, so a reader can hold on to them while commands are applied.
 
     Attributes:
         history: The recent events and the watchers.
-        counts: Operations since the server started, by action and success.
+        counts: Operation counts since the server started, by action and outcome.
     """
 
     def __init__(self, backend: Backend) -> None:
@@ -61,7 +62,7 @@ class V2Store:
             yield 2
 
     def adopt(self, loaded: V2Store) -> None:
-        """Take over the tree of a store that was loaded from the data that the backend has now. Watchers end."""
+        """Adopt the tree of a store that was loaded from the backend's current data, and cancel all watchers."""
         self._directories, self._expirations = loaded._directories, loaded._expirations
         for watcher in self.history.watchers:
             self.history.cancel(watcher)
@@ -76,7 +77,7 @@ class V2Store:
     # --- reads
 
     def get(self, key: str, *, recursive: bool = False) -> tuple[V2Node, Listing]:
-        """Return a node and, for a directory, its contents. They include hidden nodes.
+        """Return a node and, for a directory, its contents, including hidden nodes.
 
         Raises:
             V2Error: If it does not exist.
@@ -109,7 +110,7 @@ class V2Store:
         return node
 
     def _missing_parents(self, key: str) -> list[str]:
-        """Return the directories above `key` that do not exist, outermost first."""
+        """Return the missing ancestor directories of `key`, outermost first."""
         missing = [parent for parent in parents_of(key) if parent not in self._directories]
         if missing and self._find(missing[-1]) is not None:
             raise self._error(Code.NOT_A_DIRECTORY, missing[-1])
@@ -121,10 +122,10 @@ class V2Store:
     # --- commands
 
     def apply_steps(self, command: V2Command) -> Steps[V2Event | None]:
-        """Apply a command and return its event; None for ``expire``. The tree must not be read between the steps.
+        """Apply a command and return its event, or None for ``expire``. The tree must not be read between steps.
 
         Raises:
-            V2Error: If the command is refused.
+            V2Error: If the command is rejected.
         """
         if command.action == "expire":
             yield from self._expire(command)
@@ -190,7 +191,7 @@ class V2Store:
             yield from self._delete_tree(command, self._require(self._expirations[0][1]))
 
     def _require_matching(self, command: V2Command) -> V2Node:
-        """Return the node of a command if it meets the conditions of the command."""
+        """Return a command's target node if it satisfies the command's conditions."""
         node = self._require(command.key)
         if node.dir and (command.prev_value or command.prev_index):
             raise self._error(Code.NOT_A_FILE, node.key)
@@ -248,9 +249,9 @@ def v2_cost(command: V2Command) -> int:
 
 
 def stored_nodes(records: Iterable[tuple[bytes, bytes]]) -> Iterator[V2Node]:
-    """Yield the nodes among the records of the v2 bucket, in no particular order."""
+    """Yield the nodes stored in the v2 bucket, in no particular order."""
     return (V2Node.FromString(stored) for name, stored in records if name.startswith(NODE))
 
 
 def _node_record(key: str) -> bytes:
-    return NODE + sha256(key.encode()).digest()  # LMDB's keys have at most 511 bytes
+    return NODE + sha256(key.encode()).digest()  # LMDB keys are limited to 511 bytes

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from coord.server.raft.consensus import ConfState, Entry, HardState, SnapshotMetadata
 from coord.server.runtime.invariant import invariant
 
-# All numbers are little-endian. The numbers after the fields are sizes in bytes.
+# All integers are little-endian. Field sizes are in bytes.
 #
 #   frame       magic 3, version 1, body length 4, offset 8, segment 4, crc of the previous frame 4, crc 4,
 #               header check 4; then the body: records and padding
@@ -19,10 +19,10 @@ from coord.server.runtime.invariant import invariant
 #   hard state  term 8, vote 8, commit 8
 #   mark        index 8, term 8, voters 4, learners 4, ids 8 each
 #
-# A frame is recovered completely or not at all. Its body ends in padding that is never zero, so a frame that was cut
-# off cannot look complete. Its CRC continues the CRC of the previous frame, also across segments, so a missing frame is
-# detected. The header contains its own offset and segment, and its check uses a random salt of the log. So the reader
-# can find frames after a damaged place without mistaking other bytes for a frame.
+# A frame is recovered either completely or not at all. Its body ends in non-zero padding, so a truncated frame cannot
+# look complete. Its CRC is chained to the previous frame's, even across segments, so a missing frame is detected. The
+# header contains its own offset and segment number, and its check uses a random per-log salt, so the reader can find
+# frames past a corrupt region without mistaking other bytes for a frame.
 
 FORMAT = 1
 MAGIC = b"cwl"
@@ -50,13 +50,13 @@ _ENTRY_FIXED = _ENTRY.size - _RECORD.size
 
 @dataclass(frozen=True, slots=True)
 class Metadata:
-    """The cluster and the member that a log belongs to. Constant for the lifetime of the log.
+    """The cluster and member that a log belongs to. Constant for the lifetime of the log.
 
     Attributes:
-        cluster_id: The cluster.
-        member_id: The member.
+        cluster_id: The cluster ID.
+        member_id: The member ID.
         format: The version of the log format.
-        salt: A random number that is part of each header check.
+        salt: A random number included in each header check.
     """
 
     cluster_id: int
@@ -87,7 +87,7 @@ Record = Metadata | Entry | HardState | SnapshotMetadata
 
 
 class InvalidRecord(Exception):
-    """A frame with a correct CRC contains an invalid record."""
+    """A frame with a valid CRC contains an invalid record."""
 
 
 def frame_size(body_length: int) -> int:
@@ -102,7 +102,7 @@ def _padding(body_length: int) -> int:
 def build_frame(
     records: Sequence[bytes], offset: int, segment: int, previous: int, salt: int
 ) -> tuple[list[bytes], int]:
-    """Return the buffers of a frame and its CRC, which the next frame continues."""
+    """Return a frame's buffers and its CRC, which seeds the next frame's CRC."""
     length = sum(map(len, records))
     body = b"".join([*records, PADDING[: _padding(length)]])
     invariant(len(body) < LENGTH_MAX, "a frame is too long for its header", length=len(body))
@@ -112,7 +112,7 @@ def build_frame(
 
 
 def parse_header(data: bytes, position: int, segment: int, salt: int) -> Frame | None:
-    """Return the frame header at `position`, or None if there is no header of this log."""
+    """Return the frame header at `position`, or None if there is no valid header for this log."""
     if position + HEADER_SIZE > len(data):
         return None
     magic, length, offset, number, previous, crc, check = _HEADER.unpack_from(data, position)
@@ -132,12 +132,12 @@ def count_matching_fields(data: bytes, position: int, segment: int, previous: in
 
 
 def is_body_intact(data: bytes, frame: Frame) -> bool:
-    """Return True if the body is complete and its CRC continues that of the previous frame."""
+    """Return True if the body is complete and its CRC chains from the previous frame's."""
     return frame.end <= len(data) and zlib.crc32(memoryview(data)[frame.body : frame.end], frame.previous) == frame.crc
 
 
 def read_first_frame(data: bytes, segment: int) -> tuple[Frame, Metadata] | None:
-    """Return the first frame of a segment. It contains the salt, so it is checked without it."""
+    """Return the first frame of a segment. This frame contains the salt, so its own check is unsalted."""
     frame = parse_header(data, 0, segment, 0)
     if frame is None or not is_body_intact(data, frame):
         return None
@@ -146,7 +146,7 @@ def read_first_frame(data: bytes, segment: int) -> tuple[Frame, Metadata] | None
 
 
 def encode_metadata(metadata: Metadata) -> bytes:
-    """Return the record of `metadata`."""
+    """Encode `metadata` as a record."""
     payload = _METADATA.size - _RECORD.size
     return _METADATA.pack(
         KIND_METADATA, 0, 0, payload, metadata.format, 0, metadata.salt, metadata.cluster_id, metadata.member_id
@@ -154,14 +154,14 @@ def encode_metadata(metadata: Metadata) -> bytes:
 
 
 def encode_hard_state(state: HardState) -> bytes:
-    """Return the record of `state`."""
+    """Encode `state` as a record."""
     return _HARD_STATE.pack(
         KIND_HARD_STATE, 0, 0, _HARD_STATE.size - _RECORD.size, state.term, state.vote, state.commit
     )
 
 
 def encode_mark(mark: SnapshotMetadata) -> bytes:
-    """Return the record of `mark`."""
+    """Encode `mark` as a record."""
     conf = mark.conf
     rest = struct.pack(f"<{len(conf.voters) + len(conf.learners)}Q", *conf.voters, *conf.learners)
     payload = _MARK.size - _RECORD.size + len(rest)
@@ -175,7 +175,7 @@ def _decode_mark(data: bytes, head: int) -> SnapshotMetadata:
 
 
 def encode_entries(entries: Sequence[Entry], into: list[bytes]) -> None:
-    """Append the records of `entries` to `into`."""
+    """Encode `entries` as records and append them to `into`."""
     pack = _ENTRY.pack
     for entry in entries:
         data = entry.data
@@ -185,13 +185,13 @@ def encode_entries(entries: Sequence[Entry], into: list[bytes]) -> None:
 
 
 def read_records(data: bytes, frame: Frame) -> Iterator[Record]:
-    """Yield the records of an intact frame.
+    """Yield the records in an intact frame.
 
     Raises:
-        InvalidRecord: If a record is cut off or of an unknown kind.
+        InvalidRecord: If a record is truncated or has an unknown type.
     """
     position = frame.body
-    while data[position] != PADDING[0]:  # every body ends in padding, and no record kind has this value
+    while data[position] != PADDING[0]:  # every body ends in padding, and no record type has this value
         if position + _RECORD.size > frame.end:
             raise InvalidRecord("a record header extends beyond the end of its frame")
         kind, detail, _, length = _RECORD.unpack_from(data, position)

@@ -1,14 +1,14 @@
-"""The write-ahead log of a member.
+"""The write-ahead log.
 
-The log consists of segments, the segments of frames, and the frames of records. One write creates one frame and syncs
-it, so after a crash a write is either complete or absent.
+The log is divided into segments, segments into frames, and frames into records. Each write creates and syncs one frame,
+so after a crash a write is either complete or absent.
 
-`Wal.encode` runs on the event loop of the server. All other methods run on one worker thread, one call at a time. When
-`write` returns, the data is on the disk. After the first failed write every later call raises the same error, because
-the state of the disk is unknown.
+`Wal.encode` runs on the server's event loop. All other methods run on a single worker thread, one call at a time. When
+`write` returns, the data is on disk. Once a write has failed, every later call raises the same error, because the state
+of the disk is unknown.
 
-Next to the entries, the log contains snapshot marks (`SnapshotMetadata`). A mark says that the backend has durably
-stored all effects up to an index, so recovery starts after the newest mark and older segments can be removed.
+Besides entries, the log contains snapshot marks (`SnapshotMetadata`). A mark records that the backend has persisted all
+effects up to an index, so recovery starts after the latest mark and older segments can be removed.
 """
 
 from __future__ import annotations
@@ -38,12 +38,12 @@ from coord.server.storage.wal.segments import Segment, SegmentAllocator, list_se
 SEGMENT_SIZE = 64 << 20
 """Bytes preallocated for a segment."""
 RESERVE_SIZE = 1 << 20
-"""Bytes preallocated for the reserve, see `SegmentAllocator`."""
+"""Bytes preallocated for the reserve; see `SegmentAllocator`."""
 
 
 @dataclass(slots=True)
 class WriteBatch:
-    """Encoded records that become durable together."""
+    """Encoded records that are persisted atomically."""
 
     records: list[bytes]
     hard_state: HardState | None
@@ -54,10 +54,10 @@ class WriteBatch:
 
 
 class Wal:
-    """An append-only log in segments.
+    """A segmented, append-only log.
 
     Attributes:
-        metadata: The cluster and the member that the log belongs to.
+        metadata: The cluster and member that the log belongs to.
     """
 
     def __init__(self, files: Files, directory: Path, metadata: Metadata, allocator: SegmentAllocator) -> None:
@@ -69,7 +69,7 @@ class Wal:
         self._segments: list[Segment] = []
         self._file: OpenFile | None = None
         self._capacity = 0  # bytes allocated for the current segment
-        self._last_crc = 0  # of the last frame
+        self._last_crc = 0  # CRC of the last frame
         self._hard_state = HardState()
         self._mark = SnapshotMetadata(0, 0)
         self._last_index = 0
@@ -116,11 +116,11 @@ class Wal:
     def open(
         cls, files: Files, directory: Path, *, segment_size: int = SEGMENT_SIZE, reserve_size: int = RESERVE_SIZE
     ) -> tuple[Wal, Recovered]:
-        """Open the log in `directory` and return it with its contents. An incomplete last write is removed.
+        """Open the log in `directory` and return it with its contents. A torn final write is discarded.
 
         Raises:
-            WalCorrupted: If the log is damaged in a way that a crash cannot explain.
-            UnsupportedFormat: If another version wrote it.
+            WalCorrupted: If the log is corrupt in a way that a crash cannot explain.
+            UnsupportedFormat: If it was written by an incompatible version.
             WalFailed: If the disk failed.
         """
         segments = list_segments(files, directory)
@@ -138,22 +138,22 @@ class Wal:
 
     @property
     def low_space(self) -> bool:
-        """True if the next segment could not be preallocated. New writes must be refused; an alarm still fits.
+        """True if the next segment could not be preallocated. New writes must be rejected, but an alarm still fits.
 
-        `preallocate` resets it when there is space again.
+        `preallocate` resets the flag once space is available again.
         """
         return self._allocator.low_space
 
     @property
     def remaining_bytes(self) -> int:
-        """Bytes that still fit into the current segment."""
+        """Bytes remaining in the current segment."""
         return 0 if self._file is None else self._capacity - self._file.position
 
     @property
     def max_batch_bytes(self) -> int:
-        """The recommended maximum size of one batch, so that a few batches fit into the preallocated space.
+        """The recommended maximum batch size, chosen so that several batches fit in the preallocated space.
 
-        A batch larger than a segment once needed more space at once and ended a server whose disk was nearly full.
+        A batch larger than a segment needs extra space immediately, which can crash a server whose disk is nearly full.
         """
         return self._allocator.segment_size // 4
 
@@ -163,7 +163,7 @@ class Wal:
 
     @property
     def last_index(self) -> int:
-        """The index of the newest durable entry."""
+        """The index of the last durable entry."""
         return self._last_index
 
     @property
@@ -177,9 +177,9 @@ class Wal:
         must_sync: bool | None = None,
         mark: SnapshotMetadata | None = None,
     ) -> WriteBatch:
-        """Encode the records of one write. If `mark` is given, it precedes the entries.
+        """Encode the records for one write. If `mark` is given, it precedes the entries.
 
-        A batch without entries and mark, such as a new commit index, is written together with the next batch unless
+        A batch with no entries and no mark, such as a commit index update, is deferred until the next batch unless
         `must_sync` is true.
         """
         records: list[bytes] = []
@@ -188,7 +188,7 @@ class Wal:
             records.append(encode_mark(mark))
         if entries:
             first, last = entries[0].index, entries[-1].index
-            invariant(last - first == len(entries) - 1, "entries have no gaps", first=first, last=last)
+            invariant(last - first == len(entries) - 1, "entries must be contiguous", first=first, last=last)
             encode_entries(entries, records)
         if hard_state is not None:
             records.append(encode_hard_state(hard_state))
@@ -197,10 +197,10 @@ class Wal:
         return WriteBatch(records, hard_state, mark, first, last, must_sync)
 
     def write(self, batch: WriteBatch) -> None:
-        """Make `batch` durable. Its entries replace all existing entries from its first index on.
+        """Persist `batch`. Its entries replace all existing entries from its first index onwards.
 
         Raises:
-            WalFailed: If the disk failed. The batch may or may not be durable, and the process must end.
+            WalFailed: If the disk failed. The batch may or may not be durable, and the process must exit.
         """
         self._check_usable()
         if not batch.must_sync and not self._changes_term_or_vote(batch.hard_state):
@@ -215,7 +215,7 @@ class Wal:
             self._hard_state = batch.hard_state
 
     def save_mark(self, mark: SnapshotMetadata) -> None:
-        """Record that the backend has synced all effects up to `mark`. Recovery starts after the newest mark.
+        """Record that the backend has synced all effects up to `mark`. Recovery starts after the latest mark.
 
         Raises:
             WalFailed: As in `write`.
@@ -223,7 +223,7 @@ class Wal:
         self.write(self.encode(None, (), mark=mark))
 
     def purge(self, up_to_index: int) -> int:
-        """Remove the segments that contain nothing after `up_to_index` or after the newest mark. Return their number.
+        """Remove the segments that contain nothing after `up_to_index` or the latest mark. Return the count.
 
         Raises:
             WalFailed: If the disk failed.
@@ -234,7 +234,7 @@ class Wal:
         try:
             while len(self._segments) > 1 and self._segments[1].first_index <= bound + 1:
                 self._files.unlink(self._segments[0].path)
-                # Remove one at a time, oldest first: a crash must not leave a gap between the segments.
+                # Remove them one at a time, oldest first, so that a crash cannot leave a gap between segments.
                 self._files.sync_directory(self._directory)
                 del self._segments[0]
                 removed += 1
@@ -246,7 +246,7 @@ class Wal:
         """Allocate the next segment and the reserve. Call this between writes while `needs_preallocation` is true.
 
         Raises:
-            WalFailed: If this fails for another reason than a full disk.
+            WalFailed: If this fails for any reason other than a full disk.
         """
         self._check_usable()
         try:
@@ -271,12 +271,12 @@ class Wal:
             self._allocator.close()
 
     def _changes_term_or_vote(self, state: HardState | None) -> bool:
-        """Return True if `state` has a new term or vote. A member that forgets those may vote twice."""
+        """Return True if `state` has a new term or vote. A member that loses either may vote twice."""
         before = self._hard_state
         return state is not None and (state.term, state.vote) != (before.term, before.vote)
 
     def _check_order(self, batch: WriteBatch) -> tuple[SnapshotMetadata, int]:
-        """Return the mark and the last index after `batch`. The batch must continue the log."""
+        """Return the mark and last index after `batch`, which must be contiguous with the log."""
         mark, last = batch.mark or self._mark, self._last_index
         invariant(mark.index >= self._mark.index, "the mark went back", mark=mark.index, before=self._mark.index)
         last = max(last, mark.index)
@@ -303,8 +303,8 @@ class Wal:
     def _start_segment(self, need: int, first_index: int) -> OpenFile:
         """Start a new segment with room for a frame of `need` bytes.
 
-        Its first frame repeats everything that recovery needs after the older segments are purged. The file gets its
-        final name only after this frame is synced, so every segment has a valid beginning.
+        The first frame repeats everything that recovery needs once older segments are purged. The file is renamed into
+        place only after this frame is synced, so every segment starts with a valid frame.
         """
         sequence = self._segments[-1].sequence + 1 if self._segments else 0
         opening = [encode_metadata(self.metadata), encode_hard_state(self._hard_state), encode_mark(self._mark)]
@@ -324,7 +324,7 @@ class Wal:
     def _resume(self, tail: Tail) -> None:
         path = self._segments[-1].path
         if tail.torn:
-            # Overwrite with zeros instead of truncating: on a full disk, the blocks could not be allocated again.
+            # Overwrite with zeros instead of truncating, because a full disk could not reallocate the blocks.
             torn = self._files.open(path, tail.position)
             torn.write([bytes(tail.torn)])
             torn.sync()

@@ -1,4 +1,4 @@
-"""Reads the log at startup, and distinguishes a torn write from corruption."""
+"""Reads the log at startup and distinguishes torn writes from corruption."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,11 +28,11 @@ class Recovered:
     """The contents of a log.
 
     Attributes:
-        metadata: The cluster and the member that the log belongs to.
-        hard_state: The last one. Its commit index is at least the index of the mark.
-        mark: The newest snapshot mark; index 0 if there is none.
-        entries: The entries after the mark, without gaps.
-        torn_bytes: The length of the incomplete write that was removed from the end.
+        metadata: The cluster and member that the log belongs to.
+        hard_state: The latest hard state. Its commit index is at least the mark's index.
+        mark: The latest snapshot mark, with index 0 if there is none.
+        entries: The contiguous entries after the mark.
+        torn_bytes: The length of the torn write that was discarded from the end.
     """
 
     metadata: Metadata
@@ -48,22 +48,22 @@ class Recovered:
 
 @dataclass(slots=True)
 class Tail:
-    """Where writing continues in the last segment."""
+    """The position in the last segment at which writing resumes."""
 
-    size: int = 0  # bytes the file holds, preallocated ones included
+    size: int = 0  # file size, including preallocated space
     position: int = 0
-    last_crc: int = 0  # of the last frame
+    last_crc: int = 0  # CRC of the last frame
     torn: int = 0  # bytes after `position` that must be overwritten with zeros
 
 
 class LogReader:
     """Reads a log after a restart.
 
-    A write is one frame, and the next write starts only after the last one was synced. So a crash can damage only the
-    last frame, and only in a specific way: some of its sectors were not written and are still zero. Such a torn write
-    was never acknowledged and is removed. Any other damage may affect acknowledged writes, so the log is refused and
-    never repaired. The format does not record which sectors were zero from the start, so later damage to a last frame
-    with such a sector is mistaken for a torn write.
+    Each write is one frame, and a write starts only after the previous one has been synced. A crash can therefore
+    damage only the last frame, and only by leaving some of its sectors unwritten and still zero. Such a torn write was
+    never acknowledged and is discarded. Any other damage may affect acknowledged writes, so the log is rejected rather
+    than repaired. The format does not record which sectors were legitimately zero, so later corruption of a final frame
+    that has such a sector is mistaken for a torn write.
     """
 
     def __init__(self, files: Files) -> None:
@@ -80,8 +80,8 @@ class LogReader:
         """Read all segments.
 
         Raises:
-            WalCorrupted: If something is missing or damaged in a way that a crash cannot explain.
-            UnsupportedFormat: If another version wrote it.
+            WalCorrupted: If data is missing or corrupt in a way that a crash cannot explain.
+            UnsupportedFormat: If the log was written by an incompatible version.
         """
         for number, segment in enumerate(segments):
             self._path, self._offset = segment.path, 0
@@ -114,7 +114,7 @@ class LogReader:
             )
         opened = read_first_frame(data, segment.sequence)
         if opened is None:
-            # A segment gets its name only after its first frame was synced, so a crash cannot cause this.
+            # A segment is renamed into place only after its first frame is synced, so a crash cannot cause this.
             raise self._corrupted("the segment does not begin with its metadata")
         return opened
 
@@ -141,7 +141,7 @@ class LogReader:
             keep = entry.index - entries[0].index
             if keep > len(entries):
                 raise self._corrupted(f"entry {entry.index} follows entry {entries[-1].index}")
-            del entries[max(keep, 0) :]  # entries of a new leader replace uncommitted ones
+            del entries[max(keep, 0) :]  # a new leader's entries overwrite uncommitted ones
         entries.append(entry)
 
     def _apply_mark(self, mark: SnapshotMetadata) -> None:
@@ -165,7 +165,7 @@ class LogReader:
         return frame
 
     def _check_end(self, data: bytes, segment: Segment, salt: int, last: bool) -> None:
-        """Check the bytes after the last intact frame: there must be none, or a torn write."""
+        """Check that the last intact frame is followed by nothing but a torn write, if anything."""
         position = self._offset = self._tail.position
         rest = len(data[position:].rstrip(b"\0"))
         if rest == 0:
@@ -187,8 +187,9 @@ class LogReader:
         if self._metadata is None:
             raise self._corrupted("there is no segment")
         if state.commit > (self._entries[-1].index if self._entries else mark.index):
-            raise self._corrupted(f"entries up to {state.commit} were committed and the log ends before")
-        # Everything up to the mark was applied, so it was committed, even if the hard state was not written since.
+            raise self._corrupted(f"entries up to {state.commit} were committed and the log ends before that index")
+        # Everything up to the mark was applied and therefore committed, even if the hard state has not been written
+        # since.
         state = HardState(max(state.term, mark.term), state.vote, max(state.commit, mark.index))
         return Recovered(self._metadata, state, mark, self._entries, self._tail.torn)
 
@@ -197,8 +198,8 @@ class LogReader:
 
 
 def _has_later_frame(data: bytes, position: int, segment: int, salt: int) -> bool:
-    # Clients choose the bytes of a body, so it is skipped. If the header that gives its length is lost too, only the
-    # salt, which clients never see, tells a frame from a value that imitates one.
+    # Skip the body, because clients control its bytes. If the header with its length is lost too, only the salt, which
+    # clients never see, distinguishes a real frame from a value that imitates one.
     damaged = parse_header(data, position, segment, salt)
     found = data.find(VERSIONED_MAGIC, position + 1 if damaged is None else damaged.end)
     while found >= 0:
@@ -209,14 +210,14 @@ def _has_later_frame(data: bytes, position: int, segment: int, salt: int) -> boo
 
 
 def _is_torn_write(data: bytes, position: int, segment: int, salt: int, last_crc: int) -> bool:
-    """Return True if the bytes at `position` can be the result of a write that a crash interrupted."""
+    """Return True if the bytes at `position` could be a torn write."""
     frame = parse_header(data, position, segment, salt)
     if frame is not None:
         return frame.end > len(data) or data[frame.end - 1] == 0 or _has_lost_sector(data, position, frame.end)
     header_end = position + HEADER_SIZE
     if _has_lost_sector(data, position, min(header_end, len(data))) or not data[header_end:].strip(b"\0"):
         return True
-    # The header is neither intact nor lost, but a body follows. Check whether it was a header of this log.
+    # The header is neither intact nor lost, but a body follows. Check whether the header belonged to this log.
     return count_matching_fields(data, position, segment, last_crc) < 2
 
 

@@ -15,13 +15,13 @@ NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One file of the log.
+    """A log segment file.
 
     The name is `<sequence>-<first index>.wal`, both as 16 hex digits, as in etcd.
 
     Attributes:
-        sequence: The number of the segment.
-        first_index: The next entry when the segment was started. Earlier entries are in older segments.
+        sequence: The segment's sequence number.
+        first_index: The next entry index at the time the segment was created. Earlier entries are in older segments.
         path: The path of the file.
     """
 
@@ -32,7 +32,7 @@ class Segment:
 
 @dataclass(slots=True)
 class PreparedFile:
-    """A preallocated file that is not a segment yet. Renaming it makes it one."""
+    """A preallocated file that becomes a segment when it is renamed."""
 
     path: Path
     file: OpenFile
@@ -58,8 +58,8 @@ class SegmentAllocator:
     """Preallocates disk space for the log.
 
     Two files are prepared: the next segment (`next.tmp`) and a small reserve (`reserve.tmp`). If the next segment
-    cannot be allocated, `low_space` becomes true and the server refuses new writes. What must still be written, such as
-    the alarm, fits into the rest of the current segment and the reserve.
+    cannot be allocated, `low_space` becomes true and the server rejects new writes. Essential writes, such as the
+    alarm, fit in the rest of the current segment and the reserve.
     """
 
     def __init__(self, files: Files, directory: Path, segment_size: int, reserve_size: int) -> None:
@@ -76,7 +76,7 @@ class SegmentAllocator:
         return self._next is not None and self._reserve is not None
 
     def remove_leftovers(self) -> None:
-        """Remove the files that an earlier process prepared. They may contain an incomplete first frame."""
+        """Remove files preallocated by a previous process, which may contain an incomplete first frame."""
         leftovers = [name for name in self._files.names(self._directory) if name.endswith(_TEMPORARY)]
         for name in leftovers:
             self._files.unlink(self._directory / name)
@@ -87,7 +87,7 @@ class SegmentAllocator:
         """Allocate the missing files and update `low_space`.
 
         Raises:
-            OSError: If this fails for another reason than a full disk.
+            OSError: If this fails for any reason other than a full disk.
         """
         if self._reserve is None:
             self._reserve = self._try_prepare("reserve", self._reserve_size)
@@ -96,10 +96,10 @@ class SegmentAllocator:
         self.low_space = not self.is_ready
 
     def allocate(self, need: int) -> PreparedFile:
-        """Return a prepared file with room for `need` bytes.
+        """Return a preallocated file with room for `need` bytes.
 
         Raises:
-            OSError: If there is none and none can be created.
+            OSError: If no such file exists or can be created.
         """
         prepared, self._next = self._next, None
         if prepared is None:
