@@ -131,7 +131,7 @@ class LiveViewBase(Generic[M]):
     _ends_when_dropped: ClassVar[bool] = False
     """Stop watching when the view is garbage-collected. This works only if the follower does not refer to the view."""
 
-    _reopen: Callable[[], None]
+    _reopen: Callable[..., None]
 
     def __init__(self, client: RecipeClient, timeout: Timeout, label: str) -> None:
         self._label = label  # for messages and thread names, such as "the instances of 'orders'"

@@ -246,7 +246,9 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         return follower
 
     @async_as_coroutine
-    async def _begin(self, follower: ConfigMirror[T], deadline: float | None) -> None:
+    async def _begin(  # pyright: ignore[reportIncompatibleMethodOverride]  # Coroutine versus CoroutineType
+        self, follower: ConfigMirror[T], deadline: float | None
+    ) -> None:
         """Read the initial state, falling back to an earlier one if it is unavailable or invalid.
 
         A forked child falls back to its parent's state, any other process to the cache file.

@@ -229,7 +229,9 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         return follower
 
     @as_coroutine
-    def _begin(self, follower: ConfigMirror[T], deadline: float | None) -> None:
+    def _begin(  # pyright: ignore[reportIncompatibleMethodOverride]  # Coroutine versus CoroutineType
+        self, follower: ConfigMirror[T], deadline: float | None
+    ) -> None:
         """Read the initial state, falling back to an earlier one if it is unavailable or invalid.
 
         A forked child falls back to its parent's state, any other process to the cache file.
