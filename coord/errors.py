@@ -1,4 +1,4 @@
-"""All exceptions that coord raises. Bases from the standard library are in parentheses.
+"""All exceptions raised by coord. Standard library base classes are shown in parentheses.
 
 ::
 
@@ -68,11 +68,11 @@ class CoordError(Exception):
     """Base class of all exceptions that coord raises.
 
     Attributes:
-        retryable: True if the same call may succeed when it is repeated.
+        retryable: True if the same call may succeed when retried.
         outcome_known: False if a write may or may not have taken effect.
-        message: The text.
-        facts: The keyword arguments of the constructor. Each becomes an attribute as well, so that callers never have
-            to parse a message. Each class declares its own, with default values.
+        message: The error message.
+        facts: The constructor's keyword arguments. Each is also exposed as an attribute, so callers never have to parse
+            a message. Each class declares its own, with default values.
     """
 
     retryable: ClassVar[bool] = False
@@ -98,9 +98,9 @@ class RequestError(CoordError):
     Attributes:
         code: gRPC status code, 0 if there is none.
         text: Message of the gRPC status.
-        endpoint: Address of the server that was asked last, empty if none was.
+        endpoint: Address of the last server tried, or an empty string.
         attempts: Number of attempts.
-        unanswered: Number of attempts that were sent and not answered.
+        unanswered: Number of attempts that were sent but got no response.
         elapsed: Duration of all attempts in seconds.
         user: Name of the user that was logged in.
     """
@@ -118,9 +118,9 @@ class UsageError(CoordError, ValueError):
     """An argument is invalid, or the call is not allowed here. Nothing was sent.
 
     Attributes:
-        name: Name of the lock, barrier or partitioner that other processes use with another number.
-        stored: The number that the other processes use.
-        asked: The number given in this call.
+        name: Name of the lock, barrier or partitioner that other processes use with a different size.
+        stored: The size that the other processes use.
+        asked: The size passed to this call.
         size: Size of a transaction that is too large, in bytes.
     """
 
@@ -143,7 +143,7 @@ class NotConfigured(CoordError):
 
 
 class LocalServerError(CoordError):
-    """The local server could not be started or reached. The message says why."""
+    """The local server could not be started or reached. See the message for the reason."""
 
 
 class Unavailable(RequestError):
@@ -175,7 +175,7 @@ class HistoryLost(CoordError):
 
     Attributes:
         cluster_id: ID of the cluster that responded.
-        expected_cluster_id: ID of the cluster that was known.
+        expected_cluster_id: The previously known cluster ID.
         revision: Revision of its response.
         seen_revision: A newer revision that was seen before.
         term: Raft term of its response.
@@ -198,7 +198,7 @@ class Compacted(RequestRefused):
     """The requested revision has been compacted. Read the current state instead.
 
     Attributes:
-        compact_revision: Oldest revision that can still be read, 0 if the server did not say.
+        compact_revision: The oldest revision that can still be read, or 0 if not reported.
     """
 
     compact_revision: int = 0
@@ -219,7 +219,7 @@ class SpaceExceeded(RequestRefused):
 
 
 class RequestTooLarge(RequestRefused):
-    """The request is larger than the server allows. Split it, or raise the limit of the server."""
+    """The request is larger than the server allows. Split it, or raise the server's limit."""
 
 
 class PermissionDenied(RequestRefused):
@@ -245,8 +245,8 @@ class LeaseLost(CoordError):
         cause: One of "expired", "revoked", "unreachable", "history", "closed", "forked", "withdrawn".
         lease: ID of the lease.
         name: Name of the lock, election or shard that was held with it.
-        fence: Create revision of the key.
-        remaining: Seconds for which ownership was still certain, if that was not enough.
+        fence: The key's create revision.
+        remaining: Seconds of guaranteed ownership left, if that was less than required.
     """
 
     cause: str = ""
@@ -261,7 +261,7 @@ class LockLost(LeaseLost):
 
 
 class LeadershipLost(LeaseLost):
-    """Leadership was lost. Stop the work of the leader; another candidate may lead already."""
+    """Leadership was lost. Stop acting as the leader; another candidate may already have been elected."""
 
 
 class ShardLost(LeaseLost):
@@ -273,7 +273,7 @@ class JobLost(LeaseLost):
 
     Attributes:
         cause: As in `LeaseLost`, or "overdue" if the visibility timeout expired.
-        job: Id of the job.
+        job: ID of the job.
         attempts: How many times the job had been delivered.
     """
 
@@ -282,12 +282,12 @@ class JobLost(LeaseLost):
 
 
 class WaitTimeout(CoordError, TimeoutError):
-    """What the caller waited for did not happen before the timeout, although the server was reachable.
+    """A wait timed out while the server was reachable.
 
     An unreachable server raises `Unavailable` or `CallTimeout` instead.
 
     Attributes:
-        name: Name of the recipe that was waited for.
+        name: Name of the recipe being waited on.
         revision: Revision that a cache did not reach in time.
         retry_after: Seconds until a rate limit has enough tokens.
     """
@@ -312,10 +312,10 @@ class LockTimeout(WaitTimeout):
 
     Attributes:
         name: Name of the lock, election or job.
-        holder: Who held the lock then, such as "MainThread 4711 on host7"; empty if unknown.
+        holder: The lock's holder at the time, such as "MainThread 4711 on host7", or empty if unknown.
         host: Host of the holder.
         pid: Process ID of the holder.
-        since: When the holder asked for the lock, in seconds since the epoch by the clock of its host.
+        since: When the holder requested the lock, as a Unix timestamp from its host's clock.
     """
 
     name: str = ""
@@ -328,7 +328,7 @@ class LockTimeout(WaitTimeout):
 
 
 class BarrierBroken(CoordError, threading.BrokenBarrierError, asyncio.BrokenBarrierError):
-    """A party of a barrier died, timed out or aborted it. Reset the barrier to use it again.
+    """One of the barrier's parties died, timed out or aborted. Reset the barrier to use it again.
 
     Attributes:
         name: Name of the barrier.
@@ -344,7 +344,7 @@ class BarrierTimeout(WaitTimeout, BarrierBroken):
 
 
 class TxnConflict(CoordError):
-    """Other clients changed the keys of a transaction in every attempt. Nothing was written.
+    """Every attempt of a transaction conflicted with a concurrent write. Nothing was written.
 
     Attributes:
         attempts: Number of attempts.
@@ -372,7 +372,8 @@ class CacheFull(CoordError):
 class NotOwner(CoordError, RuntimeError, ValueError):
     """The caller tried to release or use something that it does not hold.
 
-    It is also what `threading` raises in that case: `RuntimeError` for a lock, `ValueError` for a bounded semaphore.
+    It also inherits from the errors that `threading` raises in this case: `RuntimeError` for a lock and `ValueError`
+    for a bounded semaphore.
 
     Attributes:
         name: Name of the lock, election or job.
@@ -382,7 +383,7 @@ class NotOwner(CoordError, RuntimeError, ValueError):
 
 
 class NoCandidate(CoordError):
-    """Leadership cannot be transferred, because the requested candidate does not exist. The leader stays.
+    """Leadership cannot be transferred because the requested candidate does not exist. The leader is unchanged.
 
     Attributes:
         name: Name of the election.
@@ -392,7 +393,7 @@ class NoCandidate(CoordError):
 
 
 class OutOfBounds(CoordError, ValueError):
-    """The operation would move a counter out of its bounds. The counter was not changed.
+    """The operation would move a counter out of bounds. The counter was not changed.
 
     Attributes:
         name: Name of the counter.
@@ -432,7 +433,7 @@ class AlreadyDone(CoordError):
 
 
 class OnceFailed(CoordError):
-    """A job that runs once per cluster has failed in all allowed attempts.
+    """A run-once job failed on every allowed attempt.
 
     Attributes:
         name: Name of the job.
@@ -456,12 +457,12 @@ class ConfigInvalid(CoordError, ValueError):
 
 
 class ConfigConflict(CoordError):
-    """Another client changed the configuration in the meantime. Nothing was written; read it again and repeat.
+    """Another client changed the configuration concurrently. Nothing was written; read it again and retry.
 
     Attributes:
         fields: The fields that were changed.
-        revision: Revision of the newest of these changes. It is not the revision of the store, which may be much larger
-            and which a follower of the configuration never reaches.
+        revision: Revision of the latest of these changes. This is not the store revision, which may be much higher and
+            which a watcher of the configuration never reaches.
     """
 
     fields: Sequence[str] = ()
@@ -471,7 +472,7 @@ class ConfigConflict(CoordError):
 
 
 class RevisionNotFound(CoordError, LookupError):
-    """The history of the configuration does not contain this revision.
+    """The configuration's history does not contain this revision.
 
     Attributes:
         revision: The requested revision.
@@ -483,7 +484,7 @@ class RevisionNotFound(CoordError, LookupError):
 
 
 class MessagesMissed(CoordError):
-    """Messages of a topic were deleted before the subscription read them. It continues with the next one.
+    """Messages were deleted from a topic before the subscription read them. It resumes at the next message.
 
     Attributes:
         topic: Name of the topic.
@@ -499,7 +500,7 @@ class MessagesMissed(CoordError):
 
 
 class NoInstances(CoordError):
-    """No instance of the service accepts requests.
+    """No instance of the service is available.
 
     Attributes:
         service: Name of the service.

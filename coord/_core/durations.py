@@ -16,13 +16,13 @@ Timeout = Duration | Default | None
 """A `Duration`, None for no limit, or `DEFAULT`. With 0 a call makes one attempt and does not wait."""
 
 CALL_SECONDS: Final = 5.0
-"""Default timeout of a request, and the timeout of requests that are made regardless of the caller's timeout."""
+"""Default request timeout. Also used for requests that ignore the caller's timeout."""
 
 NO_WAIT: Final = 1.0
-"""Timeout of the single request of a call with ``timeout=0``."""
+"""Timeout for the single request made by a call with ``timeout=0``."""
 
 LONGEST: Final = 1e11
-"""Longer durations, including infinity, are capped at this: three thousand years can still be added to a date."""
+"""Cap for longer durations, including infinity. 3,000 years can still be added to a date without overflow."""
 
 _UNITS: Final = {"d": 86400.0, "h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
 _TERM: Final = r"([0-9]+(?:\.[0-9]+)?)(ms|[dhms])"
@@ -43,7 +43,7 @@ def seconds(value: Duration, name: str) -> float:
 
 
 def ttl_seconds(ttl: Duration) -> float:
-    """Convert the TTL of a lease to seconds.
+    """Convert a lease TTL to seconds.
 
     Raises:
         UsageError: If it is not a duration, or too short or too long for a lease.
@@ -69,5 +69,5 @@ def timeout_seconds(timeout: Timeout, default: float | None) -> float | None:
 
 
 def waits(timeout: Timeout) -> bool:
-    """Whether a call with this timeout waits. With 0 it makes one attempt."""
+    """Return whether a call with this timeout waits. A timeout of 0 means a single attempt."""
     return timeout_seconds(timeout, None) != 0

@@ -8,4 +8,4 @@ TRANSIENT: Final = (Unavailable, CallTimeout, OutcomeUnknown)
 """The servers are unreachable, have no leader, or did not respond in time."""
 
 RECOVERABLE: Final = (SpaceExceeded, HistoryLost, LeaseLost)
-"""Errors that end a call, but after which a background task can start over."""
+"""Errors that fail a call, but from which a background task can recover by starting over."""

@@ -17,13 +17,13 @@ logger = logging.getLogger("coord.events")
 
 @dataclass(frozen=True, slots=True)
 class CallEnded:
-    """A call to the server ended, with all its attempts. Lease renewals are calls, too; watches are not.
+    """A call to the server finished, including all retries. Lease renewals count as calls; watches do not.
 
     Attributes:
         method: Name of etcd's method, such as "Put".
         endpoint: Address of the last server that was tried; empty if none was.
         seconds: How long the call took.
-        error: What the caller gets; None if the call succeeded.
+        error: The error raised to the caller, or None on success.
     """
 
     method: str
@@ -34,7 +34,7 @@ class CallEnded:
 
 @dataclass(frozen=True, slots=True)
 class CallRetried:
-    """An attempt of a call failed, and another one follows.
+    """An attempt failed and the call will be retried.
 
     Attributes:
         method: Name of etcd's method.
@@ -55,7 +55,7 @@ class Acquired:
         kind: "lock", "permit", "leadership", "shard" or "job".
         name: Name of the lock, semaphore, election, partitioner or queue.
         fence: The fencing token.
-        waited: Seconds for which it was waited for; 0 for jobs and shards.
+        waited: Seconds spent waiting. Always 0 for jobs and shards.
     """
 
     kind: str
@@ -100,11 +100,11 @@ class Lost:
 
 @dataclass(frozen=True, slots=True)
 class LeaderChanged:
-    """An observer of an election saw another leader, or a new value of the leader.
+    """An election observer saw a new leader, or a new value from the current leader.
 
     Attributes:
         election: Name of the election.
-        term: Fencing token of the leader; 0 if nobody leads.
+        term: The leader's fencing token, or 0 if there is no leader.
     """
 
     election: str
@@ -116,7 +116,7 @@ AnyEvent = CallEnded | CallRetried | Acquired | Released | Lost | LeaderChanged
 Listener = Callable[[AnyEvent], object]
 
 listeners: Final[list[Listener]] = []
-"""All listeners. Whoever has an event tests this first."""
+"""All listeners. Emitters check this before building an event."""
 
 _postponed: Final[deque[tuple[AnyEvent, tuple[Listener, ...]]]] = deque()
 
@@ -130,7 +130,7 @@ def add_listener(function: Listener) -> Callable[[], None]:
     Returns:
         A function that removes the listener. Idempotent.
     """
-    listener = partial(function)  # its own identity: the same function may be added twice
+    listener = partial(function)  # a unique key, since the same function may be added twice
     listeners.append(listener)
 
     def remove() -> None:
@@ -177,8 +177,8 @@ def emit_acquired(kind: str, name: str, fence: int, waited: float) -> EmitEnd:
             return
         ended = event(kind, name, fence, now() - began, how)
         if how == "dropped":
-            # A garbage collection may interrupt a listener that holds a lock. So this event is told with the next one:
-            # the keeper deletes the key immediately.
+            # Garbage collection may interrupt a listener that holds a lock, so defer this event until the next one.
+            # That happens soon, because the keeper deletes the key immediately.
             _postponed.append((ended, told))
         else:
             _call(ended, told)

@@ -1,4 +1,4 @@
-"""Encoding of keys, and the ranges of prefixes and namespaces."""
+"""Key encoding, and the key ranges for prefixes and namespaces."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ EVERYTHING = b"\x00"
 
 
 def to_bytes(value: str | bytes | bytearray | memoryview) -> bytes:
-    """Convert a key or value to bytes. Text is encoded as UTF-8.
+    """Convert a key or value to bytes. Strings are encoded as UTF-8.
 
     Raises:
-        UsageError: If it is neither text nor bytes, or cannot be encoded.
+        UsageError: If it is neither str nor bytes, or cannot be encoded.
     """
     if isinstance(value, str):
         try:
@@ -27,7 +27,7 @@ def to_bytes(value: str | bytes | bytearray | memoryview) -> bytes:
 
 
 def as_text(name: bytes) -> str:
-    """A key or name for messages. Bytes that are not UTF-8 are escaped."""
+    """Format a key or name for a message, escaping bytes that are not valid UTF-8."""
     return name.decode("utf-8", "backslashreplace")
 
 
@@ -46,7 +46,7 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def namespaced(namespace: bytes, key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
-    """Move a range below `namespace`, so that no key outside of it can be reached.
+    """Prefix a range with `namespace`, so that it cannot reach keys outside the namespace.
 
     Source: etcd clientv3/namespace/util.go prefixInterval.
     """

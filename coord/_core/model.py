@@ -1,4 +1,4 @@
-"""Results of requests, as immutable values without protobuf.
+"""Request results, as immutable values that do not depend on protobuf.
 
 Keys and values are bytes, as etcd stores them. `KeyValue.name` and `KeyValue.text` decode them as UTF-8.
 """
@@ -20,7 +20,7 @@ class Header(NamedTuple):
     Attributes:
         cluster_id: ID of the cluster.
         member_id: ID of the member that responded.
-        revision: Revision of the store when the member responded, 0 if etcd did not say.
+        revision: The store revision when the member responded, or 0 if not reported.
         term: Raft term.
     """
 
@@ -36,7 +36,7 @@ class KeyValue(NamedTuple):
     Attributes:
         key: The key without the client's namespace.
         value: The value; empty if only keys were requested.
-        create_revision: Revision in which the key was created. A key that is deleted and put again has a new one.
+        create_revision: The revision at which the key was created. Deleting and recreating a key changes it.
         mod_revision: Revision of the last put.
         version: Number of puts since the key was created, starting at 1.
         lease: ID of the lease that the key is attached to, 0 if there is none.
@@ -51,12 +51,12 @@ class KeyValue(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The key as text."""
+        """The key as a string."""
         return self.key.decode("utf-8", "backslashreplace")
 
     @property
     def text(self) -> str:
-        """The value as text.
+        """The value as a string.
 
         Raises:
             UnicodeDecodeError: If the value is not UTF-8.
@@ -66,7 +66,7 @@ class KeyValue(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """Result of a put. `previous` is the key before it, if that was requested and the key existed."""
+    """Result of a put. `previous` is the previous key-value pair, if it was requested and existed."""
 
     header: Header
     previous: KeyValue | None = None
@@ -91,7 +91,7 @@ class RangeResult:
     """Result of a read: the keys in the requested order.
 
     Attributes:
-        header: Its revision is the current one of the store, even if an older one was read.
+        header: The response header. Its revision is the store's current one, even for a historical read.
         items: The keys.
         more: True if there are more keys than the limit.
         count: Number of keys in the range, regardless of limit and filters.
@@ -104,12 +104,12 @@ class RangeResult:
 
     @property
     def newest(self) -> KeyValue | None:
-        """The key that was changed last, None if there is none."""
+        """The most recently modified key, or None."""
         return max(self.items, key=attrgetter("mod_revision"), default=None)
 
     @property
     def first(self) -> KeyValue | None:
-        """The first key, None if there is none."""
+        """The first key, or None."""
         return self.items[0] if self.items else None
 
 
@@ -149,7 +149,7 @@ class Joined(NamedTuple):
 
 
 class EventKind(enum.Enum):
-    """What happened to a key."""
+    """The type of change to a key."""
 
     PUT = "put"
     DELETE = "delete"
@@ -157,12 +157,12 @@ class EventKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class WatchEvent:
-    """One change of one key.
+    """A single change to a key.
 
     Attributes:
         kind: PUT or DELETE.
         item: The key after the change. For a DELETE, only `key` and `mod_revision` are set.
-        previous: The key before the change, if it was requested and is not compacted.
+        previous: The key before the change, if it was requested and has not been compacted.
     """
 
     kind: EventKind
@@ -182,7 +182,7 @@ class WatchBatch:
     Attributes:
         revision: All events up to and including this revision have been delivered.
         events: The events of this revision in order; empty for a progress notification.
-        resync: True if events were missed because they were compacted. Then `items` replaces what the reader knew.
+        resync: True if events were lost to compaction. `items` then replaces the reader's state.
         items: With `resync`, all keys in the watched range at `revision`; otherwise empty.
     """
 
@@ -243,12 +243,12 @@ class ServerStatus:
         endpoint: Address of the endpoint.
         version: Version of the server.
         db_size: Size of the database on disk in bytes.
-        db_size_in_use: Used part of it in bytes.
+        db_size_in_use: Bytes of the database that are in use.
         leader: Member ID of the leader, 0 if there is none.
         raft_index: Committed Raft index.
         raft_term: Current Raft term.
         raft_applied_index: Applied Raft index.
-        errors: Problems of the member, such as active alarms.
+        errors: Errors reported by the member, such as active alarms.
         learner: True if the member does not vote.
         db_size_quota: The size limit of the database in bytes; 0 for etcd before 3.6, which does not report it.
     """
@@ -282,7 +282,7 @@ class KeyspaceHash:
     Attributes:
         header: Metadata of the response.
         hash: The hash.
-        compact_revision: The member's compacted revision. Compare only hashes of members that agree in it.
+        compact_revision: The member's compacted revision. Hashes are comparable only if this matches.
     """
 
     header: Header
@@ -300,7 +300,7 @@ class Access(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Permission:
-    """A permission of a role for the range [key, range_end), or for `key` alone if `range_end` is empty."""
+    """A role's permission for the range [key, range_end), or for `key` alone if `range_end` is empty."""
 
     access: Access
     key: bytes
@@ -309,7 +309,7 @@ class Permission:
 
 @dataclass(frozen=True, slots=True)
 class AuthStatus:
-    """Whether authentication is enabled. `revision` grows with every change of users and roles."""
+    """Whether authentication is enabled. `revision` increases with every change to users or roles."""
 
     header: Header
     enabled: bool
@@ -317,7 +317,7 @@ class AuthStatus:
 
 
 class LeaseState(enum.Enum):
-    """The state of a lease as its owner knows it.
+    """The state of a lease from its owner's point of view.
 
     HELD: The lease is valid. UNSURE: A renewal is overdue, but the lease has not expired yet. LOST: The lease has
     ended, or must be assumed to have ended; this state is final.
@@ -331,9 +331,9 @@ class LeaseState(enum.Enum):
 class ConnectionState(enum.Enum):
     """The state of a client's connection to the cluster.
 
-    NEW: No request was made yet. CONNECTED: The servers respond. SUSPENDED: No server has responded for 3 seconds; the
-    client continues to try. LOST: A lease of this client was lost, and its locks with it. RECONNECTED: The servers
-    answer again after SUSPENDED or LOST.
+    NEW: No request has been made yet. CONNECTED: The servers are responding. SUSPENDED: No server has responded for 3
+    seconds; the client keeps trying. LOST: One of the client's leases was lost, along with its locks. RECONNECTED: The
+    servers are responding again after SUSPENDED or LOST.
     """
 
     NEW = "new"
@@ -373,10 +373,10 @@ class Default(enum.Enum):
 
 
 DEFAULT = Default.DEFAULT
-"""The default of all `timeout` parameters: the client's timeout for requests, no limit for waiting operations."""
+"""Default for all `timeout` parameters: the client's timeout for requests, and no limit for waits."""
 
 LONGEST_TTL: Final = 9_000_000_000
-"""The longest TTL of a lease that etcd grants, in seconds."""
+"""The longest lease TTL that etcd grants, in seconds."""
 
 LONGEST_TIMEOUT: Final = 1e9
-"""Longer timeouts, in seconds, mean no limit: gRPC counts nanoseconds and hangs when they overflow."""
+"""Timeouts above this many seconds mean no limit, because gRPC hangs when its nanosecond count overflows."""

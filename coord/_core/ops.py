@@ -1,6 +1,6 @@
-"""Operations of the key-value store: reads, writes, deletions and transactions.
+"""Key-value store operations: reads, writes, deletions and transactions.
 
-Users call the functions `get`, `put`, `delete`, `value`, `version` and so on. They accept text or bytes, check their
+The public functions (`get`, `put`, `delete`, `value`, `version` and so on) accept str or bytes, validate their
 arguments and return immutable values, which `coord._wire.convert` turns into protobuf messages.
 
 The values are named tuples, since a frozen dataclass takes seven times as long to create, and acquiring and releasing a
@@ -93,7 +93,7 @@ class Delete(NamedTuple):
 
 
 class Compare(NamedTuple):
-    """A condition of a transaction on a key, or on all keys in [key, range_end)."""
+    """A transaction condition on a key, or on all keys in [key, range_end)."""
 
     key: bytes
     attribute: Attribute
@@ -122,10 +122,10 @@ Op = Get | Put | Delete | Txn
 
 
 class Join(NamedTuple):
-    """Create `key` unless it exists, and count the keys in [start, end) before that.
+    """Count the keys in [start, end), then create `key` unless it exists.
 
-    This is how a waiter joins the queue of a lock. It is sent as a transaction. Every lock begins with it, so it has a
-    faster conversion to and from protobuf of its own. `end` must not be `EVERYTHING`.
+    This is how a waiter joins a lock's queue. It is sent as a transaction, with a dedicated fast path for protobuf
+    conversion because every lock starts with it. `end` must not be `EVERYTHING`.
     """
 
     key: bytes
@@ -151,7 +151,7 @@ def span(
     """
     start = to_bytes(key)
     if prefix + from_key + (range_end is not None) > 1:
-        raise UsageError("give only one of prefix, from_key and range_end")
+        raise UsageError("pass only one of prefix, from_key and range_end")
     if prefix:
         return (start, prefix_end(start)) if start else (EVERYTHING, EVERYTHING)
     if from_key:
@@ -200,7 +200,7 @@ def put(
         UsageError: If the key is empty, or both `lease` and `keep_lease` are given.
     """
     if keep_lease and lease:
-        raise UsageError("lease and keep_lease exclude each other")
+        raise UsageError("lease and keep_lease are mutually exclusive")
     return Put(_checked_key(key), to_bytes(value), lease, previous, ignore_lease=keep_lease)
 
 
@@ -279,15 +279,15 @@ def lease_of(key: str | bytes) -> Subject:
 
 
 def exists(key: str | bytes) -> Compare:
-    """The condition that a key exists."""
+    """Return a condition that holds if the key exists."""
     return create_revision(key) > 0
 
 
 def missing(key: str | bytes) -> Compare:
-    """The condition that a key does not exist."""
+    """Return a condition that holds if the key does not exist."""
     return Compare(_checked_key(key), Attribute.CREATE, Relation.EQUAL, 0)
 
 
 def unchanged(key: bytes, seen: KeyValue | None) -> Compare:
-    """The condition that a key is as it was seen; None means that it did not exist."""
+    """Return a condition that holds if the key is unchanged since it was read. None means it did not exist."""
     return Compare(key, Attribute.MOD, Relation.EQUAL, 0 if seen is None else seen.mod_revision)

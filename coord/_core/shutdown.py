@@ -13,7 +13,7 @@ from typing import Final
 
 
 class ExitStage(enum.IntEnum):
-    """The stages of `shutdown`, in order. Each one needs what the later ones stop."""
+    """The stages of `shutdown`, in order. Each depends on resources that later stages stop."""
 
     FINISH_TASKS = enum.auto()
     REVOKE_LEASES = enum.auto()
@@ -37,7 +37,7 @@ def shutdown() -> None:
     ``import coord``. Call it before `os._exit` or `os.execv`, which skip exit handlers, or pass it to
     `atexit.register` to run it before the handler of another library. Existing clients must not be used afterwards.
     """
-    with ExitStack() as stack:  # runs every handler even if one fails, last in first out
+    with ExitStack() as stack:  # runs every handler in LIFO order, even if one fails
         for handler in sorted(_handlers, key=_handlers.__getitem__, reverse=True):
             stack.callback(handler)
 

@@ -1,4 +1,4 @@
-"""A clean exit on SIGTERM, the signal with which service managers and containers stop a program."""
+"""Graceful exit on SIGTERM, the signal that service managers and container runtimes use to stop a process."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any, Final
 from coord._system.processes import signal_main_thread
 
 EXIT_CODE: Final = 128 + signal.SIGTERM
-"""The exit code that a shell reports for a program that was ended by SIGTERM."""
+"""The exit code that a shell reports for a process killed by SIGTERM."""
 
 
 def exit_on_sigterm() -> None:
@@ -37,12 +37,12 @@ def _leave(*_: object) -> None:
     except RuntimeError:
         _exit()
     else:
-        # Raising it here would interrupt any callback of the loop that happens to run.
+        # Raising here would interrupt whichever loop callback happens to be running.
         loop.call_soon_threadsafe(_exit)
 
 
 def _ignore(*_: object) -> None:
-    """Do nothing. Unlike SIG_IGN this is not inherited by programs that are started now."""
+    """Do nothing. Unlike SIG_IGN, this handler is not inherited by subprocesses."""
 
 
 def _exit() -> None:
@@ -50,13 +50,13 @@ def _exit() -> None:
 
 
 class BeforeSigterm:
-    """Work that must be done before the program's own handler of SIGTERM is called.
+    """Work that must finish before the application's own SIGTERM handler runs.
 
-    A second SIGTERM does not wait for it. In other threads than the main thread, `install` has no effect.
+    A second SIGTERM skips the wait. `install` has no effect outside the main thread.
 
     Args:
-        begin: Called in the main thread when the signal arrives. It starts the work and returns at once. When the work
-            has ended, call `done`.
+        begin: Called in the main thread when the signal arrives. It should start the work and return immediately. Call
+            `done` when the work has finished.
     """
 
     def __init__(self, begin: Callable[[], object]) -> None:
@@ -66,20 +66,20 @@ class BeforeSigterm:
         self._handler: Any = None
 
     def install(self) -> None:
-        """Handle the signal from now on."""
+        """Install the signal handler."""
         if threading.current_thread() is threading.main_thread():
             exit_on_sigterm()  # if there is no handler
             self._handler = signal.getsignal(signal.SIGTERM)
             signal.signal(signal.SIGTERM, self._handle)
 
     def done(self) -> None:
-        """Pass the signal on if it has arrived. May be called in any thread."""
+        """Forward the signal if it has arrived. Safe to call from any thread."""
         self._done = True
         if self._begun:
             signal_main_thread(signal.SIGTERM)
 
     def remove(self) -> None:
-        """Restore the program's own handler, unless another one was installed in the meantime."""
+        """Restore the application's handler, unless another one has since been installed."""
         if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == self._handle:
             signal.signal(signal.SIGTERM, self._handler)
 

@@ -1,11 +1,11 @@
-"""Waiting in threads and in asyncio tasks: a mailbox, an event, locks, and calls of user functions.
+"""Waiting primitives for threads and asyncio tasks: a mailbox, an event, locks, and calls to user functions.
 
-Most functions exist twice, such as `async_acquire_lock` for tasks and `acquire_lock` for threads. The asyncio classes
-of recipes and client use the first. The blocking classes, which tools/generate makes from them, use the
-second.
+Most functions come in pairs, such as `async_acquire_lock` for tasks and `acquire_lock` for threads. The asyncio recipe
+and client classes use the former; the blocking classes that tools/generate derives from them use the latter.
 
-No wait sleeps longer than `MAX_SLEEP` without looking at the clock. While the machine is suspended, timers stand still
-but leases expire. This also limits how late a signal is handled that arrives just before the system call that waits.
+No wait sleeps longer than `MAX_SLEEP` without checking the clock, because timers stop while the machine is suspended
+but leases still expire. This also bounds the delay in handling a signal that arrives just before the blocking system
+call.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 MAX_SLEEP: Final = LONGEST_WAIT
-"""Seconds that a thread or task sleeps at most before it looks at the clock again."""
+"""Maximum seconds a thread or task sleeps before checking the clock again."""
 
 Post = Callable[[], None]
 Listen = Callable[[Post], Callable[[], None]]
-"""Registers a callback with a source of events; returns a function that removes it."""
+"""Registers a callback with an event source and returns a function that removes it."""
 
 
 def next_sleep(seconds: float | None) -> float:
-    """How long to sleep before looking at the clock again, if `seconds` are left; None for no limit."""
+    """Return how long to sleep before rechecking the clock, with `seconds` left (None for no limit)."""
     return MAX_SLEEP if seconds is None else min(MAX_SLEEP, max(0.0, seconds))
 
 
 class Mailbox:
-    """One thread waits here until another one wakes it.
+    """Blocks one thread until another thread wakes it.
 
-    `post` may be called in any thread, in a garbage collection and in a signal handler. There a `threading.Event` could
-    deadlock, but a `queue.SimpleQueue` cannot. A post carries no data, so unnecessary ones are harmless.
+    `post` may be called from any thread, finalizer or signal handler. A `threading.Event` could deadlock there, but a
+    `queue.SimpleQueue` cannot. Posts carry no data, so spurious ones are harmless.
     """
 
     __slots__ = ("_queue",)
@@ -49,12 +49,12 @@ class Mailbox:
         self._queue: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def post(self) -> None:
-        """Wake the thread that waits here."""
+        """Wake the waiting thread."""
         if self._queue.empty():  # one post is enough; thousands would pile up while the thread is busy
             self._queue.put(None)
 
     def wait(self, seconds: float | None = None) -> bool:
-        """Return True after a post, False if none came within `seconds`."""
+        """Wait up to `seconds` for a post, and return whether one arrived."""
         until = None if seconds is None else clock.now() + seconds
         while True:
             left = None if until is None else until - clock.now()
@@ -70,7 +70,7 @@ class Mailbox:
 
 
 class AsyncMailbox:
-    """One task of the running event loop waits here until it is woken. `post` may be called in any thread."""
+    """Suspends one task of the running event loop until it is woken. `post` is thread-safe."""
 
     __slots__ = ("_event", "_loop", "_posted", "_thread")
 
@@ -81,25 +81,25 @@ class AsyncMailbox:
         self._posted = False
 
     def post(self) -> None:
-        """Wake the task that waits here."""
+        """Wake the waiting task."""
         self.call(self._wake)
 
     def call(self, work: Callable[[], object]) -> None:
-        """Call `work` in the thread of the event loop; immediately if this is that thread."""
+        """Call `work` in the event loop's thread, immediately if already in that thread."""
         if threading.get_ident() == self._thread:
             work()
             return
         try:
             self._loop.call_soon_threadsafe(work)
         except RuntimeError:
-            return  # the loop was closed, so nothing waits there anymore
+            return  # the loop is closed, so there are no waiters
 
     def _wake(self) -> None:
         self._posted = True
         self._event.set()
 
     async def wait(self, seconds: float | None = None) -> bool:
-        """Return True after a post, False if none came within `seconds`."""
+        """Wait up to `seconds` for a post, and return whether one arrived."""
         until = None if seconds is None else clock.now() + seconds
         while not self._posted:
             left = None if until is None else until - clock.now()
@@ -164,27 +164,27 @@ class OneShotEvent:
 
 
 def caller() -> object:
-    """The calling thread."""
+    """Return the current thread."""
     return threading.current_thread()
 
 
 def async_caller() -> object:
-    """The calling task."""
+    """Return the current task."""
     return asyncio.current_task()
 
 
 def mutex() -> threading.Lock:
-    """A lock for threads."""
+    """Create a lock for threads."""
     return threading.Lock()
 
 
 def async_mutex() -> asyncio.Lock:
-    """A lock for the tasks of one event loop."""
+    """Create a lock for the tasks of one event loop."""
     return asyncio.Lock()
 
 
 def acquire_lock(lock: Any, seconds: float | None = None) -> bool:
-    """Acquire a lock; False if it was not free within `seconds`."""
+    """Acquire a lock. Return False if it was not available within `seconds`."""
     until = None if seconds is None else clock.now() + seconds
     while True:
         left = None if until is None else until - clock.now()
@@ -195,7 +195,7 @@ def acquire_lock(lock: Any, seconds: float | None = None) -> bool:
 
 
 async def async_acquire_lock(lock: asyncio.Lock, seconds: float | None = None) -> bool:
-    """Acquire a lock; False if it was not free within `seconds`."""
+    """Acquire a lock. Return False if it was not available within `seconds`."""
     if lock.locked() and seconds is not None and seconds <= 0:
         return False
     try:
@@ -207,19 +207,19 @@ async def async_acquire_lock(lock: asyncio.Lock, seconds: float | None = None) -
 
 
 def in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a function that may block, such as one that writes a file; here in the calling thread."""
+    """Call a potentially blocking function, such as a file write, in the current thread."""
     return work(*args, **kwargs)
 
 
 async def async_in_thread(work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Call a function that may block in another thread, and wait until it returns even if the caller is cancelled."""
+    """Call a potentially blocking function in another thread, and wait for it even if the caller is cancelled."""
     return await shielded(asyncio.to_thread(work, *args, **kwargs))
 
 
 async def shielded(cleanup: Coroutine[Any, Any, T]) -> T:
-    """Await `cleanup` to its end, even if the caller is cancelled in the meantime. It must take a limited time.
+    """Await `cleanup` to completion, even if the caller is cancelled. It must finish in bounded time.
 
-    A cancellation is raised afterwards, and the result is lost then.
+    If the caller was cancelled, the cancellation is raised afterwards and the result is discarded.
     """
     task = asyncio.ensure_future(cleanup)
     cancelled: asyncio.CancelledError | None = None
@@ -236,7 +236,7 @@ async def shielded(cleanup: Coroutine[Any, Any, T]) -> T:
 
 
 def join(thread: threading.Thread, timeout: float | None = None) -> bool:
-    """Wait until a thread has ended; False if it has not within `timeout` seconds."""
+    """Wait for a thread to exit. Return False if it is still running after `timeout` seconds."""
     until = None if timeout is None else clock.now() + timeout
     while True:
         left = None if until is None else until - clock.now()

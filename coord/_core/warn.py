@@ -9,7 +9,7 @@ _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__))
 
 
 def warn_caller(text: str, category: type[Warning]) -> None:
-    """Issue a warning for the line that called coord. The line is only approximate before Python 3.12."""
+    """Issue a warning attributed to the line that called coord. The line is approximate before Python 3.12."""
     if sys.version_info >= (3, 12):
         recipes = sys.modules.get("coord.recipes")  # outside the package in a checkout
         skipped = (_PACKAGE, *(recipes.__path__ if recipes is not None else ()))

@@ -1,1 +1,1 @@
-"""The protocol of etcd v3: messages, method paths, conversion to and from them, translation of errors."""
+"""The etcd v3 protocol: messages, method paths, conversions and error translation."""

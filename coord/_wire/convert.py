@@ -1,6 +1,6 @@
 """Converts operations to protobuf requests, and protobuf responses to values.
 
-Functions with a parameter `namespace` add it to the keys of a request and remove it from the keys of a response.
+Functions that take a `namespace` prepend it to request keys and strip it from response keys.
 """
 
 from __future__ import annotations
@@ -89,8 +89,8 @@ def join_request(op: Join, namespace: bytes = b"") -> rpc_pb2.TxnRequest:
     return request
 
 
-# Nested messages are filled in place, since a separate message would have to be copied into its parent. Fields with
-# default values are not set. Both together save more than half of the time.
+# Nested messages are filled in place to avoid copying them into their parent, and default-valued fields are left unset.
+# Together, this cuts the time by more than half.
 
 
 def _fill_range(request: rpc_pb2.RangeRequest, op: Get, namespace: bytes) -> None:
@@ -158,7 +158,7 @@ def _fill_txn(request: rpc_pb2.TxnRequest, op: Txn, namespace: bytes) -> None:
 
 
 def _fill_nested_txn(request: rpc_pb2.TxnRequest, op: Txn, namespace: bytes) -> None:
-    request.SetInParent()  # otherwise an empty transaction would be left out
+    request.SetInParent()  # otherwise an empty transaction would be omitted
     _fill_txn(request, op, namespace)
 
 
@@ -236,7 +236,7 @@ _READ: dict[str, Callable[[Any, bytes], Result]] = {
 
 
 def joined(message: rpc_pb2.TxnResponse) -> Joined:
-    """Convert the response to joining a queue."""
+    """Convert the response to a queue join."""
     found = message.responses[0].response_range
     if message.succeeded:
         return Joined(message.header.revision, not found.count)
@@ -244,12 +244,12 @@ def joined(message: rpc_pb2.TxnResponse) -> Joined:
 
 
 def lease_grant(message: rpc_pb2.LeaseGrantResponse | rpc_pb2.LeaseKeepAliveResponse) -> LeaseGrant:
-    """Convert the response to granting or renewing a lease."""
+    """Convert the response to a lease grant or renewal."""
     return LeaseGrant(message.ID, message.TTL, header(message.header))
 
 
 def lease_info(message: rpc_pb2.LeaseTimeToLiveResponse, namespace: bytes = b"") -> LeaseInfo:
-    """Convert the state of a lease. Keys outside of the namespace are left out."""
+    """Convert the state of a lease, omitting keys outside the namespace."""
     strip = len(namespace)
     keys = tuple([k[strip:] for k in message.keys if k.startswith(namespace)])
     return LeaseInfo(message.ID, message.TTL, message.grantedTTL, keys)
@@ -291,7 +291,7 @@ def server_status(message: rpc_pb2.StatusResponse, endpoint: str) -> ServerStatu
 
 
 def alarms(message: rpc_pb2.AlarmResponse) -> tuple[Alarm, ...]:
-    """Convert the alarms. A kind that only newer servers know becomes its number."""
+    """Convert the alarms. An unknown kind from a newer server is reported by number."""
     kinds = {value: name for name, value in rpc_pb2.AlarmType.items()}
     return tuple([Alarm(a.memberID, kinds.get(a.alarm, str(a.alarm))) for a in message.alarms])
 

@@ -46,13 +46,13 @@ MAX_HEADER_LIST_SIZE = 6
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME_BYTES = 9
-"""Size of the header of a frame."""
+"""Size of a frame header."""
 
 PREFIX_BYTES = 5
-"""Size of the prefix of a gRPC message: a flag for compression, and the length."""
+"""Size of a gRPC message prefix: the compression flag and the length."""
 
 PAYLOAD_MAX = 16384
-"""The longest payload that every peer must accept. We do not offer to accept longer ones."""
+"""The largest payload that every peer must accept. We never advertise a larger one."""
 
 DEFAULT_WINDOW = 65535
 WINDOW_MAX = 2**31 - 1
@@ -66,8 +66,8 @@ SETTING = struct.Struct(">HL")
 NUMBER = struct.Struct(">L")
 TWO_NUMBERS = struct.Struct(">LL")
 
-# The header blocks of a successful response. They use only the static table of HPACK, so they are the same bytes each
-# time. The first byte sets the size of the dynamic table to 0; clients that ask for a smaller table expect this.
+# The header blocks of a successful response. They use only the HPACK static table, so their bytes are constant. The
+# first byte sets the dynamic table size to 0, as clients that request a smaller table expect.
 _NO_TABLE, _STATUS_200, _CONTENT_TYPE = b"\x20", b"\x88", b"\x0f\x10\x10application/grpc"
 _STARTED = _NO_TABLE + _STATUS_200 + _CONTENT_TYPE
 _ENDED_WELL = b"\x00\x0bgrpc-status\x010"
@@ -146,12 +146,12 @@ def start(stream_id: int) -> bytes:
 
 
 def end(stream_id: int, code: int, text: str, *, started: bool, http_status: int = 200) -> bytes:
-    """Encode the trailers of a response, and its headers unless `started` says that they were sent."""
+    """Encode a response's trailers, preceded by its headers unless `started` is true."""
     status = _STATUS_200 if http_status == 200 else hpack.plain(b":status", str(http_status).encode())
     block = b"" if started else _NO_TABLE + status + _CONTENT_TYPE
     block += hpack.plain(b"grpc-status", str(code).encode())
     if text:
-        # The message can contain long names from the request. It is cut, so that one frame is enough.
+        # The message may contain long names from the request, so truncate it to fit in one frame.
         block += hpack.plain(b"grpc-message", quote(text[:_MESSAGE_MAX], safe=_SAFE).encode())
     return frame(HEADERS, END_HEADERS | END_STREAM, stream_id, block)
 

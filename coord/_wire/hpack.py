@@ -1,8 +1,8 @@
-"""HPACK, the header compression of HTTP/2.
+"""HPACK header compression for HTTP/2.
 
-gRPC peers send the same few headers with every call, and so the same few bytes. `Decoder` therefore caches decoded
-header blocks until its dynamic table changes; most messages need a single dictionary lookup. The library `hpack` takes
-longer for one block than our server for a whole request.
+gRPC peers send the same few headers, and therefore the same bytes, with every call. `Decoder` caches decoded header
+blocks until its dynamic table changes, so most messages need a single dictionary lookup. The `hpack` library takes
+longer to decode one block than our server takes to handle a whole request.
 
 Source: RFC 7541.
 """
@@ -19,7 +19,7 @@ T = TypeVar("T")
 Header = tuple[bytes, bytes]
 
 TABLE_BYTES = 4096
-"""Size limit of the dynamic table, the default of HTTP/2."""
+"""Size limit of the dynamic table (the HTTP/2 default)."""
 
 LIST_BYTES = 64 << 10
 """Size limit of the decoded headers of a message. A short block can refer to a long header many times."""
@@ -42,8 +42,8 @@ _STATIC: tuple[Header, ...] = tuple(
     (name, value) for name, _, value in (entry.partition(b"=") for entry in re.split(rb"[|\n]", _STATIC_TEXT.encode()))
 )
 
-# The lengths of the Huffman codes of all bytes and of the end of a string, as base 36 digits (RFC 7541 appendix B). The
-# codes follow from them, since codes of the same length are in the order of their bytes.
+# The Huffman code lengths for all bytes and the end-of-string symbol, as base 36 digits (RFC 7541 appendix B). The code
+# is canonical, so the lengths determine the codes.
 _CODE_LENGTHS = (
     "dnsssssssoussussssssssusssssssss6aacd68baa8b8666555666666678f6cad677777777777777777777"
     "77878djde6f56565666577666567655677777fbedskmkkmmmnmnnnnnonoomnonnnnlmnmnnomlkmmnnlnmmo"
@@ -56,7 +56,7 @@ class BadHeaders(Exception):
 
 
 def _huffman_codes() -> dict[int, int]:
-    """Return the byte of each code. The codes have an additional 1 in front, which preserves leading zeros."""
+    """Map each code to its byte. Codes are prefixed with a 1 bit to preserve leading zeros."""
     found, code, before = {}, 0, 0
     for bits, byte in sorted((int(digit, 36), byte) for byte, digit in enumerate(_CODE_LENGTHS)):
         code <<= bits - before
@@ -71,7 +71,7 @@ _END_OF_STRING = 256
 
 @cache
 def _step(incomplete: int, byte: int) -> tuple[int, bytes]:
-    """Decode one more byte: returns the incomplete code after it, and the characters that it completed.
+    """Decode one byte. Return the remaining partial code and the characters it completed.
 
     There are at most 65,536 different steps, so the cache is bounded.
     """
@@ -104,7 +104,7 @@ def unpack(packed: bytes) -> bytes:
 
 
 def plain(name: bytes, value: bytes) -> bytes:
-    """Encode a header without using a table, so that it is the same bytes in every call."""
+    """Encode a header without indexing, so that its bytes are the same in every call."""
     return b"".join((b"\x00", _sized(name), _sized(value)))
 
 
@@ -122,7 +122,7 @@ def _sized(text: bytes) -> bytes:
 
 
 class Decoder(Generic[T]):
-    """Decodes the header blocks of one direction of a connection, in the order in which they arrive."""
+    """Decodes the header blocks for one direction of a connection, in arrival order."""
 
     def __init__(self, make: Callable[[Sequence[Header]], T]) -> None:
         """`make` converts the headers of a message to the result of `decode`. Results are cached and may be shared."""

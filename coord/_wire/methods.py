@@ -1,7 +1,7 @@
-"""The table of etcd's RPC methods: path, message types and kind. Server and client use it.
+"""The table of etcd's RPC methods (path, message types and kind), shared by server and client.
 
-It replaces generated service code. That would contain wrong paths, since our messages are in protobuf packages of our
-own (``coord.…``).
+It replaces generated service stubs, which would have the wrong paths because our messages live in their own protobuf
+packages (``coord.…``).
 
 Source: etcd api/etcdserverpb/rpc.proto and server/etcdserver/api/v3lock, v3election.
 """
@@ -20,7 +20,7 @@ OWNER_METADATA = "coord-owner"
 
 
 class Kind(enum.Enum):
-    """Whether there is one message in each direction, or a stream of them."""
+    """Whether each direction carries a single message or a stream."""
 
     UNARY = "unary"
     SERVER_STREAM = "server stream"
@@ -31,10 +31,10 @@ class Method(NamedTuple):
     """One RPC method.
 
     Attributes:
-        path: GRPC path, ``/package.Service/Method``.
-        request: Class of the requests.
-        response: Class of the responses.
-        kind: Unary or a kind of stream.
+        path: The gRPC path, ``/package.Service/Method``.
+        request: The request class.
+        response: The response class.
+        kind: Unary or streaming.
     """
 
     path: str
@@ -49,7 +49,7 @@ class Method(NamedTuple):
 
 
 METHODS: dict[str, Method] = {}
-"""Every method by its path."""
+"""All methods, by path."""
 
 
 def _method(

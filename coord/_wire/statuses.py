@@ -1,9 +1,8 @@
 """The errors of the etcd v3 API: gRPC status codes and exact messages.
 
-The server sends them and the client recognises them. Clients of etcd compare the messages, so these are part of the
-API.
+The server sends them and the client recognizes them. etcd clients compare the messages, so they are part of the API.
 
-Source: etcd api/v3rpc/rpctypes/error.go. Comments say where etcd sends something else than this table declares.
+Source: etcd api/v3rpc/rpctypes/error.go. Comments note where etcd's actual behavior differs from that table.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ class Status(NamedTuple):
 
 
 class Refused(Exception):
-    """Raised inside the server: the request is answered with this status instead of a response."""
+    """Raised inside the server to fail a request with this status."""
 
     def __init__(self, status: Status) -> None:
         super().__init__(status.text)
@@ -71,7 +70,7 @@ FUTURE_REVISION = Status(OUT_OF_RANGE, "etcdserver: mvcc: required revision is a
 LEASE_TTL_TOO_LARGE = Status(OUT_OF_RANGE, "etcdserver: too large lease TTL")
 
 NO_SPACE = Status(RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
-# Declared as RESOURCE_EXHAUSTED. etcd sends UNKNOWN, because its server returns the type of the client's error.
+# Declared as RESOURCE_EXHAUSTED, but etcd sends UNKNOWN because its server returns the client-side error type.
 TOO_MANY_REQUESTS = Status(UNKNOWN, "etcdserver: too many requests")
 
 LEASE_NOT_FOUND = Status(NOT_FOUND, "etcdserver: requested lease not found")

@@ -8,7 +8,7 @@ from coord._wire.convert import header
 
 
 def auth_status(message: rpc_pb2.AuthStatusResponse) -> AuthStatus:
-    """Convert the status of authentication."""
+    """Convert the authentication status."""
     return AuthStatus(header(message.header), message.enabled, message.authRevision)
 
 
@@ -25,7 +25,7 @@ def users(message: rpc_pb2.AuthUserListResponse) -> tuple[str, ...]:
 
 
 def roles(message: rpc_pb2.AuthRoleListResponse | rpc_pb2.AuthUserGetResponse) -> tuple[str, ...]:
-    """Convert the names of all roles, or of those of a user."""
+    """Convert a list of role names."""
     return tuple(message.roles)
 
 
@@ -47,5 +47,5 @@ def grant(role: str, permission: Permission) -> rpc_pb2.AuthRoleGrantPermissionR
 
 
 def revoke(role: str, key: bytes, range_end: bytes) -> rpc_pb2.AuthRoleRevokePermissionRequest:
-    """Create the request to revoke a permission of a role."""
+    """Create the request to revoke a permission from a role."""
     return rpc_pb2.AuthRoleRevokePermissionRequest(role=role, key=key, range_end=range_end)

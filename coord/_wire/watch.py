@@ -46,10 +46,10 @@ def create_request(
     previous: bool = False,
     progress: bool = False,
 ) -> rpc_pb2.WatchRequest:
-    """Create the request for a watcher. The server chooses its id.
+    """Create the request for a watcher. The server assigns its ID.
 
-    The option `fragment` is never set. With it etcd computes the size of the whole response again for each event, so
-    that 60,000 small events took minutes instead of half a second. Our transport accepts responses of any size.
+    The `fragment` option is never set. It makes etcd recompute the size of the whole response for each event, so 60,000
+    small events take minutes instead of half a second. Our transport accepts responses of any size.
     """
     filters = [*([] if puts else [_NO_PUT]), *([] if deletes else [_NO_DELETE])]
     return rpc_pb2.WatchRequest(

@@ -100,7 +100,7 @@ class Ledger:
         ticket.pending_until = -_FOREVER
 
     def hold(self, ticket: Ticket, guard: object) -> None:
-        """Give the ticket to `guard`, an object with weak references. It is released when the guard is collected."""
+        """Transfer the ticket to `guard`, which is weakly referenced. Collecting `guard` releases the ticket."""
         with self._context.lock:
             ticket.owner = TicketOwner.GUARD
             ticket.holder = weakref.ref(guard, partial(self._on_collected, ticket.key))

@@ -84,7 +84,7 @@ def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog:
     driver.answer(next_put(driver)[0], DONE)
     assert [record.getMessage() for record in caplog.records] == [
         "the key b'k' is missing from the store: full",
-        "the key b'k' is in the store again",
+        "the key b'k' has been restored",
     ]
 
 
