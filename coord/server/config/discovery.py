@@ -11,24 +11,24 @@ from coord.server.config.urls import parse_config_url
 
 @dataclass(frozen=True, slots=True)
 class Discovery:
-    """How the first members of a cluster find each other: by `url`, by `token`, or by `domain`.
+    """How the initial members of a cluster discover each other: by `url`, `token` or `domain`.
 
     Attributes:
-        url: A directory of the v2 API in another cluster, the discovery service.
+        url: A v2 API directory in another cluster, which acts as the discovery service.
         http_proxy: The proxy for requests to `url`.
-        token: The name of this cluster in a discovery service that speaks v3.
+        token: The name of this cluster in a v3 discovery service.
         endpoints: The client URLs of that service.
-        insecure: Use no TLS for endpoints without a scheme, unless there are certificates.
-        cacert: The CA certificates that verify the discovery service.
-        cert: The client certificate for it.
-        key: The private key of `cert`.
-        user: The user at the discovery service, as NAME or NAME:PASSWORD.
-        password: The password of `user`.
-        timeout_s: The time limit for one request.
-        domain: The domain whose SRV records name the members.
-        suffix: Distinguishes the records of several clusters in one domain.
-        resolver: The DNS server for the SRV records as IP:port; empty for that of the system.
-        fallback: What a surplus server does: "proxy" or "exit".
+        insecure: Disable TLS for endpoints without a scheme, unless certificates are configured.
+        cacert: The CA certificates used to verify the discovery service.
+        cert: The client certificate for the discovery service.
+        key: The private key for `cert`.
+        user: The discovery service user, as NAME or NAME:PASSWORD.
+        password: The password for `user`.
+        timeout_s: The timeout for each request.
+        domain: The domain whose SRV records list the members.
+        suffix: Distinguishes the records of multiple clusters in the same domain.
+        resolver: The DNS server for SRV lookups, as IP:port; empty for the system resolver.
+        fallback: What to do if the cluster is already full: "proxy" or "exit".
     """
 
     url: str = ""
@@ -54,12 +54,12 @@ class Discovery:
 
     @property
     def security(self) -> Security:
-        """TLS for connections to the discovery service."""
+        """The TLS settings for connections to the discovery service."""
         return Security(cert_file=self.cert, key_file=self.key, trusted_ca_file=self.cacert)
 
     @property
     def login(self) -> tuple[str, str] | None:
-        """User and password, if there is a user."""
+        """The user name and password, if a user is configured."""
         name, _, password = self.user.partition(":")
         return (name, self.password or password) if name else None
 
@@ -70,7 +70,7 @@ class Discovery:
         return [each if "://" in each else f"{scheme}://{each}" for each in self.endpoints]
 
     def validate(self) -> None:
-        """Check everything that does not need the network.
+        """Validate the settings without accessing the network.
 
         Raises:
             ConfigError: If a setting is invalid.

@@ -7,10 +7,10 @@ _DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")
 
 
 def parse_duration(text: str) -> float:
-    """Return the seconds of a Go duration such as ``1h30m`` or ``100ms``.
+    """Convert a Go duration such as ``1h30m`` or ``100ms`` to seconds.
 
     Raises:
-        ValueError: If the text is not a duration.
+        ValueError: If the string is not a valid duration.
     """
     body, sign = (text[1:], -1.0) if text.startswith("-") else (text.removeprefix("+"), 1.0)
     if body == "0":

@@ -9,15 +9,15 @@ _PREFIX = "ETCD_"
 
 
 def variable(flag: str) -> str:
-    """Return the name of the environment variable of a flag, such as ETCD_DATA_DIR."""
+    """Return the environment variable name for a flag, such as ETCD_DATA_DIR."""
     return _PREFIX + flag.upper().replace("-", "_")
 
 
 def from_environment(given: Mapping[str, str], environ: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
-    """Return texts by flag name from ETCD_* variables, and warnings.
+    """Return the raw flag values from ETCD_* variables, keyed by flag name, and any warnings.
 
     Raises:
-        ConfigError: If a flag is set on the command line too. One of the two would be ignored silently.
+        ConfigError: If a flag is also set on the command line, since one value would be silently ignored.
 
     Source: etcd pkg/flags/flag.go SetFlagsFromEnv.
     """

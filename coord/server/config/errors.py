@@ -6,7 +6,7 @@ from coord.errors import UsageError
 
 
 class ConfigError(UsageError):
-    """A setting is invalid. The message names it and the reason."""
+    """A setting is invalid. The message says which one and why."""
 
 
 def require_package(package: str, needed_by: str, module: str = "") -> None:

@@ -26,7 +26,7 @@ _SECTIONS = {
 
 
 def from_file(path: str) -> dict[str, str]:
-    """Return texts by flag name from a YAML or JSON file.
+    """Return the raw flag values from a YAML or JSON file, keyed by flag name.
 
     The keys are flag names. Unknown keys are ignored, as in etcd.
 
@@ -38,14 +38,14 @@ def from_file(path: str) -> dict[str, str]:
     try:
         with open(path, encoding="utf-8") as file:
             content = yaml.safe_load(file)
-    except Exception as error:  # PyYAML raises many kinds, such as KeyError for "!!bool x"
+    except Exception as error:  # PyYAML raises many exception types, such as KeyError for "!!bool x"
         raise ConfigError(f"cannot read --config-file {path}: {error}") from error
     if content is None:
         return {}
     if not isinstance(content, dict):
         raise ConfigError(f"--config-file {path} is not a map of settings")
     if isinstance(section := content.get("discovery-config"), dict) and section.get("token"):
-        # If it was ignored like other unknown keys, each member would found a cluster of its own.
+        # If this were ignored like other unknown keys, each member would bootstrap a separate cluster.
         raise ConfigError("the section discovery-config is not supported; use discovery-token and discovery-endpoints")
     found: dict[str, str] = {}
     for key, value in content.items():
@@ -56,7 +56,7 @@ def from_file(path: str) -> dict[str, str]:
         if name in FLAGS and value is not None:
             found[name] = _text(FLAGS[name].kind, value)
     for name, text in found.items():
-        if Reader.NON_PRINTABLE.search(text):  # from an escape sequence; the name of a file cannot have it
+        if Reader.NON_PRINTABLE.search(text):  # from an escape sequence; not valid in a file name
             raise ConfigError(f"--config-file {path} has a control character in {name}")
     return found
 
@@ -74,6 +74,6 @@ def _text(kind: Kind, value: Any) -> str:
     if isinstance(value, list):
         return ",".join(str(part) for part in value)
     if kind is Kind.DURATION and isinstance(value, int):
-        # Go's YAML parser reads a whole number as nanoseconds.
+        # Go's YAML parser reads an integer as nanoseconds.
         return f"{value}ns"
     return str(value)

@@ -1,4 +1,4 @@
-"""All flags of etcd, and how each one is supported."""
+"""All etcd flags and their level of support."""
 
 import enum
 from dataclasses import dataclass
@@ -17,10 +17,10 @@ class Kind(enum.Enum):
 
 
 class Support(enum.Enum):
-    """How this server treats a flag of etcd.
+    """How this server handles an etcd flag.
 
-    A flag that asks for a missing feature is refused unless it has its default value. Otherwise users could run without
-    a protection that they asked for, such as TLS, and not notice.
+    A flag that enables an unsupported feature is rejected unless it has its default value. Otherwise users could
+    unknowingly run without a protection they requested, such as TLS.
     """
 
     SET = "sets a field"
@@ -38,10 +38,10 @@ class Flag:
         default: The default shown in the help.
         text: The description in the help.
         target: The field of `ServerConfig` that the flag sets, unless it is named like the flag.
-        support: How this server treats the flag.
-        choices: The only allowed values, if not empty.
-        scale: The factor from the value of the flag to that of the field.
-        reason: Why the flag is refused, and what to use instead.
+        support: How this server handles the flag.
+        choices: The allowed values, or empty to allow any.
+        scale: The factor that converts the flag's value to the field's unit.
+        reason: Why the flag is rejected, and what to use instead.
     """
 
     name: str
@@ -69,91 +69,89 @@ _T, _L, _B, _I, _U, _F, _D = Kind.TEXT, Kind.LIST, Kind.BOOL, Kind.INT, Kind.UIN
 _OK = Support.ACCEPTED
 
 _SET = (
-    Flag("name", _T, "default", "human-readable name of this member"),
-    Flag("data-dir", _T, "", "directory of all durable state (default ${name}.etcd)"),
-    Flag("wal-dir", _T, "", "directory of the write-ahead log, to place it on another disk"),
-    Flag("snapshot-count", _U, "10000", "log entries between two snapshots"),
+    Flag("name", _T, "default", "human-readable name for this member"),
+    Flag("data-dir", _T, "", "path to the data directory (default ${name}.etcd)"),
+    Flag("wal-dir", _T, "", "path to a dedicated write-ahead log directory"),
+    Flag("snapshot-count", _U, "10000", "log entries between snapshots"),
     Flag("snapshot-catchup-entries", _U, "5000", "log entries kept for slow followers"),
     Flag("heartbeat-interval", _U, "100", "milliseconds between heartbeats", "heartbeat_interval_ms"),
-    Flag("election-timeout", _U, "1000", "milliseconds without heartbeats until an election", "election_timeout_ms"),
+    Flag("election-timeout", _U, "1000", "election timeout in milliseconds", "election_timeout_ms"),
     Flag(
         "listen-peer-urls",
         _L,
         "",
-        "URLs to listen on for members (default http://localhost:2380 in a cluster, otherwise none)",
+        "URLs to listen on for peer traffic (default http://localhost:2380 in a cluster, otherwise none)",
     ),
-    Flag("listen-client-urls", _L, "http://localhost:2379", "URLs to listen on for clients"),
+    Flag("listen-client-urls", _L, "http://localhost:2379", "URLs to listen on for client traffic"),
     Flag("listen-client-http-urls", _L, "", "URLs for HTTP/1.1 only; the other client URLs then accept only gRPC"),
     Flag("listen-metrics-urls", _L, "", "more URLs for /metrics, /health, /livez and /readyz"),
     Flag("enable-grpc-gateway", _B, "true", "serve the JSON gateway"),
     Flag("enable-v2", _B, "", "serve the v2 API (default only on loopback without authentication)"),
-    Flag("cors", _L, "", "web pages that may use the server (default all, none on a loopback address)"),
-    Flag(
-        "host-whitelist", _L, "", "accepted names in Host headers (default all, only own names on a loopback address)"
-    ),
+    Flag("cors", _L, "", "origins allowed for CORS (default all; none on a loopback address)"),
+    Flag("host-whitelist", _L, "", "allowed Host headers (default all; only this server's names on loopback)"),
     Flag("quota-backend-bytes", _I, "0", "database size limit, 0 for 2 GiB, negative for none"),
     Flag("max-txn-ops", _U, "128", "maximum number of operations in a transaction"),
     Flag("max-request-bytes", _U, "1572864", "maximum size of a request in bytes"),
     Flag("max-concurrent-streams", _U, "10000", "concurrent calls of one connection"),
-    Flag("grpc-keepalive-min-time", _D, "5s", "minimum time between pings of a client", "grpc_keepalive_min_time_s"),
-    Flag("grpc-keepalive-interval", _D, "2h", "time between pings to a client", "grpc_keepalive_interval_s"),
-    Flag("grpc-keepalive-timeout", _D, "20s", "time that a client has to answer a ping", "grpc_keepalive_timeout_s"),
-    Flag("initial-advertise-peer-urls", _L, "http://localhost:2380", "peer URLs of this member"),
-    Flag("advertise-client-urls", _L, "http://localhost:2379", "client URLs of this member"),
+    Flag("grpc-keepalive-min-time", _D, "5s", "minimum interval between client pings", "grpc_keepalive_min_time_s"),
+    Flag("grpc-keepalive-interval", _D, "2h", "interval between pings to a client", "grpc_keepalive_interval_s"),
+    Flag("grpc-keepalive-timeout", _D, "20s", "timeout for a client's ping response", "grpc_keepalive_timeout_s"),
+    Flag("initial-advertise-peer-urls", _L, "http://localhost:2380", "peer URLs to advertise"),
+    Flag("advertise-client-urls", _L, "http://localhost:2379", "client URLs to advertise"),
     Flag("initial-cluster", _T, "", "initial members as name=URL,… (default this one)"),
     Flag("initial-cluster-state", _T, "new", "new or existing", choices=("new", "existing")),
     Flag("initial-cluster-token", _T, "etcd-cluster", "distinguishes clusters with the same URLs"),
-    Flag("discovery", _T, "", "URL at which the first members find each other", "discovery.url"),
+    Flag("discovery", _T, "", "discovery URL for bootstrapping the cluster", "discovery.url"),
     Flag("discovery-proxy", _T, "", "HTTP proxy for requests to --discovery", "discovery.http_proxy"),
-    Flag("discovery-token", _T, "", "token with which the first members find each other", "discovery.token"),
-    Flag("discovery-endpoints", _L, "", "client URLs of the cluster that has the token", "discovery.endpoints"),
+    Flag("discovery-token", _T, "", "v3 discovery token for bootstrapping the cluster", "discovery.token"),
+    Flag("discovery-endpoints", _L, "", "client URLs of the v3 discovery service", "discovery.endpoints"),
     Flag("discovery-insecure-transport", _B, "true", "no TLS for endpoints without a scheme", "discovery.insecure"),
-    Flag("discovery-cacert", _T, "", "CAs that verify the discovery service", "discovery.cacert"),
+    Flag("discovery-cacert", _T, "", "CA bundle for the discovery service", "discovery.cacert"),
     Flag("discovery-cert", _T, "", "client certificate for the discovery service", "discovery.cert"),
-    Flag("discovery-key", _T, "", "private key of --discovery-cert", "discovery.key"),
-    Flag("discovery-user", _T, "", "user at the discovery service", "discovery.user"),
+    Flag("discovery-key", _T, "", "private key for --discovery-cert", "discovery.key"),
+    Flag("discovery-user", _T, "", "user for the discovery service", "discovery.user"),
     Flag("discovery-password", _T, "", "password of --discovery-user", "discovery.password"),
-    Flag("discovery-request-timeout", _D, "5s", "time limit for one discovery request", "discovery.timeout_s"),
-    Flag("discovery-srv", _T, "", "domain whose SRV records name the first members", "discovery.domain"),
-    Flag("discovery-srv-name", _T, "", "suffix of the service in these records", "discovery.suffix"),
-    Flag("discovery-srv-resolver", _T, "", "DNS server for these records, as IP:port", "discovery.resolver"),
+    Flag("discovery-request-timeout", _D, "5s", "timeout for each discovery request", "discovery.timeout_s"),
+    Flag("discovery-srv", _T, "", "domain whose SRV records list the initial members", "discovery.domain"),
+    Flag("discovery-srv-name", _T, "", "suffix for the SRV service name", "discovery.suffix"),
+    Flag("discovery-srv-resolver", _T, "", "DNS server for SRV lookups, as IP:port", "discovery.resolver"),
     Flag(
         "discovery-fallback",
         _T,
         "proxy",
-        "proxy or exit, if the cluster is complete without this server",
+        "proxy or exit, if the cluster is already full",
         "discovery.fallback",
         choices=("proxy", "exit"),
     ),
-    Flag("proxy", _T, "off", "on or readonly: be a v2 proxy, not a member", choices=("off", "on", "readonly")),
-    Flag("proxy-failure-wait", _U, "5000", "milliseconds between health checks of members", "proxy_failure_wait_ms"),
+    Flag("proxy", _T, "off", "on or readonly: run as a v2 proxy", choices=("off", "on", "readonly")),
+    Flag("proxy-failure-wait", _U, "5000", "milliseconds between member health checks", "proxy_failure_wait_ms"),
     Flag("proxy-refresh-interval", _U, "30000", "milliseconds between member lists", "proxy_refresh_interval_ms"),
-    Flag("proxy-dial-timeout", _U, "1000", "milliseconds to connect to a member", "proxy_dial_timeout_ms"),
+    Flag("proxy-dial-timeout", _U, "1000", "dial timeout in milliseconds", "proxy_dial_timeout_ms"),
     Flag("auto-compaction-mode", _T, "periodic", "periodic or revision"),
     Flag("auto-compaction-retention", _T, "0", "history to keep, 0 for all"),
-    Flag("strict-reconfig-check", _B, "true", "refuse changes that could lose the quorum"),
+    Flag("strict-reconfig-check", _B, "true", "reject changes that could cause quorum loss"),
     Flag("max-learners", _I, "1", "maximum number of learners"),
-    Flag("initial-corrupt-check", _B, "false", "compare with other members at startup"),
-    Flag("corrupt-check-time", _D, "0s", "interval for comparing all members, 0 for never", "corrupt_check_s"),
-    Flag("compact-hash-check-enabled", _B, "false", "compare all members after compactions", "compact_hash_check"),
-    Flag("compact-hash-check-time", _D, "1m", "minimum time between such comparisons", "compact_hash_check_s"),
-    Flag("enable-lease-checkpoint", _B, "false", "replicate the remaining time of long leases", "lease_checkpoint"),
-    Flag("enable-lease-checkpoint-persist", _B, "false", "and across restarts (always on)", "lease_checkpoint_persist"),
-    Flag("lease-checkpoint-interval", _D, "5m", "interval; shorter leases have none", "lease_checkpoint_interval_s"),
+    Flag("initial-corrupt-check", _B, "false", "check for corruption at startup"),
+    Flag("corrupt-check-time", _D, "0s", "interval between corruption checks, 0 to disable", "corrupt_check_s"),
+    Flag("compact-hash-check-enabled", _B, "false", "compare member hashes after compactions", "compact_hash_check"),
+    Flag("compact-hash-check-time", _D, "1m", "minimum interval between these checks", "compact_hash_check_s"),
+    Flag("enable-lease-checkpoint", _B, "false", "checkpoint the remaining TTL of long leases", "lease_checkpoint"),
+    Flag("enable-lease-checkpoint-persist", _B, "false", "persist checkpoints (always on)", "lease_checkpoint_persist"),
+    Flag("lease-checkpoint-interval", _D, "5m", "time between lease checkpoints", "lease_checkpoint_interval_s"),
     Flag("feature-gates", _T, "", "Gate=true,…: InitialCorruptCheck, LeaseCheckpoint, …", support=_OK),
     Flag("log-level", _T, "info", "debug, info, warn or error"),
     Flag("log-format", _T, "json", "json or console", choices=("json", "console")),
     Flag("log-outputs", _L, "default", "stdout, stderr, systemd/journal or files"),
-    Flag("unsafe-no-fsync", _B, "false", "never sync the disk; a crash loses data"),
+    Flag("unsafe-no-fsync", _B, "false", "disable fsync; a crash loses data"),
     Flag("watch-progress-notify-interval", _D, "10m", "interval for idle watchers", "watch_progress_interval_s"),
-    Flag("warning-apply-duration", _D, "100ms", "log commands that apply slower", "warning_apply_ms", scale=1000),
+    Flag("warning-apply-duration", _D, "100ms", "warn if an apply takes longer", "warning_apply_ms", scale=1000),
     Flag("warning-unary-request-duration", _D, "300ms", "log calls that take longer", "warning_unary_ms", scale=1000),
     Flag("cert-file", _T, "", "server certificate for clients, PEM", "client_security.cert_file"),
-    Flag("key-file", _T, "", "private key of --cert-file", "client_security.key_file"),
-    Flag("trusted-ca-file", _T, "", "CAs that verify client certificates", "client_security.trusted_ca_file"),
+    Flag("key-file", _T, "", "private key for --cert-file", "client_security.key_file"),
+    Flag("trusted-ca-file", _T, "", "CA bundle for verifying clients", "client_security.trusted_ca_file"),
     Flag("client-cert-auth", _B, "false", "require client certificates", "client_security.client_cert_auth"),
-    Flag("client-crl-file", _T, "", "list of revoked client certificates, DER", "client_security.crl_file"),
-    Flag("client-cert-allowed-cn", _L, "", "allowed common names of clients", "client_security.allowed_cns"),
+    Flag("client-crl-file", _T, "", "client certificate revocation list, DER", "client_security.crl_file"),
+    Flag("client-cert-allowed-cn", _L, "", "allowed client common names", "client_security.allowed_cns"),
     Flag(
         "client-cert-allowed-hostname",
         _L,
@@ -161,44 +159,44 @@ _SET = (
         "allowed hosts in client certificates",
         "client_security.allowed_hostnames",
     ),
-    Flag("auto-tls", _B, "false", "make a certificate for clients", "client_security.auto_tls"),
+    Flag("auto-tls", _B, "false", "generate a self-signed certificate for clients", "client_security.auto_tls"),
     Flag("auth-token", _T, "simple", "simple, or jwt,sign-method=…,priv-key=…"),
-    Flag("auth-token-ttl", _U, "300", "seconds that a simple token lives after its last use", "auth_token_ttl_s"),
-    Flag("bcrypt-cost", _U, "10", "strength with which passwords are hashed, 4 to 31"),
-    Flag("peer-cert-file", _T, "", "certificate for other members, PEM", "peer_security.cert_file"),
-    Flag("peer-key-file", _T, "", "private key of --peer-cert-file", "peer_security.key_file"),
+    Flag("auth-token-ttl", _U, "300", "idle lifetime of a simple token in seconds", "auth_token_ttl_s"),
+    Flag("bcrypt-cost", _U, "10", "bcrypt cost for hashing passwords, 4 to 31"),
+    Flag("peer-cert-file", _T, "", "certificate for peer traffic, PEM", "peer_security.cert_file"),
+    Flag("peer-key-file", _T, "", "private key for --peer-cert-file", "peer_security.key_file"),
     Flag("peer-client-cert-file", _T, "", "certificate for outgoing connections", "peer_security.client_cert_file"),
-    Flag("peer-client-key-file", _T, "", "private key of --peer-client-cert-file", "peer_security.client_key_file"),
-    Flag("peer-trusted-ca-file", _T, "", "CAs that verify member certificates", "peer_security.trusted_ca_file"),
-    Flag("peer-client-cert-auth", _B, "false", "require certificates of members", "peer_security.client_cert_auth"),
-    Flag("peer-cert-allowed-cn", _L, "", "allowed common names in member certificates", "peer_security.allowed_cns"),
+    Flag("peer-client-key-file", _T, "", "private key for --peer-client-cert-file", "peer_security.client_key_file"),
+    Flag("peer-trusted-ca-file", _T, "", "CA bundle for verifying peers", "peer_security.trusted_ca_file"),
+    Flag("peer-client-cert-auth", _B, "false", "require peer certificates", "peer_security.client_cert_auth"),
+    Flag("peer-cert-allowed-cn", _L, "", "allowed common names in peer certificates", "peer_security.allowed_cns"),
     Flag(
         "peer-cert-allowed-hostname",
         _L,
         "",
-        "allowed hosts in certificates of members",
+        "allowed hosts in peer certificates",
         "peer_security.allowed_hostnames",
     ),
-    Flag("peer-crl-file", _T, "", "list of revoked member certificates, DER", "peer_security.crl_file"),
+    Flag("peer-crl-file", _T, "", "peer certificate revocation list, DER", "peer_security.crl_file"),
     Flag(
         "peer-skip-client-san-verification",
         _B,
         "false",
-        "accept members whose certificate is not valid for their address",
+        "accept peers whose certificate does not match their address",
         "peer_security.skip_san_verification",
     ),
-    Flag("peer-auto-tls", _B, "false", "make a certificate for members", "peer_security.auto_tls"),
-    Flag("self-signed-cert-validity", _U, "1", "years that such certificates are valid"),
+    Flag("peer-auto-tls", _B, "false", "generate a self-signed certificate for peers", "peer_security.auto_tls"),
+    Flag("self-signed-cert-validity", _U, "1", "validity of generated certificates in years"),
     Flag("tls-min-version", _T, "TLS1.2", "TLS1.2 or TLS1.3", "tls.min_version"),
     Flag("tls-max-version", _T, "", "TLS1.2 or TLS1.3", "tls.max_version"),
-    Flag("cipher-suites", _L, "", "allowed cipher suites of TLS 1.2", "tls.cipher_suites"),
-    Flag("backup-dir", _T, "", "directory for periodic snapshots; none are saved without it"),
-    Flag("backup-interval", _D, "1h", "time between two backups", "backup_interval_s"),
+    Flag("cipher-suites", _L, "", "allowed TLS 1.2 cipher suites", "tls.cipher_suites"),
+    Flag("backup-dir", _T, "", "directory for periodic snapshots (disabled if unset)"),
+    Flag("backup-interval", _D, "1h", "interval between backups", "backup_interval_s"),
     Flag("backup-keep", _U, "24", "number of backups to keep"),
-    Flag("idle-stop", _F, "0", "stop after this many seconds without clients and leases", "idle_stop_s"),
-    Flag("config-file", _T, "", "YAML file that replaces all other settings", support=_OK),
-    Flag("ready-fd", _I, "-1", "file descriptor to write to when clients are served"),
-    Flag("force-new-cluster", _B, "false", "continue alone after losing all other members"),
+    Flag("idle-stop", _F, "0", "exit after this many seconds with no clients or leases", "idle_stop_s"),
+    Flag("config-file", _T, "", "YAML file that overrides all other settings", support=_OK),
+    Flag("ready-fd", _I, "-1", "file descriptor to notify when the server is ready"),
+    Flag("force-new-cluster", _B, "false", "force a one-member cluster after losing all other members"),
 )
 
 _ACCEPTED = (
@@ -245,14 +243,14 @@ _REFUSED = tuple(
     Flag(name, kind, default, "", support=Support.REFUSED, reason=reason)
     for name, kind, default, reason in (
         ("discovery-insecure-skip-tls-verify", _B, "false", "the service is always verified; use --discovery-cacert"),
-        ("enable-v2v3", _T, "", "the v2 API has a store of its own; use --enable-v2"),
-        ("enable-distributed-tracing", _B, "false", "the server exports no traces; trace the clients instead"),
+        ("enable-v2v3", _T, "", "the v2 API has a separate store; use --enable-v2"),
+        ("enable-distributed-tracing", _B, "false", "the server does not export traces; trace the clients instead"),
         ("enable-log-rotation", _B, "false", "the server does not rotate its log; use logrotate with copytruncate"),
     )
 )
 
 FLAGS: dict[str, Flag] = {flag.name: flag for flag in (*_SET, *_ACCEPTED, *_REFUSED)}
-"""All flags of etcd releases 3.4 to 3.7 by name.  Source: etcd server/etcdmain/help.go and server/embed/config.go."""
+"""All flags from etcd 3.4 to 3.7, by name. Source: etcd server/etcdmain/help.go and server/embed/config.go."""
 
 GATES: dict[str, str] = {
     "InitialCorruptCheck": "initial-corrupt-check",
@@ -265,7 +263,7 @@ GATES: dict[str, str] = {
     "FastLeaseKeepAlive": "",
     "PriorityRequest": "",
 }
-"""The features of --feature-gates and the equivalent flags. The name is empty if the feature has no effect here."""
+"""Maps each --feature-gates feature to its equivalent flag, or to an empty name if the feature has no effect here."""
 
 EXPERIMENTAL = "experimental-"
 """Before release 3.6, some flags had this prefix. Both forms are accepted."""

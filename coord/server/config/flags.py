@@ -24,15 +24,15 @@ class FlagError(Exception):
 
 
 def find(name: str) -> Flag | None:
-    """Return the flag with this name, or with this name in older releases."""
+    """Return the flag with this current or former name."""
     return FLAGS.get(name) or FLAGS.get(name.removeprefix(EXPERIMENTAL))
 
 
 def read_value(flag: Flag, text: str) -> Value:
-    """Return the value of a flag.
+    """Parse a flag's value.
 
     Raises:
-        ValueError: If the text is not valid for the flag.
+        ValueError: If the string is not valid for the flag.
     """
     if flag.choices and text not in flag.choices:
         raise ValueError(f"invalid value {text!r}, must be one of {', '.join(flag.choices)}")
@@ -61,7 +61,7 @@ def read_value(flag: Flag, text: str) -> Value:
 
 
 def split(argv: Sequence[str]) -> tuple[dict[str, str], list[str]]:
-    """Return the texts by flag name, and the arguments after the flags.
+    """Return the raw flag values, keyed by flag name, and the remaining arguments.
 
     Raises:
         FlagError: If a flag is unknown or has no value.
@@ -111,11 +111,11 @@ _ZERO_MEANS_DEFAULT = (
     *("snapshot-count", "snapshot-catchup-entries", "max-concurrent-streams", "watch-progress-notify-interval"),
     *("auth-token", "auth-token-ttl", "auto-compaction-retention", "compact-hash-check-time"),
 )
-"""etcd starts with 0 or an empty value for these flags, and generated configuration files contain such values."""
+"""etcd accepts 0 or an empty value for these flags, and generated configuration files contain such values."""
 
 
 def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfig:
-    """Create a validated configuration from texts by flag name.
+    """Create a validated configuration from raw flag values.
 
     Raises:
         ConfigError: If a setting is invalid.
@@ -145,19 +145,19 @@ def build(given: Mapping[str, str], warnings: Sequence[str] = ()) -> ServerConfi
     fields |= {group: _GROUPS[group](**values) for group, values in groups.items()}
     config = ServerConfig(**fields)
     if config.discovery.domain and not config.peer_security.trusted_ca_file:
-        # As in etcd. A forged SRV record could otherwise name any host that has a certificate of a public CA.
+        # As in etcd. A forged SRV record could otherwise point to any host with a certificate from a public CA.
         config.peer_security = replace(config.peer_security, server_name=config.discovery.domain)
     config.warnings += [*warnings, *ignored]
     _warn_of_defaults(config, given)
     config.validate()
     if config.discovery.enabled and not config.is_proxy and "initial-advertise-peer-urls" not in given:
-        # With the default, all servers would register as localhost, and each would take that entry for its own.
-        raise ConfigError("discovery requires --initial-advertise-peer-urls, at which the others reach this server")
+        # With the default, all servers would register as localhost, and each would mistake that entry for its own.
+        raise ConfigError("discovery requires --initial-advertise-peer-urls, so that peers can reach this server")
     return config
 
 
 def _gates(text: str) -> dict[str, str]:
-    """Return the texts by flag name for ``Gate=true,…``.
+    """Convert ``Gate=true,…`` to raw flag values, keyed by flag name.
 
     Source: etcd pkg/featuregate/feature_gate.go.
     """
@@ -193,5 +193,5 @@ def usage() -> str:
     lines = ["Usage: coord server [flags]", "", "Flags:"]
     lines += [f"  --{flag.name} {flag.default!r}\n        {flag.text}" for flag in FLAGS.values() if flag.text]
     hidden = [flag.name for flag in FLAGS.values() if flag.without_effect]
-    lines += ["", "Accepted for compatibility with etcd, without effect:", "  " + ", ".join(hidden)]
+    lines += ["", "Accepted for compatibility with etcd, but ignored:", "  " + ", ".join(hidden)]
     return "\n".join(lines) + "\n"

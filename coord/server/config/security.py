@@ -8,23 +8,23 @@ from coord.server.config.errors import ConfigError
 
 @dataclass(frozen=True, slots=True)
 class Security:
-    """TLS for connections with clients or with other members. Contains only file names; nothing is read here.
+    """TLS settings for client or peer connections. Holds only file names and does not read the files.
 
     Attributes:
         cert_file: The certificate chain for incoming connections, PEM.
-        key_file: The private key of `cert_file`.
+        key_file: The private key for `cert_file`.
         client_cert_file: The certificate for outgoing connections; empty means `cert_file`.
-        client_key_file: The private key of `client_cert_file`.
-        trusted_ca_file: The CA certificates that verify the other side.
+        client_key_file: The private key for `client_cert_file`.
+        trusted_ca_file: The CA certificates used to verify the remote side.
         client_cert_auth: Require a client certificate. Setting `trusted_ca_file` has the same effect.
         allowed_cns: If not empty, client certificates must have one of these common names.
         allowed_hostnames: If not empty, client certificates must be valid for one of these host names.
-        crl_file: A revocation list (DER). Its certificates are refused.
-        skip_san_verification: Do not compare the certificate of another member with its address.
-        auto_tls: Make a certificate if there is none.
-        server_ca_file: The CA certificates that verify servers; empty means `trusted_ca_file`.
-        server_name: The host name in the certificates of all servers; empty means that of their URL.
-        skip_server_verification: Accept any certificate of a server.
+        crl_file: A certificate revocation list (DER).
+        skip_san_verification: Do not check a peer's certificate against its address.
+        auto_tls: Generate a self-signed certificate if none is configured.
+        server_ca_file: The CA certificates used to verify servers; empty means `trusted_ca_file`.
+        server_name: The host name expected in all server certificates; empty means the host in the server's URL.
+        skip_server_verification: Accept any server certificate.
 
     Source: etcd client/pkg/transport/listener.go TLSInfo.
     """
@@ -46,12 +46,12 @@ class Security:
 
     @property
     def has_certificate(self) -> bool:
-        """True if there is a certificate for incoming connections, or will be."""
+        """True if a certificate for incoming connections is configured or will be generated."""
         return bool(self.cert_file) or self.auto_tls
 
     @property
     def makes_certificate(self) -> bool:
-        """True if the server must make its certificate."""
+        """True if the server must generate its certificate."""
         return self.auto_tls and not self.cert_file
 
     @property
@@ -60,7 +60,7 @@ class Security:
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
     def validate(self, prefix: str = "") -> None:
-        """Check everything that does not need the files. `prefix` is the prefix of the flag names in messages.
+        """Validate the settings without reading the files. `prefix` is prepended to flag names in messages.
 
         Raises:
             ValueError: If a setting requires another one that is missing.
@@ -104,17 +104,17 @@ CIPHER_SUITES: dict[str, str] = dict.fromkeys(_TLS13_SUITES, "") | {
     for cipher, name in _CIPHERS.items()
     if prefix or cipher.startswith("AES")
 }
-"""The names of OpenSSL for cipher suites. As in etcd, those of TLS 1.3 are accepted but cannot be chosen."""
+"""OpenSSL's names for the cipher suites. As in etcd, TLS 1.3 suites are accepted but are not configurable."""
 
 
 @dataclass(frozen=True, slots=True)
 class TlsLimits:
-    """What clients and members may use when they connect to this server with TLS.
+    """The TLS versions and cipher suites allowed for incoming client and peer connections.
 
     Attributes:
         min_version: "TLS1.2" or "TLS1.3".
-        max_version: The same; empty for the newest.
-        cipher_suites: Keys of `CIPHER_SUITES`; empty for the default of OpenSSL.
+        max_version: "TLS1.2" or "TLS1.3"; empty for the latest.
+        cipher_suites: Keys of `CIPHER_SUITES`; empty for the OpenSSL default.
     """
 
     min_version: str = "TLS1.2"
@@ -122,10 +122,10 @@ class TlsLimits:
     cipher_suites: Sequence[str] = ()
 
     def validate(self) -> None:
-        """Check the names and their combination.
+        """Validate the versions and cipher suites.
 
         Raises:
-            ConfigError: If a name is unknown, or nothing would be allowed.
+            ConfigError: If a name is unknown or the combination allows no connections.
 
         Source: etcd server/embed/config.go Validate, client/pkg/tlsutil.
         """

@@ -1,8 +1,8 @@
-"""The settings of one server.
+"""Server settings and their validation.
 
 `coord.server.config.flags` creates a `ServerConfig` from the command line, the environment or a file, and
-`coord.server.run.embedded` creates one for a server in the same process. Error messages are those of etcd, so that
-users find them when they search for them.
+`coord.server.run.embedded` creates one for an in-process server. Error messages match etcd's so that users can search
+for them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ DEFAULT_NAME = "default"
 DEFAULT_CLIENT_URL = "http://localhost:2379"
 DEFAULT_PEER_URL = "http://localhost:2380"
 
-# With a longer election timeout, a cluster without leader stays unavailable for a minute. etcd refuses it too.
+# A longer election timeout would leave a leaderless cluster unavailable for a minute. etcd has the same limit.
 ELECTION_TIMEOUT_MS_MAX = 50_000
 REQUEST_BYTES_RECOMMENDED_MAX = 10 * 1024 * 1024
 QUOTA_DEFAULT = 2 * 1024**3
@@ -33,89 +33,91 @@ GRPC_OVERHEAD_BYTES = 512 * 1024
 BCRYPT_COST_DEFAULT = 10
 
 REVISIONS_KEPT = 100_000
-"""The history that an unattended server keeps. If it kept everything, a lock taken ten times a second would fill the
+"""The history retained by an unattended server. Without a limit, a lock acquired ten times a second would fill the
 quota within ten days and block all writes."""
 
 
 @dataclass(slots=True)
 class ServerConfig:
-    """The settings of one server. A field has the name of its flag with underscores, and the unit at the end.
+    """Server settings. Each field is named after its flag, with underscores and a unit suffix.
 
     Attributes:
-        name: The name of the member in member lists.
-        data_dir: The directory of all durable state; empty means ``<name>.etcd`` in the working directory.
-        wal_dir: The directory of the write-ahead log, to place it on another disk; empty means inside `data_dir`.
-        listen_client_urls: The addresses for clients: http://ip:port or unix:///path.
-        advertise_client_urls: The client addresses in member lists.
-        listen_client_http_urls: The addresses for HTTP/1.1. If set, `listen_client_urls` accept only gRPC.
-        listen_metrics_urls: More addresses for the pages about health and metrics.
+        name: The member's human-readable name.
+        data_dir: The directory for all persistent state; empty means ``<name>.etcd`` in the working directory.
+        wal_dir: A dedicated write-ahead log directory, such as on another disk; empty means inside `data_dir`.
+        listen_client_urls: The URLs to listen on for client traffic: http://ip:port or unix:///path.
+        advertise_client_urls: The client URLs advertised in the member list.
+        listen_client_http_urls: The URLs to listen on for HTTP/1.1. If set, `listen_client_urls` accept only gRPC.
+        listen_metrics_urls: Additional URLs for the health and metrics endpoints.
         enable_grpc_gateway: Serve the JSON gateway.
         enable_v2: Serve the v2 API. None means only on loopback addresses and without authentication.
-        cors: The origins of web pages that may use the server, ``*`` for all. By default all may, but none may use a
-            loopback address.
-        host_whitelist: The accepted names in the Host header, ``*`` for all. By default all are accepted, but for a
-            loopback address only names of this server.
-        listen_peer_urls: The addresses for other members. Empty means etcd's default in a cluster. A single member then
-            accepts no other members and opens no port for them.
-        initial_advertise_peer_urls: The peer addresses in member lists. The member id is derived from them.
-        initial_cluster: The members at the first start as ``name=url,…``; empty means only this one.
+        cors: The origins allowed for CORS, or ``*`` for all. The default is all, except on loopback addresses, where it
+            is none.
+        host_whitelist: The allowed Host header values, or ``*`` for all. The default is all, except on loopback
+            addresses, where only this server's names are allowed.
+        listen_peer_urls: The URLs to listen on for peer traffic. If empty, a cluster member uses etcd's default, and a
+            standalone member opens no peer port and accepts no other members.
+        initial_advertise_peer_urls: The peer URLs advertised in the member list. The member ID is derived from them.
+        initial_cluster: The members at bootstrap, as ``name=url,…``; empty means only this one.
         initial_cluster_state: "new" or "existing".
-        force_new_cluster: Continue as the only member with the data of this one, after all others were lost
-            permanently.
-        initial_cluster_token: A part of the member ids, so that two clusters with the same addresses have different
-            ids.
-        discovery: Finds the first members, in place of `initial_cluster`.
-        proxy: "off" for a member; "on" or "readonly" for a proxy of the v2 API.
-        proxy_failure_wait_ms: The time between the health checks of a proxy.
-        proxy_refresh_interval_ms: The time after which a proxy asks for the members again.
-        proxy_dial_timeout_ms: The time in which a proxy must connect to a member; 0 for no limit.
-        client_security: TLS for clients.
-        auth_token: The kind of tokens for users: "simple", or ``jwt,sign-method=…,priv-key=…``.
-        auth_token_ttl_s: How long a simple token lives after its last use.
-        bcrypt_cost: The strength with which passwords are hashed.
-        peer_security: TLS for other members.
+        force_new_cluster: Start a one-member cluster from this member's data after all others are permanently lost.
+        initial_cluster_token: Mixed into member IDs, so that two clusters with the same URLs have different IDs.
+        discovery: Discovers the initial members, as an alternative to `initial_cluster`.
+        proxy: "off" for a member; "on" or "readonly" for a v2 proxy.
+        proxy_failure_wait_ms: The interval between a proxy's health checks.
+        proxy_refresh_interval_ms: The interval at which a proxy refreshes the member list.
+        proxy_dial_timeout_ms: A proxy's timeout for connecting to a member; 0 for no limit.
+        client_security: TLS settings for client traffic.
+        auth_token: The auth token type: "simple" or ``jwt,sign-method=…,priv-key=…``.
+        auth_token_ttl_s: How long a simple token remains valid after its last use.
+        bcrypt_cost: The bcrypt cost for hashing passwords.
+        peer_security: TLS settings for peer traffic.
         tls: TLS versions and cipher suites for both.
-        self_signed_cert_validity: The validity of certificates that the server makes, in years.
-        heartbeat_interval_ms: The time between heartbeats of the leader. The default is etcd's, for a local network.
-        election_timeout_ms: The time without heartbeats after which a follower starts an election. It also determines
-            the shortest lease TTL.
-        quota_backend_bytes: The database size at which writes are refused; 0 means 2 GiB, a negative number no quota.
+        self_signed_cert_validity: The validity period of generated certificates, in years.
+        heartbeat_interval_ms: The interval between leader heartbeats. The default matches etcd's and suits a local
+            network.
+        election_timeout_ms: How long a follower waits without a heartbeat before starting an election. Also determines
+            the minimum lease TTL.
+        quota_backend_bytes: The database size at which writes are rejected; 0 means 2 GiB, and a negative value
+            disables the quota.
         max_txn_ops: The maximum number of operations in one branch of a transaction.
-        max_request_bytes: The maximum size of one encoded proposal. Larger ones would delay all others.
-        max_concurrent_streams: The maximum number of concurrent calls of one connection.
-        initial_corrupt_check: Compare the data with the other members before serving clients.
-        corrupt_check_s: The interval at which the leader compares the data of all members; 0 for never.
-        compact_hash_check: The leader compares the data of all members after a compaction.
-        compact_hash_check_s: The minimum time between such comparisons.
-        lease_checkpoint: Replicate the remaining time of long leases to the other members.
-        lease_checkpoint_persist: etcd's switch for keeping the remaining times across restarts. This server always
-            does.
-        lease_checkpoint_interval_s: The interval of the checkpoints. Shorter leases have none.
-        strict_reconfig_check: Refuse membership changes that could lose the quorum.
+        max_request_bytes: The maximum size of an encoded proposal. Larger proposals would delay all others.
+        max_concurrent_streams: The maximum number of concurrent streams per connection.
+        initial_corrupt_check: Check for corruption against the other members before serving clients.
+        corrupt_check_s: The interval at which the leader checks all members for corruption; 0 to disable.
+        compact_hash_check: Have the leader compare member hashes after a compaction.
+        compact_hash_check_s: The minimum interval between these checks.
+        lease_checkpoint: Replicate the remaining TTL of long leases to the other members.
+        lease_checkpoint_persist: etcd's flag for persisting remaining TTLs across restarts. This server always persists
+            them.
+        lease_checkpoint_interval_s: The checkpoint interval. Leases with a shorter TTL are not checkpointed.
+        strict_reconfig_check: Reject membership changes that could cause quorum loss.
         max_learners: The maximum number of learners.
-        snapshot_count: The number of log entries between two snapshots.
-        snapshot_catchup_entries: The number of entries before a snapshot that are kept for slow followers.
-        grpc_keepalive_min_time_s: Connections of clients that ping more often are closed.
-        grpc_keepalive_interval_s: The idle time after which a connection is pinged; 0 for never.
-        grpc_keepalive_timeout_s: The time without a response to a ping after which a connection is closed.
-        watch_progress_interval_s: The interval of progress notifications for idle watchers.
-        warning_apply_ms: Commands that take longer to apply are logged.
-        warning_unary_ms: Calls that take longer are logged.
+        snapshot_count: The number of log entries between snapshots.
+        snapshot_catchup_entries: The number of entries before a snapshot to retain for slow followers.
+        grpc_keepalive_min_time_s: The minimum interval between client pings. Clients that ping more often are
+            disconnected.
+        grpc_keepalive_interval_s: The idle time after which a connection is pinged; 0 to disable.
+        grpc_keepalive_timeout_s: How long to wait for a ping response before closing the connection.
+        watch_progress_interval_s: The interval between progress notifications for idle watchers.
+        warning_apply_ms: Log a warning for commands that take longer than this to apply.
+        warning_unary_ms: Log a warning for unary requests that take longer than this.
         auto_compaction_mode: "periodic" or "revision".
         auto_compaction_retention: A number of hours, a duration, or a number of revisions; "0" disables compaction.
         revoke_on_exit: Revoke the leases of a client's sessions when its process has exited.
-        unattended: True if nobody operates this server, as for the local server and an embedded one. By default it
-            keeps a limited history, and it ends a space alarm when there is space again.
-        unsafe_no_fsync: Never sync the disk, for tests. A crash of the machine loses data.
+        unattended: True if the server has no operator, as with the local and embedded servers. By default, it then
+            retains a limited history and clears the NOSPACE alarm once space is available.
+        unsafe_no_fsync: Disable fsync, for tests. A machine crash loses data.
         log_level: debug, info, warn or error.
         log_format: "json" or "console".
         log_outputs: "default", "stderr", "stdout" or file paths.
-        backup_dir: The directory for periodic snapshots; empty for none.
-        backup_interval_s: The time between two backups.
+        backup_dir: The directory for periodic snapshots; empty to disable them.
+        backup_interval_s: The interval between backups.
         backup_keep: The number of backups to keep.
-        idle_stop_s: Stop after this time without connections and leases; 0 for never. Used by the local server.
-        ready_fd: A file descriptor to which ``ready`` and a newline are written when clients are served; -1 for none.
-        warnings: Problems found in the configuration that are worth a log line.
+        idle_stop_s: Exit after this long with no connections or leases; 0 to disable. Used by the local server.
+        ready_fd: A file descriptor that receives ``ready`` and a newline once the server is serving clients; -1 for
+            none.
+        warnings: Configuration problems that should be logged.
     """
 
     name: str = DEFAULT_NAME
@@ -187,38 +189,38 @@ class ServerConfig:
 
     @property
     def directory(self) -> str:
-        """The data directory, including the default."""
+        """The effective data directory."""
         return self.data_dir or f"{self.name}.etcd"
 
     @property
     def started_before(self) -> bool:
-        """True if the data directory belongs to an existing member. Settings for the first start are then ignored.
+        """True if the data directory belongs to an existing member, in which case bootstrap settings are ignored.
 
-        The write-ahead log is created last, so a first start that was interrupted is repeated.
+        The write-ahead log is created last, so an interrupted bootstrap is retried.
         """
         log = Path(self.wal_dir) if self.wal_dir else Path(self.directory, "member", "wal")
         return any(log.glob("*.wal"))
 
     @property
     def proxy_file(self) -> Path:
-        """The file in which a proxy remembers its cluster."""
+        """The file in which a proxy stores its cluster's members."""
         return Path(self.directory, "proxy", "cluster")
 
     @property
     def is_proxy(self) -> bool:
-        """True if this server is told to be a proxy, or has been one. A proxy never becomes a member by itself."""
+        """True if this server is configured as a proxy or has run as one. A proxy is never promoted automatically."""
         return self.proxy != "off" or os.path.exists(self.proxy_file)
 
     @property
     def quota_bytes(self) -> int:
-        """The database size at which writes are refused; 0 for no quota."""
+        """The database size at which writes are rejected; 0 for no quota."""
         if self.quota_backend_bytes < 0:
             return 0
         return self.quota_backend_bytes or QUOTA_DEFAULT
 
     @property
     def request_timeout_s(self) -> float:
-        """The time limit for a proposal or a linearizable read. It covers the disk, the queue and two elections.
+        """The timeout for a proposal or linearizable read. It allows for disk latency, queueing and two elections.
 
         Source: etcd server/config ServerConfig.ReqTimeout.
         """
@@ -226,7 +228,7 @@ class ServerConfig:
 
     @property
     def lease_ttl_min_s(self) -> int:
-        """The shortest lease TTL: one and a half election timeouts, so that no lease expires during a change of leader.
+        """The minimum lease TTL: 1.5 election timeouts, so that no lease expires during a leader change.
 
         Source: etcd server/etcdserver/server.go minTTL.
         """
@@ -255,20 +257,20 @@ class ServerConfig:
 
     @property
     def history(self) -> tuple[str, float]:
-        """The compaction mode and the history to keep, including the default of an unattended server."""
+        """The effective compaction mode and retention, including the default for an unattended server."""
         if self.unattended and not self.retention:
             return "revision", REVISIONS_KEPT
         return self.auto_compaction_mode, self.retention
 
     def serves_v2(self, *, authentication: bool) -> bool:
-        """Return whether the v2 API is on, given whether authentication is enabled."""
+        """Return whether the v2 API is enabled, given whether authentication is."""
         if self.enable_v2 is not None:
             return self.enable_v2
         urls = (*self.listen_client_urls, *self.listen_client_http_urls)
         return not authentication and all(parse_url(url).is_local for url in urls)
 
     def peer_listeners(self, members: int) -> Sequence[str]:
-        """Return the addresses for other members, given the number of members in the cluster."""
+        """Return the peer URLs to listen on, given the cluster size."""
         default = (DEFAULT_PEER_URL,) if self.initial_cluster or members > 1 else ()
         return self.listen_peer_urls or default
 
@@ -286,9 +288,9 @@ class ServerConfig:
         return found
 
     def validate(self) -> None:
-        """Check everything that does not need the network. Adds to `warnings`.
+        """Validate the settings without accessing the network, and add any warnings to `warnings`.
 
-        The initial cluster is not checked once there is a data directory. A member whose address was changed with
+        The initial cluster is not checked once a data directory exists, because a member whose address was changed with
         ``etcdctl member update`` is restarted with its old flags.
 
         Raises:
@@ -307,7 +309,7 @@ class ServerConfig:
         if not started_before:
             self._validate_first_start()
         elif self.is_proxy:
-            raise ConfigError(f"{self.directory} belongs to a member; a proxy needs a data directory of its own")
+            raise ConfigError(f"{self.directory} belongs to a member; a proxy needs its own data directory")
 
     def _validate_first_start(self) -> None:
         discovery = self.discovery
@@ -392,7 +394,7 @@ class ServerConfig:
             if value <= 0:
                 raise ConfigError(f"{flag} must be >0 (set to {value})")
         if self.max_concurrent_streams >= 1 << 32:
-            raise ConfigError("--max-concurrent-streams must fit into 32 bits, the size of this setting in HTTP/2")
+            raise ConfigError("--max-concurrent-streams must fit into 32 bits, as required by HTTP/2")
         if self.max_request_bytes > REQUEST_BYTES_RECOMMENDED_MAX:
             self.warnings.append(
                 f"maximum request size {self.max_request_bytes} exceeds the recommended {REQUEST_BYTES_RECOMMENDED_MAX}"

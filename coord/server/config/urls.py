@@ -11,7 +11,7 @@ from coord.server.config.errors import ConfigError
 
 
 def parse_members(text: str) -> dict[str, tuple[str, ...]]:
-    """Return the peer URLs by name for ``name=url,…``.
+    """Parse ``name=url,…`` into peer URLs by member name.
 
     Raises:
         ConfigError: If a URL is missing or invalid.
@@ -27,7 +27,7 @@ def parse_members(text: str) -> dict[str, tuple[str, ...]]:
 
 
 def parse_config_url(url: str) -> Url:
-    """Like `parse_url`, but raises `ConfigError`."""
+    """Like `parse_url`, but raise `ConfigError`."""
     try:
         return parse_url(url)
     except ValueError as error:
@@ -35,12 +35,12 @@ def parse_config_url(url: str) -> Url:
 
 
 def check_bindable(url: Url) -> None:
-    """Check that a listener can use the address. Names except localhost are refused, because they may change.
+    """Check that a listener can bind to the address. Host names other than localhost may change, so are rejected.
 
     Source: etcd server/embed/config.go checkBindURLs.
     """
     if url.is_unix:
-        # The kernel allows 108 bytes for the path, and gRPC needs some of them.
+        # The kernel allows 108 bytes for the path, and gRPC uses some of them.
         if len(os.fsencode(url.path)) > 100:
             raise ConfigError(f"unix socket path is longer than 100 bytes: {url.path}")
     elif url.host != "localhost" and not url.host_is_ip:
@@ -57,7 +57,7 @@ class Url:
     Attributes:
         scheme: http, https, unix or unixs.
         host: The host without brackets; empty for unix.
-        port: The port; 0 for unix and for any free port.
+        port: The port; 0 for unix or for an ephemeral port.
         path: The socket path for unix; otherwise empty.
     """
 
@@ -94,7 +94,7 @@ class Url:
 
     @property
     def grpc_address(self) -> str:
-        """The address in the notation of gRPC."""
+        """The address in gRPC notation."""
         if self.is_unix:
             return f"unix:{self.path}"
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
@@ -107,7 +107,7 @@ def parse_url(text: str) -> Url:
     """Parse an address.
 
     Raises:
-        ValueError: If etcd would not accept the address either. The message is etcd's.
+        ValueError: If the address is invalid by etcd's rules. The message matches etcd's.
 
     Source: etcd client/pkg/types/urls.go NewURLs.
     """

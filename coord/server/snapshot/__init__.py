@@ -1,6 +1,6 @@
 """Snapshots: the whole state of a member, for another member. Also backup files, in etcd's format.
 
-A follower that needs entries which the leader's log no longer has is offered a snapshot with Raft's `SNAP` message.
+When a follower needs entries that the leader has compacted, the leader offers it a snapshot with Raft's `SNAP` message.
 
 ::
 

@@ -1,7 +1,7 @@
-"""Periodic backups: snapshots of this member in a directory (``--backup-dir``).
+"""Periodically saves snapshots of this member to a directory (``--backup-dir``).
 
-A backup gets its final name only after it was synced, read back and checked like a file that is about to be restored.
-Old backups are deleted only after that. A failure is logged and counted, and has no other effect on the server.
+A backup is renamed into place only after it has been synced, read back and validated as it would be for a restore. Only
+then are old backups deleted. Failures are logged and counted but do not otherwise affect the server.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ _log = logger(__name__)
 
 _RETRY_SECONDS: Final = 300.0
 _SYNC_BYTES: Final = 16 << 20
-"""A backup is synced in portions. On a shared disk, one sync of gigabytes would delay those of the log for seconds."""
+"""Backups are synced in chunks. On a shared disk, syncing gigabytes in one call would stall WAL syncs for seconds."""
 _RESERVE_BYTES: Final = 256 << 20
-"""Space that a backup leaves free on a file system that also holds the data or the log."""
+"""The space that a backup must leave free on a file system that also holds the data or the WAL."""
 
 
 class Backups:
-    """Writes and rotates the backups of one member.
+    """Writes and rotates a member's backups.
 
     Attributes:
         failures: Number of failed attempts.
@@ -67,16 +67,16 @@ class Backups:
 
     @property
     def age(self) -> float:
-        """Seconds since the last good backup, also from before a restart. Infinite if there is none."""
+        """Seconds since the last successful backup, even across restarts. Infinite if there is none."""
         return max(time.time() - self._last_success, 0)
 
     def start(self) -> None:
-        """Begin, if a directory is configured."""
+        """Start taking backups if a directory is configured."""
         if self._config.backup_dir:
             self._task = asyncio.create_task(self._run(), name="backups")
 
     async def stop(self) -> None:
-        """Abandon a backup that is in progress."""
+        """Abort any backup in progress."""
         self._stopping.set()
         if self._task is not None:
             self._task.cancel()
@@ -85,10 +85,10 @@ class Backups:
     async def _run(self) -> None:
         interval = self._config.backup_interval_s
         # The schedule continues across restarts. Otherwise a crash loop would replace all backups within minutes.
-        with contextlib.suppress(OSError):  # the first attempt reports it
+        with contextlib.suppress(OSError):  # the first attempt will report the error
             self._last_success = await run_in_thread(self._newest_time)
         delay = max(interval - self.age, 0)
-        while not self._stopping.is_set():  # an error during cleanup may have replaced the cancellation
+        while not self._stopping.is_set():  # an error during cleanup may have masked the cancellation
             await asyncio.sleep(delay)
             try:
                 await self._back_up()
@@ -115,7 +115,7 @@ class Backups:
     def _write(self, state: DatabaseReader | MemoryBackend) -> None:
         make_directories(RealFiles(), self._directory)
         warn_if_accessible(self._directory)
-        self._remove_partial()  # left by a crash
+        self._remove_partial()  # left over from a crash
         shared = self._shares_disk()
         with open(open_private(self._partial, os.O_CREAT | os.O_EXCL), "r+b") as file:
             synced = start = file.seek(2 * bbolt.PAGE)
@@ -142,7 +142,7 @@ class Backups:
         RealFiles().sync_directory(self._directory)
 
     def _prune(self, newest: Path) -> None:
-        # By name, `newest` is not the last one if the clock was set back.
+        # `newest` does not sort last by name if the clock was set back.
         older = sorted((path for path in self._saved() if path != newest), reverse=True)
         for path in older[self._config.backup_keep - 1 :]:
             path.unlink(missing_ok=True)

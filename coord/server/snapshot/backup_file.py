@@ -1,4 +1,4 @@
-"""Writes, reads and validates backup files, which have the format of ``etcdctl snapshot save``."""
+"""Writes, reads and validates backup files in the ``etcdctl snapshot save`` format."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from coord.server.storage.reading import DatabaseReader
 from coord.server.version import STORAGE_VERSION
 
 PART_BYTES: Final = 1 << 18
-"""Size of the parts in which a file is made. Each takes a few milliseconds."""
+"""The size of the chunks in which a file is generated. Each takes a few milliseconds."""
 
 COPIED: Final = (Bucket.ALARM, Bucket.AUTH, Bucket.AUTH_ROLES, Bucket.AUTH_USERS, Bucket.KEY, Bucket.LEASE, Bucket.V2)
 COMPACTIONS: Final = (FINISHED_COMPACTION, SCHEDULED_COMPACTION)
@@ -42,7 +42,7 @@ class BackupRefused(CoordError):
 
 
 def tree_parts(state: DatabaseReader | MemoryBackend) -> Iterator[bytes]:
-    """Yield the file that contains `state`, except its first pages; see `bbolt.first_pages`. Reads the disk."""
+    """Yield the backup file for `state`, except for its meta pages (see `bbolt.first_pages`). Reads from disk."""
     pages: list[bytes] = []
     size = 0
     for page in bbolt.tree_pages(_buckets(state)):
@@ -83,10 +83,11 @@ def _member_document(member: Member) -> bytes:
 
 @contextmanager
 def open_backup(path: Path, *, check_hash: bool = True) -> Iterator[bbolt.Database]:
-    """Open a file that was saved with ``snapshot save``. Without `check_hash` also a copy of etcd's database.
+    """Open a file saved with ``snapshot save`` or, if `check_hash` is false, a copy of etcd's database.
 
     Raises:
-        BackupRefused: If it is no snapshot, its SHA-256 is wrong or missing, or what the block reads is damaged.
+        BackupRefused: If the file is not a snapshot, its SHA-256 is wrong or missing, or data read inside the block is
+            corrupt.
         OSError: If it cannot be read.
     """
     with path.open("rb") as file:
@@ -101,7 +102,7 @@ def open_backup(path: Path, *, check_hash: bool = True) -> Iterator[bbolt.Databa
 
 def _check_hash(data: bbolt.FileBytes) -> None:
     length = len(data) - sha256().digest_size
-    if length % 512:  # pages are multiples of it
+    if length % 512:  # page sizes are a multiple of this
         raise BackupRefused("snapshot missing hash but --skip-hash-check=false")
     found = sha256()
     for at in range(0, length, PART_BYTES):
@@ -111,15 +112,15 @@ def _check_hash(data: bbolt.FileBytes) -> None:
 
 
 def check_records(database: bbolt.Database, on_record: Callable[[], None] = lambda: None) -> None:
-    """Check that a server can start with the records of a snapshot. `on_record` may raise to end the check.
+    """Check that a server can start from a snapshot's records. `on_record` may raise to abort the check.
 
     Raises:
-        DamagedFile: If it cannot.
+        DamagedFile: If the records are invalid.
     """
     if not {b"key", b"meta"} <= set(database.buckets):
         raise bbolt.DamagedFile("this is not a snapshot of etcd")
     copied = {bucket.value.encode(): bucket for bucket in COPIED}
-    rest = MemoryBackend()  # everything but the keys, which may not fit into memory
+    rest = MemoryBackend()  # everything except the keys, which may not fit in memory
     for name in database.buckets:
         for key, value in database.scan(name):
             on_record()
@@ -129,7 +130,7 @@ def check_records(database: bbolt.Database, on_record: Callable[[], None] = lamb
                 rest.put(copied[name], key, value)
     try:
         StateMachine(rest, cluster_id=0, member_id=0, term=int, now=time.monotonic).restore()
-    except Exception as error:  # each part of the state has its own decoder, and they trust their input
+    except Exception as error:  # each part of the state has its own decoder, and none of them validates its input
         raise bbolt.DamagedFile(f"the snapshot's leases, users, alarms or v2 keys are invalid: {error!r}") from error
 
 
@@ -142,7 +143,7 @@ def _is_valid_record(bucket: bytes, key: bytes, value: bytes) -> bool:
 
 
 def _is_valid_change(revision: bytes, record: bytes) -> bool:
-    """The store decodes records by hand, so they must have exactly the encoding that it and etcd write."""
+    """The store decodes records by hand, so they must use exactly the encoding that the store and etcd write."""
     if not _REVISION_KEY.fullmatch(revision):
         return False
     if not record:  # from ``etcdutl snapshot restore --bump-revision``
@@ -160,14 +161,14 @@ def _is_valid_change(revision: bytes, record: bytes) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class BackupStatus:
-    """What a snapshot contains.
+    """A summary of a snapshot's contents.
 
     Attributes:
         hash: CRC-32C of all records.
         revision: Revision of the last change.
         keys: Number of keys.
-        size: Size in bytes, without the hash at the end.
-        version: Version of etcd's storage; empty before 3.6.
+        size: Size in bytes, excluding the trailing hash.
+        version: The etcd storage version; empty before 3.6.
     """
 
     hash: int
@@ -178,10 +179,10 @@ class BackupStatus:
 
 
 def read_status(database: bbolt.Database) -> BackupStatus:
-    """Read a whole snapshot and summarise it.
+    """Read an entire snapshot and summarize it.
 
     Raises:
-        DamagedFile: If it is damaged.
+        DamagedFile: If the snapshot is corrupt.
     """
     check_records(database)
     crc = revision = 0

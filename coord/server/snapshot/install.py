@@ -1,9 +1,11 @@
 """Installs a received snapshot while the member keeps serving clients.
 
-1. The snapshot's state is loaded in slices, next to the current one.
-2. Raft restores the snapshot, and its position is written to the log. From here on the member cannot start without it.
-3. Its database file atomically replaces the member's. After a crash before this step, the next start does it.
-4. The loaded state replaces the current one, in one turn of the loop.
+1. The snapshot's state is loaded incrementally, alongside the current state.
+2. Raft restores the snapshot, and its position is written to the log. From this point, the member cannot start without
+   the snapshot.
+3. The snapshot's database file atomically replaces the member's. If the member crashes before this step, it is
+   completed at the next startup.
+4. The loaded state replaces the current state in a single event loop iteration.
 """
 
 from __future__ import annotations
@@ -41,10 +43,10 @@ async def install(
     offer: Message,
     incoming: IncomingSnapshot,
 ) -> None:
-    """Install a complete snapshot, unless Raft no longer needs it. `end_readers` ends those that read `backend`.
+    """Install a complete snapshot, unless Raft no longer needs it. `end_readers` closes readers of `backend`.
 
     Raises:
-        Refused: If the member stops or has failed. The snapshot must be kept for the next start.
+        Refused: If the member is stopping or has failed. The snapshot must be kept for the next startup.
     """
     files = replica.environment.files
     loaded = StateMachine(incoming.backend, cluster_id=0, member_id=0, term=int, now=float)
@@ -52,7 +54,7 @@ async def install(
     mark = SnapshotMetadata(*incoming.backend.applied, conf_state_of(loaded.members.list()))
     await run_in_thread(incoming.close)
     async with flusher.paused() as worker:  # new readers wait for a flush
-        await asyncio.sleep(_POLL_SECONDS)  # those that the last flush has released open the database now
+        await asyncio.sleep(_POLL_SECONDS)  # let the readers released by the last flush open the database
         while backend.in_use or not replica.idle:
             await end_readers()
             await asyncio.sleep(_POLL_SECONDS)

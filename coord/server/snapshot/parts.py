@@ -1,8 +1,8 @@
-"""Splits the state of a member into parts, for a member whose log is too far behind to follow.
+"""Splits a member's state into parts, for sending to a member that is too far behind to catch up from the log.
 
-The durable state is sent, which may be newer than the snapshot that Raft asked for; the last part contains its position
-in the log. Each part has a number and a checksum of everything up to it. So a broken transfer can be resumed after the
-last part that arrived, and lost, duplicated or damaged parts are detected at once.
+The durable state is sent, which may be newer than the snapshot that Raft requested; the last part contains its log
+position. Each part has a sequence number and a running checksum, so an interrupted transfer can resume after the last
+part received, and lost, duplicated or corrupt parts are detected immediately.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from coord.server.storage.reading import DatabaseReader
 PART_BYTES: Final = 1 << 20
 
 RESUME_SECONDS: Final = 60.0
-"""How long the sender keeps a broken transfer, so that it can be resumed."""
+"""How long the sender keeps an interrupted transfer available for resumption."""
 
 _BUCKETS: Final = list(Bucket)
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """The end of a part.
+    """The position at the end of a part.
 
     Attributes:
-        number: number of the part; 0 before the first.
-        checksum: checksum of everything up to here.
-        bucket: index of the current bucket in `Bucket`.
-        key: the last key of it that was sent; empty at its beginning.
+        number: The part number; 0 before the first part.
+        checksum: The running checksum up to this position.
+        bucket: The index of the current bucket in `Bucket`.
+        key: The last key sent from that bucket; empty at the start of the bucket.
     """
 
     number: int = 0
@@ -43,7 +43,7 @@ class Position:
 
 
 def state_parts(reader: DatabaseReader, after: Position) -> Iterator[tuple[StateResponse, Position]]:
-    """Yield the parts after a position, each with its own end. Reads the disk."""
+    """Yield the parts after a position, each with its end position. Reads from disk."""
     position = after
     for number in range(after.bucket, len(_BUCKETS)):
         start = position.key + b"\0" if number == position.bucket and position.key else b""
@@ -69,13 +69,13 @@ def _bucket_parts(reader: DatabaseReader, bucket: Bucket, start: bytes) -> Itera
 
 
 def _numbered(part: StateResponse, previous: Position, bucket: int, key: bytes) -> Position:
-    """Set number and checksum of a part; returns its end."""
+    """Set a part's number and checksum, and return its end position."""
     part.number, part.checksum = previous.number + 1, checksum(part, previous.checksum)
     return Position(part.number, part.checksum, bucket, key)
 
 
 def checksum(part: StateResponse, previous: int) -> int:
-    """Compute the checksum of all parts up to this one from the checksum of the `previous` ones."""
+    """Extend the running checksum `previous` with this part."""
     head = f"{part.bucket} {part.index} {part.term}".encode()
     lengths = array("Q", [len(each) for each in (*part.keys, *part.values)]).tobytes()
     return zlib.crc32(b"".join((head, lengths, *part.keys, *part.values)), previous)

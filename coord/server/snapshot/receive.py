@@ -23,13 +23,13 @@ from coord.server.storage.lmdb_backend import LmdbBackend
 _log = logger(__name__)
 
 PROGRESS_LOG_SECONDS: Final = 5.0
-"""Interval between log messages about the progress of a transfer."""
+"""The interval between progress log messages during a transfer."""
 
 _MEGABYTE: Final = 1 << 20
 
 
 class SnapshotReceiver:
-    """Fetches one snapshot at a time and has it installed. Everything happens on the loop, except for writing."""
+    """Fetches and installs one snapshot at a time. Everything except disk writes runs on the event loop."""
 
     def __init__(
         self,
@@ -46,24 +46,24 @@ class SnapshotReceiver:
 
     @property
     def progress(self) -> str:
-        """The progress of the transfer as text; empty if there is none."""
+        """A description of the transfer's progress; empty if there is no transfer."""
         if not self._incoming.is_open:
             return ""
         return f"fetching a snapshot from member {self._sender:x}: {self._incoming.amount}"
 
     def fetch(self, offer: Message) -> None:
-        """Fetch the snapshot that a `SNAP` message offers, unless another one is in progress."""
+        """Fetch the snapshot offered by a `SNAP` message, unless another transfer is in progress."""
         if self._task is None or self._task.done():
             self._sender = offer.sender
             self._task = asyncio.create_task(self._fetch(offer), name="snapshot")
 
     def discard_leftover(self) -> None:
-        """Remove what an earlier process received, because this member has caught up without it."""
+        """Remove any snapshot data left by a previous process, now that this member has caught up without it."""
         if self._task is None and self._incoming.exists():
             self._task = asyncio.create_task(run_in_thread(self._incoming.discard), name="snapshot")
 
     async def stop(self) -> None:
-        """Stop the transfer. The next start continues with the received parts."""
+        """Stop the transfer. It resumes from the received parts at the next startup."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
@@ -107,24 +107,25 @@ class SnapshotReceiver:
 
 
 _RECEIVED: Final = b"coordReceived"
-"""Key in the META bucket: the progress of a transfer (bytes, parts, their checksum, and the name of the snapshot)."""
+"""The META bucket key for transfer progress: bytes, parts, running checksum and snapshot name."""
 
 _NOT_COPIED: Final = frozenset((APPLIED_INDEX, APPLIED_TERM, FORMAT_KEY, IDENTITY, _RECEIVED))
 _FLUSH_BYTES: Final = 4 << 20
 
 
 class PartRefused(Exception):
-    """A part of a snapshot is damaged, or is not the next one."""
+    """A snapshot part is corrupt or out of sequence."""
 
 
 class IncomingSnapshot:
-    """A snapshot that is being received into the data directory.
+    """A snapshot being received into the data directory.
 
-    Its last part contains its log position, so a snapshot without a position is incomplete. Until then each flush
-    stores the progress of the transfer. The methods wait for the disk: call them in a thread, one at a time.
+    The last part contains the log position, so a snapshot without a position is incomplete. Until that part arrives,
+    each flush also stores the transfer's progress. The methods block on the disk, so call them in a thread, one at a
+    time.
 
     Attributes:
-        backend: Its database, while it is open.
+        backend: The snapshot's database, while it is open.
     """
 
     backend: LmdbBackend
@@ -140,15 +141,15 @@ class IncomingSnapshot:
 
     @property
     def amount(self) -> str:
-        """How much was received, as text."""
+        """The amount received, as a human-readable string."""
         return f"{self._bytes / _MEGABYTE:.1f} of about {max(self._total, self._bytes) / _MEGABYTE:.1f} MB"
 
     def exists(self) -> bool:
-        """Return whether anything was received."""
+        """Return whether anything has been received."""
         return self._path.name in self._files.names(self._path.parent)
 
     def open(self) -> None:
-        """Continue an interrupted transfer if there is one; otherwise start a new one."""
+        """Resume an interrupted transfer, or start a new one."""
         if self.is_open:
             return
         self._open_backend()
@@ -171,14 +172,14 @@ class IncomingSnapshot:
         self.backend.put(Bucket.META, IDENTITY, self._identity)
 
     def request(self) -> StateRequest:
-        """The request for the parts that are still missing."""
+        """The request for the remaining parts."""
         return StateRequest(snapshot=self._snapshot, parts=self._parts, checksum=self._checksum)
 
     def add(self, part: StateResponse) -> bool:
-        """Store a part. True if it was the last one.
+        """Store a part. Return True if it was the last one.
 
         Raises:
-            PartRefused: If the part is damaged, or is not the next one.
+            PartRefused: If the part is corrupt or out of sequence.
             StorageError: If the part cannot be written.
         """
         if part.snapshot != self._snapshot and part.number == 1:
@@ -216,7 +217,7 @@ class IncomingSnapshot:
         self.backend.flush()
 
     def close(self) -> None:
-        """Close the snapshot. If it is incomplete, the transfer can continue later.
+        """Close the snapshot. An incomplete transfer can be resumed later.
 
         Raises:
             StorageError: If the received parts cannot be written.

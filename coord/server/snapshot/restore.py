@@ -16,18 +16,18 @@ _FLUSH_BYTES: Final = 16 << 20
 
 
 def restore(path: Path, config: ServerConfig, *, check_hash: bool = True, bump_revision: int = 0) -> None:
-    """Create the data directory of a founding member of a new cluster, with the contents of a snapshot.
+    """Restore a snapshot into the data directory of an initial member of a new cluster.
 
     Args:
-        path: The snapshot.
-        config: Names the directory, this member and the members of the new cluster.
+        path: The path to the snapshot file.
+        config: Specifies the directory, this member and the members of the new cluster.
         check_hash: See `open_backup`.
-        bump_revision: Raise the revision by this number, and compact everything before. Otherwise clients that have
-            seen later revisions than those of the snapshot would miss changes.
+        bump_revision: Increase the revision by this amount and compact all earlier revisions. Without this, clients
+            that have seen revisions newer than the snapshot would miss changes.
 
     Raises:
-        BackupRefused: If the directory is not empty, or the snapshot is damaged. Nothing was written then.
-        ConfigError: If the members are not valid.
+        BackupRefused: If the directory is not empty or the snapshot is corrupt. Nothing is written in that case.
+        ConfigError: If the member list is invalid.
         BootRefused, OSError: If the directory cannot be written.
     """
     directory = Path(config.directory)

@@ -20,21 +20,21 @@ from coord.server.transport.handler_table import CallStream, Context
 _log = logger(__name__)
 
 END_CALL_SECONDS: Final = 2.0
-"""How long a call may take to end by itself before its task is cancelled."""
+"""The grace period for an RPC to finish before its task is cancelled."""
 
 _REPLACED: Final = Status(statuses.ABORTED, "the member requested the state again")
 
 
 class SnapshotSender:
-    """Sends the state of this member to others. The state stays open for a while if a transfer breaks.
+    """Sends this member's state to other members. After an interrupted transfer, the state stays open for a while.
 
-    Must be used on the loop; the disk is read on a thread.
+    Must be used on the event loop; disk reads run in a thread.
     """
 
     def __init__(
         self, network: Network, reader: Callable[[int], Awaitable[DatabaseReader]], size: Callable[[], int]
     ) -> None:
-        """`reader` opens the durable state for a member, `size` returns its approximate size in bytes."""
+        """`reader` opens the durable state for a member, and `size` returns its approximate size in bytes."""
         self._network = network
         self._reader = reader
         self._size = size
@@ -46,11 +46,11 @@ class SnapshotSender:
         """Send the parts that `member` does not have yet.
 
         Raises:
-            ClientDisconnected: The member disconnected. It can resume the transfer if it comes back soon.
-            Refused: This member is stopping, or has no state that is recent enough.
+            ClientDisconnected: If the member disconnected. It can resume the transfer if it reconnects soon.
+            Refused: If this member is stopping or its state is not recent enough.
         """
         while (earlier := self._calls.get(member)) is not None:
-            await earlier.end(_REPLACED)  # its connection is broken, but that was not noticed
+            await earlier.end(_REPLACED)  # its connection was lost without being detected
         if self._stopped:
             raise Refused(statuses.STOPPED)
         call = self._calls[member] = _Call(ctx)
@@ -108,12 +108,12 @@ class SnapshotSender:
             self._network.snapshot_closed(member)
 
     async def stop(self) -> None:
-        """End all transfers, and refuse new ones."""
+        """Abort all transfers and reject new ones."""
         self._stopped = True
         await self.end_transfers()
 
     async def end_transfers(self) -> None:
-        """End all transfers and close their snapshots."""
+        """Abort all transfers and close their snapshots."""
         while self._calls:
             await next(iter(self._calls.values())).end(statuses.STOPPED)
         for member in list(self._transfers):
@@ -121,14 +121,14 @@ class SnapshotSender:
 
 
 class _Transfer:
-    """A snapshot of the state that is open for one member.
+    """A snapshot held open for transfer to one member.
 
     Attributes:
-        snapshot: its random id.
-        reader: reads it.
-        total: its approximate size in bytes.
-        ends: the end of each part so far.
-        expiry: closes it some time after the transfer broke.
+        snapshot: The snapshot's random ID.
+        reader: The reader for the snapshot.
+        total: The approximate size in bytes.
+        ends: The end position of each part sent so far.
+        expiry: The timer that closes the snapshot after an interrupted transfer.
     """
 
     def __init__(self, reader: DatabaseReader, total: int) -> None:
@@ -139,7 +139,7 @@ class _Transfer:
         self.expiry: asyncio.TimerHandle | None = None
 
     def find(self, request: StateRequest) -> Position | None:
-        """Return the position after the parts that the member has; None if they are of another snapshot."""
+        """Return the position after the parts that the member has, or None if they are from another snapshot."""
         if request.snapshot != self.snapshot or request.parts >= len(self.ends):
             return None
         found = self.ends[request.parts]
@@ -147,7 +147,7 @@ class _Transfer:
 
 
 class _Call:
-    """A call in which the state is sent."""
+    """An RPC that is streaming the state."""
 
     def __init__(self, ctx: Context) -> None:
         self.ctx = ctx
@@ -155,11 +155,11 @@ class _Call:
         self._task = asyncio.current_task()
 
     async def end(self, status: Status) -> None:
-        """End the call and wait until it has ended.
+        """Abort the RPC and wait for it to finish.
 
-        If the other member lost its power, a part that is being sent would wait until TCP gives up, which takes hours.
-        Meanwhile that member could not request the state again, and this one could not stop. So the task is cancelled
-        after a moment.
+        If the other member loses power, a send in progress blocks until TCP times out, which takes hours. During that
+        time, the other member could not request the state again and this one could not shut down, so the task is
+        cancelled after a short grace period.
         """
         self.ctx.end(status)
         try:

@@ -1,1 +1,1 @@
-"""Watchers of the store. Start with `hub.py`."""
+"""Watch support for the store. Start with `hub.py`."""

@@ -1,4 +1,4 @@
-"""Reads the events that a lagging watcher has missed from the store."""
+"""Reads a lagging watcher's missed events from the store."""
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
@@ -19,16 +19,17 @@ _MIN_REVISIONS_PER_KEY: Final = 4
 
 
 def read_backlog(store: Store, watcher: Watcher, budget: int) -> Steps[None]:
-    """Read missed events into the batch of `watcher`, until the batch is full or the budget is spent.
+    """Read missed events into the watcher's batch until it is full or the budget is spent.
 
-    There are two ways to find the events: the history of the watched keys, or all changes of each revision. This uses
-    the first unless the second gets further. It stops after a complete revision and advances `watcher.next_revision`.
+    Events can be found either from the history of the watched keys or by scanning all changes in each revision. The
+    history is used unless the scan would make more progress. Reading stops at a revision boundary and advances
+    `watcher.next_revision`.
 
     Source: etcd server/storage/mvcc/watcher_group.go (eventBatch), watchable_store.go (syncWatchers).
     """
     behind = store.revision - watcher.next_revision + 1
     keys = 1 if watcher.end == b"" else store.index.count_with_deleted(watcher.start, watcher.end)
-    # A compaction in progress may still remove records of the compact revision, which the history would list.
+    # A running compaction may still remove records at the compact revision that the history would list.
     if keys <= max(_FEW_KEYS, min(behind, budget)) and watcher.next_revision > store.compact_revision:
         found, end = _read_key_history(store, watcher, budget)
         is_useful = end > store.revision or end - watcher.next_revision >= budget
@@ -52,10 +53,10 @@ def is_batch_small(watcher: Watcher) -> bool:
 
 
 def send_batch(watcher: Watcher, header: Callable[[], bytes]) -> bool:
-    """Queue the batch. Return False if the stream has no room.
+    """Queue the batch. Return False if the stream is full.
 
-    Without room, the batch is discarded and read again later. Otherwise thousands of watchers of one stuck client would
-    hold a batch each. As in etcd, the header contains the current revision, not that of the batch.
+    If the stream is full, the batch is discarded and re-read later. Otherwise a stuck client's thousands of watchers
+    would each hold a batch. As in etcd, the header carries the current revision rather than the batch's.
     """
     if not watcher.batch:
         return True
@@ -70,7 +71,7 @@ def send_batch(watcher: Watcher, header: Callable[[], bytes]) -> bool:
 def _add_to_batch(
     store: Store, watcher: Watcher, found: Iterable[tuple[int, Iterable[Change]]], end: int, budget: int
 ) -> Steps[None]:
-    """Add the events of (revision, changes) pairs to the batch.
+    """Add the events from (revision, changes) pairs to the batch.
 
     After the last pair, `watcher.next_revision` is set to `end`.
     """
@@ -98,10 +99,10 @@ def _add_to_batch(
 
 
 def _read_key_history(store: Store, watcher: Watcher, budget: int) -> tuple[list[tuple[int, list[bytes]]], int]:
-    """Return the next revisions of the watched keys with their revision keys, and where the result ends.
+    """Return the next revisions of the watched keys with their revision keys, and the end revision.
 
-    The number of revisions per key is limited, so that the total stays near the budget. If a key may have more
-    revisions, the result ends at its last one: other keys may have changes after it that were not read.
+    The number of revisions per key is capped to keep the total near the budget. If a key may have more revisions, the
+    result is cut off at the last one read for that key, because later changes may be incomplete.
     """
     index = store.index
     keys = [watcher.start] if watcher.end == b"" else index.select_with_deleted(watcher.start, watcher.end)

@@ -1,4 +1,4 @@
-"""Encodes the events of a revision once for all watchers."""
+"""Encodes each revision's events once for all watchers."""
 
 from coord.server.mvcc.records import encode_event, is_creation
 from coord.server.mvcc.store import Change, Store
@@ -7,9 +7,9 @@ from coord.server.watch.stream import Watcher
 
 
 class RevisionEvents:
-    """The encoded events of one revision, shared by all watchers.
+    """The encoded events of a revision, shared by all watchers.
 
-    Each event is encoded at most once with and once without the previous value.
+    Each event is encoded at most twice: with and without the previous value.
 
     Source: etcd server/etcdserver/api/v3rpc/watch.go (sendLoop).
     """
@@ -22,7 +22,7 @@ class RevisionEvents:
         self._with_previous: dict[int, bytes] = {}
 
     def select(self, watcher: Watcher, positions: list[int]) -> Steps[list[bytes]]:
-        """Return the events that `watcher` wants, from the changes at `positions`."""
+        """Return the events for the changes at `positions` that pass the watcher's filters."""
         selected = []
         cache = self._with_previous if watcher.prev_kv else self._plain
         for at in positions:
@@ -41,7 +41,7 @@ class RevisionEvents:
 def encode_change(store: Store, revision: int, change: Change, with_previous: bool) -> bytes:
     """Return one encoded event.
 
-    The previous value is left out if the change created the key or if the previous revision is compacted.
+    The previous value is omitted if the change created the key or the previous revision is compacted.
     """
     key, record, deleted = change
     previous = None

@@ -1,17 +1,18 @@
-"""Watchers: deliver the changes of a store to clients, each event exactly once and in order.
+"""Delivers a store's changes to watchers, exactly once and in order.
 
-`WatchHub` owns all watchers of a store. Each client has a `WatchStream` with its watchers and a bounded queue of
+`WatchHub` owns all watchers on a store. Each client has a `WatchStream` with its watchers and a bounded queue of
 encoded responses.
 
 A watcher is in one of three states:
 
-- Synced: it has seen every revision. `WatchHub.publish` looks up the synced watchers of the changed keys and queues
-  the events. It is part of applying an entry, so a later compaction cannot overtake it.
-- Lagging: it started at an old revision, or its stream had no room. `WatchHub.catch_up` reads what it missed from the
+- Synced: it has seen every revision. `WatchHub.publish` looks up the synced watchers on the changed keys and queues the
+  events. This happens as part of applying an entry, so a later compaction cannot overtake it.
+- Lagging: it started at an old revision, or its stream was full. `WatchHub.catch_up` reads the missed events from the
   store.
-- Blocked: it would be lagging, but waits until the queue of its stream has room.
+- Blocked: it is behind, but is waiting for room in its stream's queue.
 
-So a slow client delays only its own watchers. A `WatchQuota` limits all streams of one connection together.
+A slow client therefore delays only its own watchers. A `WatchQuota` limits the combined memory of all streams on a
+connection.
 
 Source: etcd server/storage/mvcc/watchable_store.go.
 """
@@ -31,14 +32,14 @@ from coord.server.watch.stream import Watcher, WatchQuota, WatchStream
 
 
 class WatchHub:
-    """All watchers of one store.
+    """Manages all watchers on a store.
 
     Attributes:
         on_work: Called when the first watcher starts lagging. The callback should schedule `catch_up`.
-        fragment_bytes: Responses are split at this size if the client asked for fragments.
+        fragment_bytes: The size at which responses are split if the client requested fragmentation.
         streams: All open streams.
-        unpublished: The changes of the current revision, until `publish` has delivered them.
-        lagging: Watchers that have missed events and can be served now, in the order in which they are served.
+        unpublished: The changes in the current revision, until `publish` has delivered them.
+        lagging: Watchers that have missed events and are ready to be served, in service order.
     """
 
     def __init__(self, store: Store, encode_header: Callable[[int], bytes], *, max_response_bytes: int) -> None:
@@ -53,9 +54,9 @@ class WatchHub:
         store.listen(self._committed)
 
     def open(self, wake: Callable[[], None], quota: WatchQuota | None = None) -> WatchStream:
-        """Return a new stream, which shares `quota` with others.
+        """Return a new stream that shares `quota` with other streams.
 
-        `wake` is called when the queue of the stream becomes non-empty. It must not call back into the stream.
+        `wake` is called when the stream's queue becomes non-empty. It must not call back into the stream.
         """
         stream = WatchStream(self, wake, quota or WatchQuota())
         self.streams[stream] = None
@@ -69,14 +70,14 @@ class WatchHub:
             self.unpublished = changes
 
     def publish(self) -> Steps[None]:
-        """Deliver the last commit to the synced watchers. This must end before the next commit.
+        """Deliver the last commit to the synced watchers. This must finish before the next commit.
 
-        The cost depends only on the number of matching watchers. Watchers of the same range share their events.
+        The cost depends only on the number of matching watchers. Watchers on the same range share their events.
         """
         changes, revision = self.unpublished, self._store.revision
         if not changes:
             return
-        matches: dict[int, tuple[dict[Watcher, None], list[int]]] = {}  # by identity of the group
+        matches: dict[int, tuple[dict[Watcher, None], list[int]]] = {}  # keyed by group identity
         for at, change in enumerate(changes):
             groups = self._synced.matching(change[0])
             for group in groups:
@@ -104,7 +105,7 @@ class WatchHub:
         watcher.next_revision = revision
 
     def revisions_skipped(self, first: int) -> None:
-        """The store has jumped over the revisions from `first` on: let all watchers catch up."""
+        """Make all watchers catch up after the store has skipped the revisions starting at `first`."""
         for stream in self.streams:
             for watcher in stream.watchers.values():
                 if watcher.synced:
@@ -116,7 +117,7 @@ class WatchHub:
     # --- catching up
 
     def catch_up(self, budget: int = STEP) -> Steps[None]:
-        """Serve the lagging watchers until there are none. They take turns after about `budget` units of work."""
+        """Serve lagging watchers round-robin, about `budget` work units at a time, until none remain."""
         while self.lagging:
             yield from self._advance(next(iter(self.lagging)), budget)
             yield 1
@@ -157,7 +158,7 @@ class WatchHub:
         self.lagging[watcher] = None
 
     def resume(self, stream: WatchStream) -> None:
-        """Serve the blocked watchers of a stream again, because its queue has room."""
+        """Resume a stream's blocked watchers now that its queue has room."""
         blocked, stream.blocked = stream.blocked, {}
         for watcher in blocked:
             self._mark_lagging(watcher)
@@ -176,7 +177,7 @@ class WatchHub:
 
     @property
     def revision(self) -> int:
-        """The revision that all synced watchers have seen; -1 while some of them are ahead of the others."""
+        """The revision that all synced watchers have seen, or -1 while some are ahead of others."""
         return -1 if self.unpublished else self._store.revision
 
     def header(self) -> bytes:
@@ -184,7 +185,7 @@ class WatchHub:
         return self._encode_header(self._store.revision)
 
     def start(self, watcher: Watcher) -> None:
-        """Start serving a new watcher, from its start revision or, if that is 0, from the next revision."""
+        """Start serving a new watcher from its start revision, or from the next revision if that is 0."""
         revision = self._store.revision
         watcher.next_revision = watcher.start_revision or revision + 1
         if watcher.next_revision > revision:
@@ -201,13 +202,13 @@ class WatchHub:
         watcher.stream.blocked.pop(watcher, None)
 
     def remove_stream(self, stream: WatchStream) -> None:
-        """Remove a stream whose watchers were stopped."""
+        """Remove a stream whose watchers have been stopped."""
         self.streams.pop(stream, None)
 
     # --- diagnostics
 
     def statistics(self) -> dict[str, int]:
-        """Return the numbers of streams, watchers, slow watchers and queued responses."""
+        """Return the number of streams, watchers, slow watchers and queued responses."""
         return {
             "streams": len(self.streams),
             "watchers": sum(len(stream.watchers) for stream in self.streams),

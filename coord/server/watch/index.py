@@ -1,4 +1,4 @@
-"""An interval tree that finds the watchers of a key."""
+"""An interval tree for finding the watchers on a key."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ W = TypeVar("W")
 
 
 class _Node(Generic[W]):
-    """One distinct range in the treap. Nodes are sorted by (start, end) and heap-ordered by `priority`."""
+    """A distinct range in the treap. Nodes are sorted by (start, end) and heap-ordered by `priority`."""
 
     __slots__ = ("end", "left", "max_end", "priority", "right", "start", "watchers")
 
     def __init__(self, start: bytes, end: bytes | None) -> None:
         self.start = start
         self.end = end  # None for no upper bound
-        self.max_end = end  # the largest end of this subtree
-        # A treap needs priorities that are independent of the sort order. A checksum is as good as a random number and
-        # reproducible.
+        self.max_end = end  # the largest end in this subtree
+        # A treap needs priorities that are independent of the sort order. A checksum works as well as a random number
+        # and is reproducible.
         self.priority = crc32(start + b"\0" + (end or b"\xff"))
         self.left: _Node[W] | None = None
         self.right: _Node[W] | None = None
@@ -31,11 +31,11 @@ class _Node(Generic[W]):
 
 
 class WatcherIndex(Generic[W]):
-    """Finds the watchers of a key.
+    """Finds the watchers on a key.
 
-    A watcher covers a single key (end b""), a range, or all keys from `start` on (end None). Single keys are in a
-    dictionary, ranges in an interval tree (a treap). The cost depends on the number of matching watchers: with ten
-    thousand watchers of other keys, a lookup is one dictionary miss and one descent of logarithmic depth.
+    A watcher covers a single key (end b""), a range, or all keys from `start` onwards (end None). Single keys are
+    stored in a dict and ranges in an interval tree (a treap). The cost depends on the number of matching watchers: with
+    ten thousand watchers on other keys, a lookup is one dict miss and one O(log n) descent.
     """
 
     def __init__(self) -> None:
@@ -74,7 +74,7 @@ class WatcherIndex(Generic[W]):
         self.count -= 1
 
     def matching(self, key: bytes) -> list[dict[W, None]]:
-        """Return the watchers of `key`, in one group for each distinct range."""
+        """Return the watchers on `key`, grouped by range."""
         found = [self._single_keys[key]] if key in self._single_keys else []
         if self._root is None:
             return found
@@ -105,7 +105,7 @@ def _update_max_end(node: _Node[W]) -> _Node[W]:
 
 
 def _split(tree: _Node[W] | None, at: tuple[bytes, bool, bytes]) -> tuple[_Node[W] | None, _Node[W] | None]:
-    """Return the parts of the tree below and above `at`, which is not in the tree."""
+    """Split the tree into the parts below and above `at`, which must not be in the tree."""
     if tree is None:
         return None, None
     if tree.sort_key() < at:

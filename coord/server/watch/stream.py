@@ -1,4 +1,4 @@
-"""The watchers of one client stream, and its bounded queue of responses."""
+"""A client's watch stream: its watchers and its bounded response queue."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _NO_EVENTS: Final[list[bytes]] = []
 
 @dataclass(eq=False, slots=True)
 class Watcher:
-    """One watch of a client: what it covers, and how far it has been served."""
+    """A single watch: its key range and delivery progress."""
 
     stream: WatchStream
     id: int
@@ -52,7 +52,7 @@ class Watcher:
 
     @property
     def size(self) -> int:
-        """An estimate of its memory in bytes."""
+        """The estimated memory usage in bytes."""
         return _WATCHER_OVERHEAD_BYTES + len(self.start) + len(self.end or b"")
 
     def matches(self, key: bytes) -> bool:
@@ -67,12 +67,12 @@ NO_DELETE: Final = 1
 
 
 class WatchQuota:
-    """The memory of all streams of one connection. Without it, each request of a few bytes could fill another queue.
+    """The memory quota for all streams on a connection. Without it, each tiny request could fill another queue.
 
     Attributes:
-        watcher_bytes: The size of their watchers.
-        queued_bytes: The size of their responses that are queued or being sent.
-        waiting: Idle streams whose watchers wait for the quota, oldest first. Busy streams retry by themselves.
+        watcher_bytes: The total size of the streams' watchers.
+        queued_bytes: The total size of the responses that are queued or being sent.
+        waiting: Idle streams whose watchers are waiting for quota, oldest first. Busy streams retry on their own.
     """
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class WatchQuota:
 
 
 class Hub(Protocol):
-    """What a stream needs from its `WatchHub`."""
+    """The part of `WatchHub` that a stream depends on."""
 
     fragment_bytes: int
 
@@ -96,10 +96,10 @@ class Hub(Protocol):
 
 
 class WatchStream:
-    """The watchers of one client stream and the queue of its responses. Created by `WatchHub.open`.
+    """A client stream's watchers and response queue. Created by `WatchHub.open`.
 
-    This is a state machine without I/O. Requests are method calls. `pop` returns the encoded responses in order, and
-    `wake` is called when there is one. Events that do not fit into the queue are read from the store later.
+    This is a sans-I/O state machine, and requests are method calls. `pop` returns the encoded responses in order, and
+    `wake` is called when one is available. Events that do not fit in the queue are read from the store later.
 
     Source: etcd server/etcdserver/api/v3rpc/watch.go, server/storage/mvcc/watcher.go.
     """
@@ -107,21 +107,21 @@ class WatchStream:
     def __init__(self, hub: Hub, wake: Callable[[], None], quota: WatchQuota) -> None:
         self.quota = quota
         self.watchers: dict[int, Watcher] = {}
-        self.blocked: dict[Watcher, None] = {}  # have missed events and wait for room in the queue
+        self.blocked: dict[Watcher, None] = {}  # watchers that are behind and waiting for room in the queue
         self.closed = False
         self._hub = hub
         self._wake = wake
-        # Header fields and events of each response. They are joined by `pop`, so that waiting streams share the encoded
+        # The header fields and events of each response. `pop` joins them, so that waiting streams can share the encoded
         # events.
         self._queue: deque[tuple[bytes, list[bytes]]] = deque()
         self._bytes = 0  # in the queue
-        self._sending_bytes = 0  # of the response that `pop` returned last
+        self._sending_bytes = 0  # size of the last response returned by `pop`
         self._next_id = 0
 
     # --- requests
 
     def create(self, request: WatchCreateRequest) -> int:
-        """Start a watcher and return its id. If the request is refused, queue the reason and return `INVALID_ID`."""
+        """Start a watcher and return its ID. If the request is rejected, queue the reason and return `INVALID_ID`."""
         start = request.key or b"\0"
         end: bytes | None = request.range_end
         if end == b"\0":
@@ -131,8 +131,7 @@ class WatchStream:
         if end and end <= start:
             return self.refuse(WATCH_EMPTY_RANGE)
         watch_id = request.watch_id
-        # Clients cannot distinguish the id -1 from "no watcher", so a request for it is treated as a request for any
-        # id.
+        # Clients cannot distinguish the ID -1 from "no watcher", so a request for it gets an auto-assigned ID.
         if watch_id in (_AUTO_ID, INVALID_ID):
             watch_id = self._free_id()
         elif watch_id in self.watchers:
@@ -152,7 +151,7 @@ class WatchStream:
         return watch_id
 
     def refuse(self, reason: str) -> int:
-        """Queue a response that refuses a create request. Also used for refusals that the caller decides."""
+        """Queue a response that rejects a create request. Also used for rejections made by the caller."""
         text = reason.encode()
         self._enqueue(
             b"%b%b%b%b2%b%b" % (self._hub.header(), _field_id(INVALID_ID), _CREATED, _CANCELED, varint(len(text)), text)
@@ -160,7 +159,7 @@ class WatchStream:
         return INVALID_ID
 
     def cancel(self, watch_id: int) -> bool:
-        """Stop a watcher; no events follow the response. An unknown id is ignored, as in etcd."""
+        """Stop a watcher; no events follow the response. An unknown ID is ignored, as in etcd."""
         watcher = self.watchers.get(watch_id)
         if watcher is None:
             return False
@@ -181,7 +180,7 @@ class WatchStream:
     def tick_progress(self) -> None:
         """Send progress notifications; called once per interval.
 
-        They go to watchers that asked for them and received no event since the last call.
+        They are sent to watchers that requested them and have received no events since the last call.
         """
         revision = self._hub.revision
         for watcher in self.watchers.values():
@@ -217,7 +216,7 @@ class WatchStream:
         header_fields, events = self._queue.popleft()
         self._sending_bytes = len(header_fields) + sum(map(len, events))
         self._bytes -= self._sending_bytes
-        # Wait until the queue is half empty: resuming for each single response would cost a lookup each time.
+        # Wait until the queue is half empty, because resuming after every response would cost a lookup each time.
         if self.blocked and len(self._queue) <= QUEUE_RESPONSES // 2 and self._bytes <= QUEUE_BYTES // 2:
             self._hub.resume(self)
         return b"".join((header_fields, *events)) if events else header_fields
@@ -229,15 +228,15 @@ class WatchStream:
     def full(self) -> bool:
         """True if events must wait.
 
-        Responses to requests are queued even then, so the caller should stop reading requests while this is true.
+        Responses to requests are still queued, so the caller should stop reading requests while this is true.
         """
         return len(self._queue) >= QUEUE_RESPONSES or self._bytes >= QUEUE_BYTES
 
     @property
     def has_room(self) -> bool:
-        """True if the queue and the quota accept events.
+        """True if both the queue and the quota have room for events.
 
-        Most of the quota is reserved for idle streams, so that streams which are not read do not block the others.
+        Most of the quota is reserved for idle streams, so that stalled streams do not block the others.
         """
         used = self.quota.queued_bytes
         return not self.full if used < QUOTA_QUEUE_BYTES // 4 else used < QUOTA_QUEUE_BYTES and not self._busy
@@ -260,7 +259,7 @@ class WatchStream:
         return True
 
     def block(self, watcher: Watcher) -> None:
-        """Let a watcher wait until there is room for its events."""
+        """Block a watcher until there is room for its events."""
         self.blocked[watcher] = None
         if not self._busy:
             self.quota.waiting[self] = None
@@ -281,7 +280,8 @@ class WatchStream:
     def _release(self, size: int) -> None:
         quota = self.quota
         quota.queued_bytes -= size
-        # Wait for room for many responses: waking thousands of streams for each one took quadratic time.
+        # Wait until there is room for many responses, because waking thousands of streams for each one takes quadratic
+        # time.
         if quota.waiting and quota.queued_bytes <= QUOTA_QUEUE_BYTES * 3 // 4:
             waiting, quota.waiting = quota.waiting, {}
             for stream in waiting:
