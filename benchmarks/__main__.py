@@ -45,7 +45,7 @@ def main() -> int:
                 print(line, flush=True)
                 missed += line.verdict == "missed"
         except (ServerMissing, RuntimeError) as error:
-            print(f"{name} is left out: {error}", flush=True)
+            print(f"skipping {name}: {error}", flush=True)
             left_out += 1
     verdict = f"{missed} missed" if missed else "all measured targets met"
     print(f"{verdict}, {left_out} left out" if left_out else verdict)

@@ -63,7 +63,7 @@ def run(rounds: int) -> Iterator[Line]:
         gaps = alternate({kind: partial(fail_over, members) for kind, members in clusters.items()}, rounds)
         ours = gaps[places.BUNDLED]
         yield Line(
-            "writes stand still at a leader's death : election time-out",
+            "write outage on leader failure : election timeout",
             ratios(ours, [ELECTION_SECONDS] * rounds),
             at_most=2.0,
             note=f"the longest {max(ours) / ELECTION_SECONDS:.2f}",
@@ -106,5 +106,5 @@ def _until(condition: Callable[[], bool]) -> None:
     deadline = time.monotonic() + PATIENCE_SECONDS
     while not condition():
         if time.monotonic() > deadline:
-            raise RuntimeError("nothing was written in time")
+            raise RuntimeError("timed out waiting for a successful write")
         time.sleep(0.005)

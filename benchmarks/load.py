@@ -1,4 +1,4 @@
-"""Load by h2load (Debian package nghttp2-client): a native client, so that the server is what is measured."""
+"""Load generation with h2load (Debian's nghttp2-client), a native client, so that the server is the bottleneck."""
 
 from __future__ import annotations
 
@@ -65,5 +65,5 @@ def rate(port: int, path: str, request: Message, shape: Shape) -> float:
     figures = re.search(r"finished in [^,]+, ([\d.]+) req/s", done)
     succeeded = re.search(r"(\d+) succeeded", done)
     if not figures or not succeeded or int(succeeded.group(1)) != shape.requests:
-        raise RuntimeError(f"not every request was answered:\n{done}")
+        raise RuntimeError(f"some requests failed:\n{done}")
     return float(figures.group(1))

@@ -58,7 +58,7 @@ def run(rounds: int) -> Iterator[Line]:
                     f"lock cycle : two bare grpcio puts, on {kind}",
                     ratios(measured["lock"], measured["puts"]),
                     at_most=1.25,
-                    note=f"its messages sent bare : puts is {bound:.2f}",
+                    note=f"bare lock requests : puts is {bound:.2f}",
                 )
                 yield Line(f"the same in asyncio, on {kind}", ratios(measured["task"], measured["puts"]))
 

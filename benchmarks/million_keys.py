@@ -50,7 +50,7 @@ def show(keys: int) -> int:
                     print(f"  longest pause, {name.__doc__}: {prober.longest():.0f} ms", flush=True)
         finally:
             prober.close()
-        missed += _show("RssAnon after all that", resident(server.pid), RESIDENT_GIB, "GiB")
+        missed += _show("RssAnon at the end", resident(server.pid), RESIDENT_GIB, "GiB")
     return missed
 
 
@@ -127,7 +127,7 @@ def resident(pid: int) -> float:
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("RssAnon:"):
             return int(line.split()[1]) / 1024**2
-    raise RuntimeError("this kernel does not tell RssAnon")
+    raise RuntimeError("this kernel does not report RssAnon")
 
 
 def main() -> None:

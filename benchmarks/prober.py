@@ -43,7 +43,7 @@ class Prober:
         self._process.stdin.flush()
         said = self._process.stdout.readline()
         if not said:
-            raise RuntimeError("the server did not answer the prober")
+            raise RuntimeError("the server did not respond to the prober")
         return float(said)
 
     def close(self) -> None:

@@ -85,7 +85,7 @@ def _hear(child: subprocess.Popen[str], word: str) -> None:
     assert child.stdout is not None
     said = child.stdout.readline().strip()
     if said != word:
-        raise RuntimeError(f"the watchers said {said!r}, not {word!r}")
+        raise RuntimeError(f"expected {word!r} from the watchers, got {said!r}")
 
 
 def instance(number: int, address: str) -> Instance:

@@ -48,13 +48,13 @@ def _puts(shape: load.Shape, ports: dict[str, int], rounds: int) -> Iterator[Lin
         f"put {shape.name}, coord : etcd 3.4",
         ratios(coord, etcd),
         at_least=0.5 if shape is load.ONE else None,
-        note=f"echo : etcd is {_median(bare, etcd):.2f}, echo that writes : etcd {_median(durable, etcd):.2f}",
+        note=f"echo : etcd is {_median(bare, etcd):.2f}, durable echo : etcd {_median(durable, etcd):.2f}",
     )
     yield Line(
         f"put {shape.name}, coord : bare grpcio echo",
         ratios(coord, bare),
         at_least=0.6 if shape is load.MANY else None,
-        note=f"echo that writes : echo is {_median(durable, bare):.2f}",
+        note=f"durable echo : echo is {_median(durable, bare):.2f}",
     )
 
 

@@ -1,4 +1,4 @@
-"""The recipes. ``python -m tools.generate`` makes each row of this table a function of `coord` and a client method."""
+"""The recipes. ``python -m tools.generate`` turns each row below into a `coord` function and a client method."""
 
 from typing import Final
 

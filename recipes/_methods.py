@@ -390,7 +390,7 @@ class AsyncRecipes:
         return AsyncDrains(self, service)
 
     def party(self: RecipeClient, name: str, *, timeout: Timeout = DEFAULT) -> AsyncParty:
-        """A group of processes that know each other: ``async with client.party("workers").join({"role": "x"}) as me: ...``.
+        """A group of cooperating processes: ``async with client.party("workers").join({"role": "x"}) as me: ...``.
 
         See `coord.aio.party`.
         """
@@ -568,7 +568,7 @@ class AsyncRecipes:
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> AsyncProgress:
-        """Report or follow a job's progress: ``async with client.progress("import-42", total=9) as part: part.report(1)``.
+        """Report or watch a job's progress: ``async with client.progress("import-42", total=9) as part: part.report(1)``.
 
         See `coord.aio.progress`.
         """

@@ -112,7 +112,7 @@ class SharedNumber:
                 if repeated:
                     raise OutcomeUnknown("the lease expired; the update may or may not have been applied")
                 raise PlaceLost
-            # Another client has changed the number, so no copy of this request can succeed any more.
+            # Another client has changed the number, so no copy of this request can still succeed.
             fresh, seen = True, response.range(1).first
             conflicts += 1
             await back_off(self._backend, conflicts, receipt.ticket.key, retrier.session)

@@ -73,12 +73,12 @@ L = TypeVar("L", bound="LeadershipBase")
 CandidateValue = str | bytes | None
 
 MAX_DELETIONS: Final = 100
-"""Deletions in one transaction. etcd refuses more than 128 operations."""
+"""The maximum number of deletions per transaction. etcd rejects more than 128 operations."""
 
 NOTHING_REPORTED: Final = object()
-"""What an observer reported last, before its first report. None is a report: there is no leader."""
+"""An observer's state before its first report. None cannot be used, because it means that there is no leader."""
 
-# Keys of coord's candidates have a number after the lease. Keys of Go's candidates do not.
+# The keys of coord's candidates have a number after the lease ID, unlike those of Go's candidates.
 _COORD_CANDIDATE: Final = re.compile(rb"-?[0-9a-f]{1,16}-[0-9a-f]+")
 
 
@@ -90,11 +90,11 @@ class Candidate:
     """A candidate in an election.
 
     Attributes:
-        value: The value that the candidate gave, or coord's description of the process.
+        value: The value that the candidate campaigned with, or coord's description of its process.
         key: The candidate's key.
-        term: Create revision of the key. Candidates lead in this order, and it numbers the leader's term.
-        revision: Revision at which the value was written.
-        lease: Id of the lease to which the key is attached.
+        term: The create revision of the key. It orders the candidates and serves as the leader's term number.
+        revision: The revision at which the value was written.
+        lease: The ID of the lease that the key is attached to.
     """
 
     value: bytes
@@ -105,7 +105,7 @@ class Candidate:
 
     @property
     def text(self) -> str:
-        """The value as text. Bytes that are not UTF-8 are shown as escapes."""
+        """The value as a string, with invalid UTF-8 bytes escaped."""
         return as_text(self.value)
 
     @property
@@ -131,23 +131,23 @@ class Leader(Candidate):
 
 
 def parse_candidate(item: KeyValue) -> Candidate:
-    """The candidate that a stored key describes."""
+    """Parse a stored key into a candidate."""
     return Candidate(item.value, item.key, item.create_revision, item.mod_revision, item.lease)
 
 
 def parse_candidates(name: bytes, items: Iterable[KeyValue]) -> list[Candidate]:
-    """The candidates among stored keys, the leader first."""
+    """Return the candidates among the stored keys, leader first."""
     found = [parse_candidate(item) for item in items if is_contender(name, item)]
     return sorted(found, key=lambda candidate: candidate.term)
 
 
 def as_leader(found: Candidate) -> Leader:
-    """The same candidate as a leader."""
+    """Convert a candidate to a leader."""
     return Leader(found.value, found.key, found.term, found.revision, found.lease)
 
 
 def find_candidate(queue: Sequence[Candidate], wanted: Candidate | str | bytes) -> Candidate | None:
-    """The first candidate in the queue with this key, id or value."""
+    """Return the first candidate in the queue with this key, ID or value."""
     if isinstance(wanted, Candidate):
         return next((each for each in queue if (each.key, each.term) == (wanted.key, wanted.term)), None)
     text = to_bytes(wanted)
@@ -174,7 +174,7 @@ class LeadershipBase(GuardBase):
     def state(self) -> LeaseState:
         """HELD, UNSURE or LOST.
 
-        It is UNSURE while a lease renewal is overdue and during a transfer, and LOST also after resigning.
+        The state is UNSURE while a lease renewal is overdue or a transfer is in progress, and LOST after resigning.
         """
         found = super().state
         return LeaseState.UNSURE if self._suspended and found is not LeaseState.LOST else found
@@ -215,7 +215,7 @@ class AsyncLeadership(LeadershipBase, AsyncGuard):
             OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
         """
-        # A plain put could restore the key after it was deleted, as a candidate without a process.
+        # A plain put could recreate a deleted key, leaving a candidate with no process behind it.
         await self.txn().put(self.key, value, lease=self.lease).commit(timeout=timeout)
 
     async def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
@@ -252,9 +252,10 @@ class LeadershipTransfer:
         """Transfer leadership.
 
         Raises:
-            NoCandidate: If there is no such candidate, or not anymore. The leader is unchanged.
-            CallTimeout: If time ran out, or a candidate ahead of the target does not leave. The leader is unchanged.
-            OutcomeUnknown: If leadership was given up, and it is unknown whether the target got it.
+            NoCandidate: If the candidate does not exist or has left. The leader is unchanged.
+            CallTimeout: If the timeout expired, or a candidate ahead of the target did not leave. The leader is
+                unchanged.
+            OutcomeUnknown: If the leader stepped down, but the target may not have taken over.
             LeadershipLost: If leadership was lost.
             NotOwner: If the leader had resigned.
             RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
@@ -275,7 +276,7 @@ class LeadershipTransfer:
             if target is None:
                 if find_candidate(queue, self._target) is not None:
                     return  # The target is the leader itself.
-                text = f"{self._target!r} is not a candidate of {guard.name!r}; the leader stays"
+                text = f"{self._target!r} is not a candidate of {guard.name!r}; the leader is unchanged"
                 raise NoCandidate(text, name=guard.name)
             ahead = [each for each in queue if guard.fence < each.term < target.term]
             staying = [each.key for each in ahead if not each.can_requeue]
@@ -284,7 +285,7 @@ class LeadershipTransfer:
             elif await self._hand_over(target, [each.key for each in ahead]):
                 return
             else:
-                # The target has left. Another candidate with the same value is not the one that was meant.
+                # The target has left. Another candidate with the same value must not take its place.
                 self._target = target
 
     async def _read_queue(self) -> tuple[list[Candidate], int]:
@@ -366,7 +367,7 @@ class Observer(Mirror[Leader | None]):
 
     @property
     def leader(self) -> Leader | None:
-        """The leader at `revision`."""
+        """Return the leader at `revision`."""
         first = min(self._candidates.values(), key=lambda candidate: candidate.term, default=None)
         return None if first is None else as_leader(first)
 
@@ -376,7 +377,7 @@ class Observer(Mirror[Leader | None]):
         return self._changed(revision)
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[Leader | None]:
-        """Apply the events of one revision. Returns the leader if it or its value changed."""
+        """Apply the events of one revision, and return the leader if it or its value changed."""
         for event in events:
             self._candidates.pop(event.item.key, None)
             if event.kind is EventKind.PUT:
@@ -407,7 +408,7 @@ class RoleReport(enum.Enum):
 
     @property
     def leads(self) -> bool:
-        """True for the three reports of a leader."""
+        """Whether this is one of the three leader reports."""
         return self in (RoleReport.FIRST_LEADER, RoleReport.STILL_LEADER, RoleReport.TURNED_LEADER)
 
 
@@ -417,7 +418,7 @@ class RoleTransition(Generic[L]):
 
     Attributes:
         report: The role, and whether it is new.
-        leader: The guard of this candidate's leadership, None for a follower.
+        leader: The leadership guard, or None for a follower.
     """
 
     report: RoleReport
@@ -432,9 +433,9 @@ class Candidacy(WaitQueue, Generic[L]):
         backend: The backend for all requests.
         rules: The queue of the election.
         value: The candidate's value.
-        ttl: Time to live of the lease, in seconds.
-        interval: Seconds after which the role is reported even if it did not change.
-        make_guard: Makes the guard of a leadership that was won.
+        ttl: The TTL of the lease in seconds.
+        interval: How often an unchanged role is reported, in seconds.
+        make_guard: Creates the guard when this candidate is elected.
     """
 
     _value: bytes
@@ -442,10 +443,10 @@ class Candidacy(WaitQueue, Generic[L]):
     _interval: float
     _make_guard: Callable[[Ownership], L]
     _reported: bool = False
-    _ticket: Ticket | None = None  # of our key while it waits in the queue
+    _ticket: Ticket | None = None  # the ticket of our key while it is queued
     _fence: int | None = None  # create revision of that key, once it is known
     _guard: L | None = None
-    _watch: Watching | None = None  # on our key, while this process leads
+    _watch: Watching | None = None  # watches our key while this process leads
 
     async def next(self) -> RoleTransition[L]:
         """Return the first report immediately, and later ones on a change of role or after the interval.
@@ -480,7 +481,7 @@ class Candidacy(WaitQueue, Generic[L]):
             except (CallTimeout, LockTimeout):
                 return False
             except RECOVERABLE as error:
-                logger.warning("the campaign for %r was interrupted and will continue: %s", self._rules.name, error)
+                logger.warning("the campaign for %r was interrupted and will resume: %s", self._rules.name, error)
                 resume = backend.now() + min(self._ttl, OUTAGE_PAUSE_SECONDS)
             else:
                 return True
@@ -512,7 +513,7 @@ class Candidacy(WaitQueue, Generic[L]):
             await self._leave_queue()
         if self._ticket is None:
             self._ticket = self._backend.ticket(session, self._rules.own)
-            self._backend.hold(self._ticket, self)  # The key is deleted when this object is collected.
+            self._backend.hold(self._ticket, self)  # The key is deleted when this object is garbage-collected.
         if self._fence is not None:
             return self._ticket, self._fence, False
         self._fence, first = await self._join(self._ticket, self._value, retrier)
@@ -582,9 +583,10 @@ class LeaderOnly(Protocol[P, R_co]):
         ...
 
     def start(self, *args: P.args, **kwargs: P.kwargs) -> Background:
-        """Make the call in the background, without a timeout, and return a handle that can stop it.
+        """Run the function in the background, without a timeout, and return a handle that can stop it.
 
-        Stopping the handle, closing the client and exiting set ``leader.ended`` and wait for the function to return.
+        Stopping the handle, closing the client or exiting the process sets ``leader.ended`` and waits for the function
+        to return.
         """
         ...
 
@@ -603,16 +605,16 @@ class _LeaderOnlyMethod(partial[Any]):
 class AsyncElection(AsyncContended[AsyncLeadership]):
     """A leader election: ``async with client.election("cron").lead() as leader: ...``.
 
-    Lead with a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns
-    or its lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
-    `transfer` and `resign` act on the most recent leadership that this object won.
+    Use a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns or its
+    lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
+    `transfer` and `resign` apply to the most recent term won through this object.
 
     Args:
-        name: Name of the election. A lock of the same name uses the same queue.
-        ttl: Seconds after which a leader that died or is partitioned is replaced. It does not limit the term.
-        timeout: Seconds that a campaign waits. There is no limit by default, and 0 does not wait.
-        on_lost: Called with the guard when leadership is lost: on the event loop in asyncio, otherwise on a thread of
-            its own.
+        name: The name of the election. A lock with the same name shares its queue.
+        ttl: How long it takes to replace a leader that has crashed or lost its connection. It does not limit the term.
+        timeout: How long a campaign waits. The default is to wait forever; 0 does not wait.
+        on_lost: Called with the guard if leadership is lost, on the event loop in asyncio and otherwise in a new
+            thread.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
@@ -636,14 +638,15 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     async def campaign(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> AsyncLeadership:
         """Wait to become the leader and return the guard.
 
-        Leadership lasts until it is resigned or lost, or until both the guard and this object are garbage-collected.
+        Leadership lasts until the leader resigns or loses it, or until both the guard and this object are
+        garbage-collected.
 
         Args:
-            value: The candidate's value, which any client can read. None stands for a description of this process.
-            timeout: Seconds to wait, as in the constructor. By default the constructor's value.
+            value: The candidate's value, which any client can read. Defaults to a description of this process.
+            timeout: How long to wait. Defaults to the constructor's timeout.
 
         Raises:
-            LockTimeout: If the candidate did not lead in time. It is withdrawn.
+            LockTimeout: If the candidate was not elected in time. It is removed from the queue.
             RequestRefused: If the server rejects the request, for example for lack of permission.
             ClosedError: If the client was closed.
         """
@@ -665,7 +668,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         """Change the leader's value without a new election.
 
         Raises:
-            NotOwner: If this object does not lead.
+            NotOwner: If this object is not the leader.
             LeadershipLost: If leadership was lost. Nothing was written.
             OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
@@ -673,27 +676,27 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         await self._leadership().proclaim(value, timeout=timeout)
 
     async def resign(self) -> bool:
-        """Give up leadership, so that the next candidate leads. Returns False if this object did not lead."""
+        """Give up leadership, so that the next candidate takes over. Return False if this object was not the leader."""
         latest, self._won_last = self._won_last, None
         return latest is not None and await latest.resign()
 
     async def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
-        """Transfer leadership to a chosen candidate, atomically or not at all.
+        """Atomically transfer leadership to the given candidate.
 
-        Candidates ahead of the target rejoin at the end of the queue. Those of other clients (Go, etcdctl) cannot
-        be moved: the transfer waits until they have left.
+        Candidates ahead of the target rejoin at the end of the queue. Candidates from other clients (Go, etcdctl)
+        cannot be moved, so the transfer waits until they have left.
 
         Args:
-            to: A candidate, or its key, id or value. If several have this value, the first in the queue is meant.
-            timeout: Seconds that the transfer may take, by default the client's timeout. None means no limit, and 0 not
-                to wait for other candidates to leave.
+            to: A candidate, or its key, ID or value. If several have the same value, the first in the queue is chosen.
+            timeout: How long the transfer may take. Defaults to the client's timeout. None waits forever, and 0 does
+                not wait for other candidates to leave.
 
         Raises:
-            NotOwner: If this object does not lead.
+            NotOwner: If this object is not the leader.
             NoCandidate: If there is no such candidate. The leader is unchanged.
-            CallTimeout: If the transfer was not possible in time. The leader is unchanged.
-            OutcomeUnknown: If leadership was given up, and it is unknown whether the target got it.
-            LeadershipLost: If leadership was lost before.
+            CallTimeout: If the transfer did not complete in time. The leader is unchanged.
+            OutcomeUnknown: If the leader stepped down, but the target may not have taken over.
+            LeadershipLost: If leadership had already been lost.
             RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
         """
         await self._leadership().transfer(to, timeout=timeout)
@@ -701,7 +704,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     def _leadership(self) -> AsyncLeadership:
         latest = self._won_last
         if latest is None:
-            raise NotOwner(f"this object does not lead {self.name!r}", name=self.name)
+            raise NotOwner(f"this object is not the leader of {self.name!r}", name=self.name)
         return latest
 
     def _queue(self, backend: Backend) -> WaitQueue:
@@ -722,7 +725,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     # --- observing
 
     async def candidates(self, *, timeout: Timeout = DEFAULT) -> list[Candidate]:
-        """All candidates, the leader first.
+        """Return all candidates, leader first.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -731,7 +734,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         return parse_candidates(self._key, places)
 
     async def leader(self, *, timeout: Timeout = DEFAULT) -> Leader | None:
-        """The current leader, None if there is none.
+        """Return the current leader, or None if there is none.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -744,7 +747,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         Changes arrive once and in order, even across server restarts, unless the server has compacted them.
 
         Raises:
-            RequestRefused: If the client may not read the election.
+            RequestRefused: If the server denied access to the election.
             ClosedError: If the client was closed.
         """
         with closing(Observer(self._client._backend, self._key)) as observer:
@@ -761,13 +764,13 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
     ) -> AsyncIterator[RoleTransition[AsyncLeadership]]:
         """Campaign continuously and yield reports of this candidate's role.
 
-        The first report is immediate. More follow when the role changes and after each interval. Ending the iteration
-        resigns or leaves the queue. It survives server failures; after `HistoryLost` this process remains a follower
-        for at least one TTL.
+        The first report is immediate. More follow when the role changes and after each interval. Stopping the iteration
+        resigns or leaves the queue. The campaign survives server failures; after `HistoryLost` this process remains a
+        follower for at least one TTL.
 
         Args:
             value: The candidate's value, as in `campaign`.
-            interval: Seconds after which an unchanged role is reported, by default half the TTL.
+            interval: How often an unchanged role is reported. Defaults to half the TTL.
 
         Raises:
             UsageError: If the interval is not a positive duration.
@@ -776,7 +779,7 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
         """
         pause = self._ttl / 2 if interval is None else seconds(interval, "interval")
         if not pause:
-            raise UsageError("interval must be more than 0 seconds")
+            raise UsageError("interval must be greater than 0 seconds")
         backend, stored = self._client._backend, self._stored_value(value)
         candidacy = Candidacy(backend, election_rules(self._key), stored, self._ttl, pause, partial(self._won, backend))
         return self._transitions(candidacy)
@@ -870,8 +873,8 @@ class AsyncElection(AsyncContended[AsyncLeadership]):
                             lost = leader.ended.is_set()
                     if not lost and await run_async(leader._release()):
                         return result
-            except HistoryLost as error:  # A request of the function can reveal it before `lost` is set.
-                logger.warning("%r was interrupted and will continue: %s", self, error)
+            except HistoryLost as error:  # One of the function's requests can reveal the loss before `lost` is set.
+                logger.warning("%r was interrupted and will resume: %s", self, error)
             except (LeadershipLost, NotOwner, *TRANSIENT):
                 if not lost:
                     raise

@@ -58,7 +58,7 @@ def run(rounds: int) -> Iterator[Line]:
                 measure = partial(_cycles, _install(rival, Path(home)), rival, places.number(server))
                 measure()
             except (subprocess.SubprocessError, OSError) as error:
-                print(f"{rival.name} is left out, it cannot be installed or run here: {_reason(error)}", flush=True)
+                print(f"skipping {rival.name}, which cannot be installed or run here: {_reason(error)}", flush=True)
             else:
                 subjects[rival.name] = measure
         if not subjects:
@@ -72,8 +72,8 @@ def run(rounds: int) -> Iterator[Line]:
         for name, theirs in measured.items():
             yield Line(f"lock cycles on etcd 3.4, coord : {name}", ratios(theirs, ours))
         best = [min(each) for each in zip(*measured.values(), strict=True)]
-        note = f"our messages sent bare : the best is {Line('', ratios(best, bare)).ratio:.2f}"
-        yield Line("lock cycles on etcd 3.4, coord : the best of them", ratios(best, ours), at_least=1.5, note=note)
+        note = f"bare lock requests : fastest rival is {Line('', ratios(best, bare)).ratio:.2f}"
+        yield Line("lock cycles on etcd 3.4, coord : fastest rival", ratios(best, ours), at_least=1.5, note=note)
 
 
 def _install(rival: Rival, home: Path) -> Path:

@@ -110,8 +110,7 @@ def rlock(
     Args:
         name: The name of the lock.
         owner: An owner name that threads and tasks can share. The default is the calling thread or task.
-        ttl: Seconds after which the lock is free again if its holder dies or cannot reach the server. If the owner
-            acquires it again, the first one's counts.
+        ttl: As for `lock`. Nested acquisitions keep the TTL of the first one.
         timeout: As for `lock`.
         on_lost: Called with each guard if ownership is lost.
 
@@ -145,7 +144,7 @@ def rwlock(
 
     Args:
         name: The name of the lock.
-        ttl: Seconds after which a holder that dies or cannot reach the server loses it.
+        ttl: As for `lock`.
         timeout: As for `lock`.
         on_lost: Called with the guard if ownership is lost.
 
@@ -182,7 +181,7 @@ def semaphore(
     Args:
         name: The name of the semaphore.
         value: The number of permits. Acquiring raises `UsageError` if it differs from the stored number.
-        ttl: Seconds after which the permit of a holder that dies or cannot reach the server is free again.
+        ttl: How long a permit outlives a holder that has crashed or lost its connection.
         timeout: As for `lock`.
         on_lost: Called with the guard if a permit is lost.
 
@@ -280,16 +279,16 @@ def election(
 ) -> AsyncElection:
     """A leader election: ``async with client.election("cron").lead() as leader: ...``.
 
-    Lead with a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns
-    or its lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
-    `transfer` and `resign` act on the most recent leadership that this object won.
+    Use a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns or its
+    lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
+    `transfer` and `resign` apply to the most recent term won through this object.
 
     Args:
-        name: Name of the election. A lock of the same name uses the same queue.
-        ttl: Seconds after which a leader that died or is partitioned is replaced. It does not limit the term.
-        timeout: Seconds that a campaign waits. There is no limit by default, and 0 does not wait.
-        on_lost: Called with the guard when leadership is lost: on the event loop in asyncio, otherwise on a thread of
-            its own.
+        name: The name of the election. A lock with the same name shares its queue.
+        ttl: How long it takes to replace a leader that has crashed or lost its connection. It does not limit the term.
+        timeout: How long a campaign waits. The default is to wait forever; 0 does not wait.
+        on_lost: Called with the guard if leadership is lost, on the event loop in asyncio and otherwise in a new
+            thread.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
@@ -359,7 +358,7 @@ def unique(
 ) -> AsyncUnique:
     """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
 
-    Only successful runs count for the period. With the decorator and `run`, the name may refer to the function's
+    Only successful runs count toward the period. With the decorator and `run`, the name may refer to the function's
     arguments. A block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
 
     Args:
@@ -405,15 +404,16 @@ def every(
     Each run starts at most once in the cluster. It also works as a decorator.
 
     Args:
-        every: Time between two runs: seconds, a `timedelta`, or text like ``"5m"`` and ``"1h30m"``. Runs are due at
-            whole multiples of it since the epoch, in UTC. Or a cron expression: ``"0 3 * * *"``.
-        name: Name of the job, the same in all processes.
-        timezone: Time zone of a cron expression, like ``"Europe/Berlin"``. UTC by default.
-        ttl: Seconds after which a leader that died is replaced.
-        offset: How much later than the multiples runs are due: ``every("1d", offset="3h")``.
-        grace: How late a run may begin, at least one second. By default until the next one is due.
-        keep: How many runs are kept, from 1 to 1000.
-        guard: Name of the function's parameter that gets the guard of the leader.
+        every: The interval between runs, as seconds, a `timedelta`, or a string such as ``"5m"`` or ``"1h30m"``. Runs
+            are due at whole multiples of the interval since the epoch, in UTC. A cron expression such as ``"0 3 * *
+            *"`` is also accepted.
+        name: The name of the job, which must be the same in all processes.
+        timezone: The time zone of a cron expression, such as ``"Europe/Berlin"``. Defaults to UTC.
+        ttl: How long it takes to replace a crashed leader, in seconds.
+        offset: Delays every run by this duration: ``every("1d", offset="3h")``.
+        grace: How late a run may start, at least one second. By default it may start until the next one is due.
+        keep: The number of runs to keep, from 1 to 1000.
+        guard: The name of the function parameter that receives the leader's guard.
 
     Raises:
         UsageError: If the name is empty, a duration, the cron expression or the time zone is invalid, or `keep` is out
@@ -469,21 +469,21 @@ def partitioner(
     """Divides shards among the members of a group: ``async with client.partitioner("orders", shards=4) as part: ...``.
 
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
-    shards are divided again: all members own the same number or one more, and as few shards as possible change their
-    owner. A shard never has two owners at a time.
+    shards are rebalanced so that the members' shares differ by at most one and as few shards as possible move. A shard
+    never has two owners at a time.
 
     Args:
-        name: Name of the group.
-        shards: Number of shards. They are numbered from 0. To change it, deploy the new number to one process after the
-            other: members with the new number own nothing until most members use it.
-        on_release: Called with shards before they are released, so that their work can be finished: on the event loop
-            in asyncio, otherwise in a separate thread.
-        grace: Time limit for `on_release`, after which the shards are released regardless.
-        ttl: Seconds after which others get the shards of a member that died.
-        timeout: Time limit for joining. Shards that could not be claimed in this time are claimed later.
+        name: The name of the group.
+        shards: The number of shards, which are numbered from 0. To change it, roll out the new number one process at a
+            time; members with the new number own nothing until they are the majority.
+        on_release: Called with shards before they are released, so that work on them can finish. It runs on the event
+            loop in asyncio and otherwise in a separate thread.
+        grace: The time limit for `on_release`, after which the shards are released regardless.
+        ttl: How long it takes to reassign the shards of a crashed member.
+        timeout: The timeout for joining. Shards that are not claimed in time are claimed later.
 
     Raises:
-        UsageError: If the name is not a string or is empty, or the number or a duration is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -735,14 +735,14 @@ def drains(service: str) -> AsyncDrains:
 
 
 def party(name: str, *, timeout: Timeout = DEFAULT) -> AsyncParty:
-    """A group of processes that know each other: ``async with client.party("workers").join({"role": "x"}) as me: ...``.
+    """A group of cooperating processes: ``async with client.party("workers").join({"role": "x"}) as me: ...``.
 
     `join` makes this process a member, and `wait` waits for a number of members. While the party is open as a context
     manager, `members` lists the current members, and `changes` yields them and every later change.
 
     Args:
-        name: Name of the party.
-        timeout: Time limit for opening the party, by default the client's timeout.
+        name: The name of the party.
+        timeout: The timeout for opening the party. Defaults to the client's timeout.
 
     Raises:
         UsageError: If the name is not a string or is empty.
@@ -770,11 +770,11 @@ def monitor(
     While the monitor is open, it passes each event to `on_event`, and `members` lists the current members.
 
     Args:
-        party: Name of the party.
-        on_event: Called with each event while the monitor is open: on the event loop in asyncio, otherwise on a thread
-            of its own.
-        mass: If more than this share of the members vanishes within 15 s, there is a MASS_EXPIRY event. 1 means never.
-        timeout: Time limit for opening the monitor, by default the client's timeout.
+        party: The name of the party.
+        on_event: Called with each event while the monitor is open, on the event loop in asyncio and otherwise in a
+            separate thread.
+        mass: Emit MASS_EXPIRY if more than this fraction of the members vanishes within 15 seconds. 1 disables it.
+        timeout: The timeout for opening the monitor. Defaults to the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -1101,17 +1101,17 @@ def topic(name: str, *, keep: int | None = 1000, keep_for: Duration | None = Non
 def progress(
     job: str, *, total: float | None = None, part: str | None = None, ttl: Duration = 10, timeout: Timeout = DEFAULT
 ) -> AsyncProgress:
-    """Report or follow a job's progress: ``async with client.progress("import-42", total=9) as part: part.report(1)``.
+    """Report or watch a job's progress: ``async with client.progress("import-42", total=9) as part: part.report(1)``.
 
-    The block is one worker's part of the job. At its end the part is FINISHED, or FAILED if an exception leaves the
-    block. `status` and `changes` show all parts of the job together.
+    The block is one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an exception was
+    raised. `status` and `changes` combine all parts of the job.
 
     Args:
-        job: Name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
-        total: How much there is to do in this part; None if unknown.
-        part: Name of this worker's part, so that another worker can do it again. Without a name each part is a new one.
-        ttl: Seconds after which the part of a worker that died is VANISHED.
-        timeout: Seconds to wait when the part begins and ends, by default those of the client.
+        job: The name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
+        total: The total amount of work in this part; None if unknown.
+        part: The name of this worker's part, which lets another worker retry it. By default, every part is distinct.
+        ttl: How long after a worker crashes its part becomes VANISHED.
+        timeout: The timeout for starting and ending the part. Defaults to the client's timeout.
 
     Raises:
         UsageError: If a name is empty or an argument is invalid.

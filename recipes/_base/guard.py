@@ -49,7 +49,7 @@ class GuardBase:
     _loss_cause = ""  # set when a request or the release reveals a loss
     _interrupted = False  # the holder has been signaled to stop
     _notified = False  # `on_lost` has been triggered
-    _kept_in: weakref.ref[dict[Any, Any]] | None = None  # the lock object's table, which a released guard must leave
+    _kept_in: weakref.ref[dict[Any, Any]] | None = None  # the lock object's table, updated on release
     _report_end: events.EmitEnd | None = None
 
     def __init__(

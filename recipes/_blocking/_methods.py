@@ -390,7 +390,7 @@ class Recipes:
         return Drains(self, service)
 
     def party(self: RecipeClient, name: str, *, timeout: Timeout = DEFAULT) -> Party:
-        """A group of processes that know each other: ``with client.party("workers").join({"role": "x"}) as me: ...``.
+        """A group of cooperating processes: ``with client.party("workers").join({"role": "x"}) as me: ...``.
 
         See `coord.party`.
         """
@@ -564,7 +564,7 @@ class Recipes:
         ttl: Duration = 10,
         timeout: Timeout = DEFAULT,
     ) -> Progress:
-        """Report or follow a job's progress: ``with client.progress("import-42", total=9) as part: part.report(1)``.
+        """Report or watch a job's progress: ``with client.progress("import-42", total=9) as part: part.report(1)``.
 
         See `coord.progress`.
         """

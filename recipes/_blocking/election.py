@@ -60,7 +60,7 @@ class Leadership(LeadershipBase, Guard):
             OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
         """
-        # A plain put could restore the key after it was deleted, as a candidate without a process.
+        # A plain put could recreate a deleted key, leaving a candidate with no process behind it.
         self.txn().put(self.key, value, lease=self.lease).commit(timeout=timeout)
 
     def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
@@ -75,16 +75,16 @@ class Leadership(LeadershipBase, Guard):
 class Election(Contended[Leadership]):
     """A leader election: ``with client.election("cron").lead() as leader: ...``.
 
-    Lead with a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns
-    or its lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
-    `transfer` and `resign` act on the most recent leadership that this object won.
+    Use a block (`lead`), a decorator (`leader_only`) or `campaign`. The oldest candidate leads until it resigns or its
+    lease expires. Threads and tasks may share one object, and each campaign is a separate candidate. `proclaim`,
+    `transfer` and `resign` apply to the most recent term won through this object.
 
     Args:
-        name: Name of the election. A lock of the same name uses the same queue.
-        ttl: Seconds after which a leader that died or is partitioned is replaced. It does not limit the term.
-        timeout: Seconds that a campaign waits. There is no limit by default, and 0 does not wait.
-        on_lost: Called with the guard when leadership is lost: on the event loop in asyncio, otherwise on a thread of
-            its own.
+        name: The name of the election. A lock with the same name shares its queue.
+        ttl: How long it takes to replace a leader that has crashed or lost its connection. It does not limit the term.
+        timeout: How long a campaign waits. The default is to wait forever; 0 does not wait.
+        on_lost: Called with the guard if leadership is lost, on the event loop in asyncio and otherwise in a new
+            thread.
 
     Raises:
         UsageError: If the name is empty or a duration is invalid.
@@ -108,14 +108,15 @@ class Election(Contended[Leadership]):
     def campaign(self, value: CandidateValue = None, *, timeout: Timeout = DEFAULT) -> Leadership:
         """Wait to become the leader and return the guard.
 
-        Leadership lasts until it is resigned or lost, or until both the guard and this object are garbage-collected.
+        Leadership lasts until the leader resigns or loses it, or until both the guard and this object are
+        garbage-collected.
 
         Args:
-            value: The candidate's value, which any client can read. None stands for a description of this process.
-            timeout: Seconds to wait, as in the constructor. By default the constructor's value.
+            value: The candidate's value, which any client can read. Defaults to a description of this process.
+            timeout: How long to wait. Defaults to the constructor's timeout.
 
         Raises:
-            LockTimeout: If the candidate did not lead in time. It is withdrawn.
+            LockTimeout: If the candidate was not elected in time. It is removed from the queue.
             RequestRefused: If the server rejects the request, for example for lack of permission.
             ClosedError: If the client was closed.
         """
@@ -137,7 +138,7 @@ class Election(Contended[Leadership]):
         """Change the leader's value without a new election.
 
         Raises:
-            NotOwner: If this object does not lead.
+            NotOwner: If this object is not the leader.
             LeadershipLost: If leadership was lost. Nothing was written.
             OutcomeUnknown: If the request was sent but no response arrived.
             CallTimeout, Unavailable, RequestRefused, ClosedError: If the request fails.
@@ -145,27 +146,27 @@ class Election(Contended[Leadership]):
         self._leadership().proclaim(value, timeout=timeout)
 
     def resign(self) -> bool:
-        """Give up leadership, so that the next candidate leads. Returns False if this object did not lead."""
+        """Give up leadership, so that the next candidate takes over. Return False if this object was not the leader."""
         latest, self._won_last = self._won_last, None
         return latest is not None and latest.resign()
 
     def transfer(self, to: Candidate | str | bytes, *, timeout: Timeout = DEFAULT) -> None:
-        """Transfer leadership to a chosen candidate, atomically or not at all.
+        """Atomically transfer leadership to the given candidate.
 
-        Candidates ahead of the target rejoin at the end of the queue. Those of other clients (Go, etcdctl) cannot
-        be moved: the transfer waits until they have left.
+        Candidates ahead of the target rejoin at the end of the queue. Candidates from other clients (Go, etcdctl)
+        cannot be moved, so the transfer waits until they have left.
 
         Args:
-            to: A candidate, or its key, id or value. If several have this value, the first in the queue is meant.
-            timeout: Seconds that the transfer may take, by default the client's timeout. None means no limit, and 0 not
-                to wait for other candidates to leave.
+            to: A candidate, or its key, ID or value. If several have the same value, the first in the queue is chosen.
+            timeout: How long the transfer may take. Defaults to the client's timeout. None waits forever, and 0 does
+                not wait for other candidates to leave.
 
         Raises:
-            NotOwner: If this object does not lead.
+            NotOwner: If this object is not the leader.
             NoCandidate: If there is no such candidate. The leader is unchanged.
-            CallTimeout: If the transfer was not possible in time. The leader is unchanged.
-            OutcomeUnknown: If leadership was given up, and it is unknown whether the target got it.
-            LeadershipLost: If leadership was lost before.
+            CallTimeout: If the transfer did not complete in time. The leader is unchanged.
+            OutcomeUnknown: If the leader stepped down, but the target may not have taken over.
+            LeadershipLost: If leadership had already been lost.
             RequestRefused, HistoryLost, ClosedError: If a request fails permanently.
         """
         self._leadership().transfer(to, timeout=timeout)
@@ -173,7 +174,7 @@ class Election(Contended[Leadership]):
     def _leadership(self) -> Leadership:
         latest = self._won_last
         if latest is None:
-            raise NotOwner(f"this object does not lead {self.name!r}", name=self.name)
+            raise NotOwner(f"this object is not the leader of {self.name!r}", name=self.name)
         return latest
 
     def _queue(self, backend: Backend) -> WaitQueue:
@@ -194,7 +195,7 @@ class Election(Contended[Leadership]):
     # --- observing
 
     def candidates(self, *, timeout: Timeout = DEFAULT) -> list[Candidate]:
-        """All candidates, the leader first.
+        """Return all candidates, leader first.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -203,7 +204,7 @@ class Election(Contended[Leadership]):
         return parse_candidates(self._key, places)
 
     def leader(self, *, timeout: Timeout = DEFAULT) -> Leader | None:
-        """The current leader, None if there is none.
+        """Return the current leader, or None if there is none.
 
         Raises:
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
@@ -216,7 +217,7 @@ class Election(Contended[Leadership]):
         Changes arrive once and in order, even across server restarts, unless the server has compacted them.
 
         Raises:
-            RequestRefused: If the client may not read the election.
+            RequestRefused: If the server denied access to the election.
             ClosedError: If the client was closed.
         """
         with closing(Observer(self._client._backend, self._key)) as observer:
@@ -233,13 +234,13 @@ class Election(Contended[Leadership]):
     ) -> Iterator[RoleTransition[Leadership]]:
         """Campaign continuously and yield reports of this candidate's role.
 
-        The first report is immediate. More follow when the role changes and after each interval. Ending the iteration
-        resigns or leaves the queue. It survives server failures; after `HistoryLost` this process remains a follower
-        for at least one TTL.
+        The first report is immediate. More follow when the role changes and after each interval. Stopping the iteration
+        resigns or leaves the queue. The campaign survives server failures; after `HistoryLost` this process remains a
+        follower for at least one TTL.
 
         Args:
             value: The candidate's value, as in `campaign`.
-            interval: Seconds after which an unchanged role is reported, by default half the TTL.
+            interval: How often an unchanged role is reported. Defaults to half the TTL.
 
         Raises:
             UsageError: If the interval is not a positive duration.
@@ -248,7 +249,7 @@ class Election(Contended[Leadership]):
         """
         pause = self._ttl / 2 if interval is None else seconds(interval, "interval")
         if not pause:
-            raise UsageError("interval must be more than 0 seconds")
+            raise UsageError("interval must be greater than 0 seconds")
         backend, stored = self._client._backend, self._stored_value(value)
         candidacy = Candidacy(backend, election_rules(self._key), stored, self._ttl, pause, partial(self._won, backend))
         return self._transitions(candidacy)
@@ -336,8 +337,8 @@ class Election(Contended[Leadership]):
                             lost = leader.ended.is_set()
                     if not lost and run_blocking(leader._release()):
                         return result
-            except HistoryLost as error:  # A request of the function can reveal it before `lost` is set.
-                logger.warning("%r was interrupted and will continue: %s", self, error)
+            except HistoryLost as error:  # One of the function's requests can reveal the loss before `lost` is set.
+                logger.warning("%r was interrupted and will resume: %s", self, error)
             except (LeadershipLost, NotOwner, *TRANSIENT):
                 if not lost:
                     raise

@@ -468,7 +468,7 @@ def check_round_trip(model: Any, schema: Record, stored: Mapping[str, Any], requ
 
 
 def _apply_aliases(tree: Mapping[str, Any], schema: Record) -> dict[str, Any]:
-    """Nested values under their aliases. `by_name` does not reach models with an ``__init__``, such as settings."""
+    """Rename nested values to their aliases. `by_name` skips models with an ``__init__``, such as settings."""
     found = {}
     for name, each in tree.items():
         node = schema.fields.get(name)
@@ -478,7 +478,7 @@ def _apply_aliases(tree: Mapping[str, Any], schema: Record) -> dict[str, Any]:
 
 
 def _describe_error(error: Exception) -> str:
-    """The text of a validation error without the rejected values, which may be secrets."""
+    """Format a validation error without the rejected values, which may be secrets."""
     from pydantic import ValidationError
 
     if not isinstance(error, ValidationError):
@@ -488,7 +488,7 @@ def _describe_error(error: Exception) -> str:
 
 
 def freeze(value: Any) -> Any:
-    """A copy of the value in which all dicts, lists and sets are read-only."""
+    """Return a copy of the value in which all dicts, lists and sets are read-only."""
     kind = type(value)
     if kind is dict:
         return FrozenDict({name: freeze(each) for name, each in value.items()})
@@ -499,7 +499,7 @@ def freeze(value: Any) -> Any:
     if kind is set:
         return FrozenSet(value)
     if _is_pydantic(kind):
-        value = copy.copy(value)  # it may be the default object of a field
+        value = copy.copy(value)  # it may be a field's shared default
         for attributes in (vars(value), value.model_extra or {}):
             attributes.update(freeze(attributes))
     elif is_dataclass(kind):

@@ -45,7 +45,7 @@ class Layer:
 
 @dataclass(frozen=True, slots=True)
 class BuiltConfig:
-    """A model object, and the source of each of its fields."""
+    """A model instance, and the source of each of its fields."""
 
     value: Any
     origins: Mapping[str, str]
@@ -59,7 +59,7 @@ class Layers:
         model: The model.
         schema: Its fields.
         below: The layers, lowest first.
-        on_unknown: Called with the paths of stored keys that belong to no field.
+        on_unknown: Called with the paths of stored keys that are not fields.
     """
 
     model: Any
@@ -68,30 +68,30 @@ class Layers:
     _on_unknown: OnUnknownField
 
     def build(self, texts: Mapping[str, str]) -> BuiltConfig:
-        """The model object for the stored texts on top of the layers, without a rollout.
+        """Build the model instance from the stored values on top of the layers, ignoring any rollout.
 
         Raises:
-            ConfigInvalid: If the values do not fit the model.
+            ConfigInvalid: If the values do not match the model.
         """
         values, origins = self._merge(texts)
         return BuiltConfig(build_model(self.model, self.schema, values), origins)
 
     def check(self, texts: Mapping[str, str], requested: Mapping[str, Any]) -> None:
-        """Check texts before they are written. `requested` are the values by path from which new texts were made.
+        """Validate raw values before a write. `requested` holds the values that they were encoded from, by path.
 
         Raises:
-            ConfigInvalid: If the values do not fit the model.
-            UsageError: If a requested value would be read back as a different one.
+            ConfigInvalid: If the values do not match the model.
+            UsageError: If a requested value would not be read back unchanged.
         """
         values, _ = self._merge(texts)
-        # A model with sources of its own, such as settings, would hide an invalid value that this process overrides.
+        # A model with its own sources, such as settings, would hide an invalid value that this process overrides.
         unmasked = getattr(self.model, "__coord_stored_first__", None)
         if unmasked is not None:
             check_round_trip(unmasked, self.schema, values, requested)
         check_round_trip(self.model, self.schema, values, requested)
 
     def _merge(self, texts: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, str]]:
-        """The value and the origin of each field, by path."""
+        """Return the value and the source of each field, by path."""
         values: dict[str, Any] = {}
         origins: dict[str, str] = {}
         stored = Layer(STORED_ORIGIN, decode_fields(without_rollout(texts), self.schema, self._on_unknown))
@@ -104,13 +104,13 @@ class Layers:
 
 
 def _hidden_paths(below: Mapping[str, Any], layer: Mapping[str, Any]) -> list[str]:
-    """The paths below a layer that it hides, because it has a single value for a record, or a record for a value."""
+    """Return the lower paths that a layer hides by replacing a record with a scalar, or a scalar with a record."""
     records = {parent for path in layer for parent in parent_paths(path)}
     return [path for path in below if path in records or any(parent in layer for parent in parent_paths(path))]
 
 
 def read_defaults(defaults: Any, schema: Record) -> Layer:
-    """The layer of a mapping or an object of the model.
+    """Build a layer from a mapping or a model instance.
 
     Raises:
         UsageError: If it names an unknown field.
@@ -126,10 +126,10 @@ def read_defaults(defaults: Any, schema: Record) -> Layer:
 
 
 def read_file(file: str | os.PathLike[str], schema: Record) -> Layer:
-    """The layer of a TOML, JSON or YAML file. The suffix of its name decides about the format.
+    """Build a layer from a TOML, JSON or YAML file. The file extension determines the format.
 
     Raises:
-        UsageError: If the file cannot be read, or has another suffix.
+        UsageError: If the file cannot be read, or has an unsupported extension.
         ConfigInvalid: If its contents are invalid.
     """
     path = Path(file)
@@ -148,11 +148,11 @@ def load_file(path: Path) -> Mapping[Any, Any]:
         raise UsageError(f"{path} cannot be read: {error.strerror}") from error
     except UsageError:
         raise
-    # The errors of the YAML parser have no common base class with those of the others.
+    # The YAML parser's exceptions share no base class with those of the other parsers.
     except Exception as error:
         raise ConfigInvalid(f"{path}: {error}") from error
     if not isinstance(found, Mapping):
-        raise ConfigInvalid(f"{path}: the file must contain fields by name, not a {type(found).__name__}")
+        raise ConfigInvalid(f"{path}: the file must contain a mapping, got {type(found).__name__}")
     return found
 
 
@@ -170,11 +170,11 @@ def _parse_file(path: Path, text: str) -> Any:
 
 
 def read_environment(prefix: str, schema: Record) -> Layer:
-    """The layer of the environment variables that begin with `prefix`: ``APP_DB__HOST`` is the field ``db/host``.
+    """Build a layer from the environment variables that start with `prefix`: ``APP_DB__HOST`` sets ``db/host``.
 
     Raises:
         UsageError: If the prefix is empty.
-        ConfigInvalid: If a variable cannot be the value of its field.
+        ConfigInvalid: If a variable is not valid for its field.
     """
     check_text(prefix, "env_prefix")
     texts: dict[str, str] = {}
@@ -188,7 +188,7 @@ def read_environment(prefix: str, schema: Record) -> Layer:
 
 
 def _variable_path(words: list[str], schema: Record) -> str | None:
-    """The path of the field that an environment variable names, in upper or lower case."""
+    """Return the path of the field that an environment variable refers to, ignoring case."""
     path: list[str] = []
     for word in words:
         node = find_field(schema, "/".join(path)) if path else schema

@@ -22,15 +22,15 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class ConfigChange(Generic[T]):
-    """A change of a configuration.
+    """A change to a configuration.
 
     Attributes:
         old: The previous value; None for the first change.
         new: The current value.
         fields: Paths of the stored fields that differ; empty if only `error` changed.
-        revision: Revision of the store at which the change was seen.
-        error: Why the newest stored state is invalid and was not applied; None if it is valid.
-        differences: The stored texts that were written. Only set in the result of a write.
+        revision: The revision at which the change was observed.
+        error: Why the latest stored state is invalid and was not applied; None if it is valid.
+        differences: The raw values that were written. Set only in the result of a write.
     """
 
     old: T | None
@@ -46,14 +46,14 @@ class ConfigState(Generic[T]):
     """An immutable state of a configuration, which any thread may read.
 
     Attributes:
-        value: The newest valid value; undefined while `valid` is False.
-        valid: True once there was a valid state.
-        texts: The texts of `value` by path, as this process sees them: with the values staged for it.
+        value: The latest valid value; undefined while `valid` is False.
+        valid: Whether a valid state has been seen.
+        texts: The raw values behind `value`, by path, including any that are staged for this process.
         origins: The source of each field.
-        revision: Revision of the store at which `value` was seen.
-        items: The newest stored keys, valid or not.
-        stored_revision: Revision of the store at which `items` were seen.
-        error: Why `items` are invalid and was not applied; None if they are valid.
+        revision: The revision at which `value` was observed.
+        items: The latest stored keys, valid or not.
+        stored_revision: The revision at which `items` were observed.
+        error: Why `items` are invalid and were not applied; None if they are valid.
         stale: True if `value` was loaded from the last-good-state file and no server has confirmed it yet.
         rollout: The rollout in progress, whether it includes this process or not.
     """
@@ -84,11 +84,11 @@ class ConfigMirror(Mirror[ConfigChange[T]]):
         self.snapshot: ConfigState[T] = ConfigState(nothing, False, {}, {}, 0, {}, 0)
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[ConfigChange[T]]:
-        """Set the complete state at `revision`; returns what changed."""
+        """Replace the whole state with the keys at `revision`, and return the changes."""
         return self._update_state({item.key: item for item in items}, revision)
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[ConfigChange[T]]:
-        """Apply the events of one revision; returns what changed."""
+        """Apply the events of one revision, and return the changes."""
         items = dict(self.snapshot.items)
         for event in events:
             items.pop(event.item.key, None)
@@ -119,10 +119,10 @@ class ConfigMirror(Mirror[ConfigChange[T]]):
         return self.diff(before, self.snapshot)
 
     def restore(self, state: Any, revision: int) -> None:
-        """Show the last good state, which was loaded from its file.
+        """Use the last good state, as loaded from the cache file.
 
         Raises:
-            ConfigInvalid: If it no longer fits the model.
+            ConfigInvalid: If it no longer matches the model.
         """
         texts = {str(path): str(text) for path, text in state.items()}
         built, stored = self._layers.build(texts), self.snapshot
@@ -130,7 +130,7 @@ class ConfigMirror(Mirror[ConfigChange[T]]):
         self.snapshot = replace(restored, valid=True, stale=True)
 
     def diff(self, before: ConfigState[T] | None, after: ConfigState[T]) -> list[ConfigChange[T]]:
-        """The change between two states, if any. Without a valid earlier state, all fields count as changed."""
+        """Return the change between two states, if any. Without a valid earlier state, all fields count as changed."""
         if not after.valid:
             return []
         if before is None or not before.valid:
@@ -144,7 +144,7 @@ class ConfigMirror(Mirror[ConfigChange[T]]):
 # --- Calling on_change
 
 FIRST_RETRY_SECONDS: Final = 0.5
-"""Pause before `on_change` is called again after it failed. The pause doubles after each further failure."""
+"""The delay before a failed `on_change` is retried. It doubles after each failure."""
 
 LAST_RETRY_SECONDS: Final = 60.0
 
@@ -171,20 +171,20 @@ class PendingChange(Generic[T]):
                 self.change = replace(change, old=failed.old, fields=fields)
 
     def delay(self, now: float) -> float | None:
-        """Seconds until the callback is due: 0 for now, None if there is no change."""
+        """Return the seconds until the callback is due, or None if no change is pending."""
         return None if self.change is None else max(0.0, self._retry_at - now)
 
     def succeeded(self) -> None:
-        """Note that the callback returned."""
+        """Record that the callback succeeded."""
         if self._failures:
-            logger.warning("%s: on_change succeeded after it had failed %d times", self._label, self._failures)
+            logger.warning("%s: on_change succeeded after %d failures", self._label, self._failures)
         self.change, self._failures, self._logged = None, 0, ""
 
     def failed(self, error: BaseException, now: float) -> None:
-        """Note that the callback raised `error`. Repetitions of the same error are logged only once."""
+        """Record that the callback raised `error`. A recurring error is logged only once."""
         pause = min(FIRST_RETRY_SECONDS * 2 ** min(self._failures, 10), LAST_RETRY_SECONDS)
         self._failures += 1
         self._retry_at = now + pause
         if self._logged != repr(error):
             self._logged = repr(error)
-            logger.error("%s: on_change failed; coord calls it again until it succeeds", self._label, exc_info=error)
+            logger.error("%s: on_change failed and will be retried until it succeeds", self._label, exc_info=error)

@@ -1,13 +1,12 @@
-"""Changes of a stored configuration: one transaction that also writes the history.
+"""Updates a stored configuration and its history in one transaction.
 
 `Update` reads the fields and the newest history entry at one revision, computes the new state, and writes the changed
 fields and a new history entry in one transaction. The transaction succeeds only if neither the fields nor the history
-have changed since the read; otherwise the update starts again from the new state. So no update is lost, written in
-part, or missing in the history.
+have changed since the read; otherwise the update is retried from the new state. No update is therefore lost, partially
+written, or missing from the history.
 
-A history entry contains the unique id of its change. If the response to a transaction is lost, the update looks for its
-own entry in the history before it tries again. A request that is repeated or arrives late therefore has no second
-effect.
+A history entry contains the unique ID of its change. If the response to a transaction is lost, the update looks for its
+own entry in the history before it retries. A duplicate or delayed request therefore has no effect.
 """
 
 from __future__ import annotations
@@ -35,10 +34,10 @@ from coord.recipes.config.schema import (
 )
 
 MAX_OPERATIONS: Final = 60
-"""Fields that a transaction compares one by one, and operations in one level of a transaction.
+"""The maximum number of individually compared fields, and of operations at one level of a transaction.
 
-By default etcd accepts 128 operations or conditions, counted over a transaction and those in which it is nested.
-Operations can be moved to nested transactions, conditions cannot.
+By default etcd accepts 128 operations or conditions, counted across a transaction and its enclosing ones. Operations
+can be moved to nested transactions, but conditions cannot.
 """
 
 
@@ -46,11 +45,11 @@ Operations can be moved to nested transactions, conditions cannot.
 
 
 def requested_values(changes: Any, current: Any, schema: Record) -> dict[str, Any]:
-    """The requested values by path. `changes` has fields by name, or is an object of the model that replaces `current`.
+    """Return the requested values by path. `changes` is a mapping, or a model instance that replaces `current`.
 
     Raises:
         UsageError: If it names an unknown field.
-        ConfigInvalid: If there is a single value where the model has a record.
+        ConfigInvalid: If a scalar is given where the model expects a record.
     """
 
     def refuse(path: str) -> None:
@@ -64,7 +63,7 @@ def requested_values(changes: Any, current: Any, schema: Record) -> dict[str, An
 
 
 def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: Record) -> dict[str, str]:
-    """The stored texts after changes by path. DEFAULT removes a field, so that the layer below it becomes visible.
+    """Apply changes by path to the raw values. DEFAULT removes a field, exposing the layer below it.
 
     Raises:
         UsageError: If a value cannot be stored.
@@ -73,7 +72,7 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
     for path, value in changes.items():
         node = find_field(schema, path)
         if isinstance(node, Record) and node is not UNTYPED and value == {}:
-            continue  # none of its fields is changed
+            continue  # none of its fields has changed
         _clear_path(after, path, schema)
         if not isinstance(value, Default):
             after[path] = encode(value, leaf_at(schema, path), path)
@@ -81,10 +80,10 @@ def apply_changes(texts: Mapping[str, str], changes: Mapping[str, Any], schema: 
 
 
 def apply_texts(texts: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:
-    """The stored texts after verbatim changes. None deletes a field.
+    """Apply verbatim changes to the raw values. None deletes a field.
 
     Raises:
-        UsageError: If a path or a text is invalid.
+        UsageError: If a path or a value is invalid.
     """
     for path, text in changes.items():
         if not (isinstance(path, str) and all(path.split("/")) and isinstance(text, str | None)):
@@ -93,7 +92,7 @@ def apply_texts(texts: Mapping[str, str], changes: Mapping[str, str | None]) -> 
 
 
 def _clear_path(texts: dict[str, str], path: str, schema: Record) -> None:
-    """Remove what is stored at and below a path. A record stored as one JSON object above it becomes single fields."""
+    """Remove everything at and below a path. An enclosing record stored as one JSON object is split into fields."""
     for stored in [each for each in texts if each == path or each.startswith(path + "/")]:
         del texts[stored]
     for parent in parent_paths(path):
@@ -101,7 +100,7 @@ def _clear_path(texts: dict[str, str], path: str, schema: Record) -> None:
             continue
         value = json_or_text(texts.pop(parent))
         if not isinstance(value, dict):
-            continue  # a single value is replaced by fields
+            continue  # a scalar is replaced by fields
         try:
             parts = flatten({parent: value}, schema, lambda _: None)
         except (UsageError, ConfigInvalid):
@@ -121,7 +120,7 @@ class Snapshot:
     Attributes:
         revision: The revision.
         items: Its stored keys.
-        texts: Its stored texts by path.
+        texts: Its raw values by path.
         last_entry: The newest key of its history, None if the history is empty.
     """
 
@@ -132,19 +131,19 @@ class Snapshot:
 
     @property
     def recorded_texts(self) -> Mapping[str, str]:
-        """The texts in its newest history entry. They differ from `texts` if others changed fields without coord."""
+        """The raw values in the newest history entry. They differ from `texts` after edits made without coord."""
         entry = None if self.last_entry is None else parse_entry(self.last_entry)
         return {} if entry is None else entry.texts
 
     @property
     def last_modified(self) -> int:
-        """Revision of the newest change, 0 if nothing is stored."""
+        """The revision of the latest change, or 0 if nothing is stored."""
         return max((item.mod_revision for item in (*self.items.values(), self.last_entry) if item), default=0)
 
 
 @dataclass(frozen=True, slots=True)
 class AppliedChange:
-    """The stored texts before and after a change, and its revision."""
+    """The raw values before and after a change, and its revision."""
 
     before: Mapping[str, str]
     after: Mapping[str, str]
@@ -152,7 +151,7 @@ class AppliedChange:
 
 
 Transform = Callable[[Snapshot], Mapping[str, str]]
-"""Computes the new texts from a snapshot. It raises an error to cancel the change."""
+"""Computes the new raw values from a snapshot, or raises an exception to cancel the change."""
 
 
 async def read_snapshot(backend: Backend, keys: KeyRanges, deadline: float | None) -> Snapshot:
@@ -175,14 +174,14 @@ def _snapshot(keys: KeyRanges, fields: RangeResult, history: RangeResult) -> Sna
 
 
 class Update:
-    """A single change of a configuration. The module docstring describes the algorithm.
+    """A single change to a configuration. The module docstring describes the algorithm.
 
     Args:
         backend: The backend for all requests.
         keys: Where the configuration is stored.
-        metadata: Who makes the change. Its id identifies the change in the history.
-        keep: Number of entries that the history keeps.
-        deadline: When to give up, None for never.
+        metadata: The author of the change, and the ID that identifies it in the history.
+        keep: The number of history entries to keep.
+        deadline: When to give up, or None for no limit.
     """
 
     def __init__(
@@ -192,16 +191,16 @@ class Update:
         self._metadata = metadata
         self._keep = keep
         self._retrier = Retrier(backend, deadline)
-        # Requests that may have been applied, or still may be, each with its number in the history.
+        # Requests that may have been applied or may still be, each with its history entry number.
         self._attempts: list[tuple[int, AppliedChange]] = []
 
     async def apply(self, transform: Transform) -> AppliedChange:
-        """Write the texts that `transform` returns. It is called again if others wrote in the meantime.
+        """Write the raw values that `transform` returns. It is called again after a concurrent write.
 
         Raises:
             CallTimeout: If the deadline passed. Nothing was changed.
-            OutcomeUnknown: If the change may have been made.
-            RequestRefused, HistoryLost, ClosedError, and any error of `transform`.
+            OutcomeUnknown: If the change may have been applied. RequestRefused, HistoryLost, ClosedError, and any
+            exception from `transform`.
         """
         try:
             return await self._apply(transform)
@@ -225,7 +224,7 @@ class Update:
                 return own
             previous, seen = seen, _snapshot(self._keys, answer.range(0), answer.range(1))
             if seen.last_entry is not None and seen.last_entry.mod_revision > previous.revision:
-                # Another client has added to the history, so none of the earlier requests can succeed any more.
+                # Another client has appended to the history, so the earlier requests can no longer succeed.
                 retrier.in_doubt, self._attempts = False, []
         return AppliedChange(seen.texts, texts, seen.last_modified)
 
@@ -249,11 +248,11 @@ class Update:
         return Txn(self._conditions(seen, changed), group_operations(tuple(ops)), otherwise)
 
     def _conditions(self, seen: Snapshot, changed: Sequence[str]) -> tuple[Compare, ...]:
-        """Nothing was written since the snapshot, and none of its keys was deleted.
+        """Return the conditions that no key has been written or deleted since the snapshot.
 
-        A deletion leaves nothing behind that a comparison of the range could notice, so fields are compared one by one,
-        up to `MAX_OPERATIONS`, beginning with those that this update changes. If someone deletes one of the other
-        fields at the same moment without coord, the result is the same as if they had deleted it right afterwards.
+        A range comparison cannot detect a deletion, so fields are compared individually, up to `MAX_OPERATIONS`,
+        starting with those that this update changes. If another field is deleted concurrently without coord, the result
+        is the same as if it had been deleted immediately afterwards.
         """
         keys = self._keys
         newer = seen.revision + 1
@@ -266,22 +265,22 @@ class Update:
         )
 
     def _next_number(self, seen: Snapshot) -> int:
-        """The number of the history entry of this change."""
+        """Return the history entry number for this change."""
         last = 0 if seen.last_entry is None else self._keys.entry_number(seen.last_entry.key)
         if seen.last_entry is not None and not last:
             raise ConfigInvalid(
-                f"{seen.last_entry.key!r} is stored among the history entries but is not one: delete it", revision=0
+                f"{seen.last_entry.key!r} is in the history range but is not a history entry; delete it", revision=0
             )
-        # What others changed without coord gets its own entry before this one.
+        # Edits made without coord get their own entry before this one.
         return last + (1 if seen.recorded_texts == seen.texts else 2)
 
     def _find_own_entry(self, later: Sequence[KeyValue]) -> AppliedChange | None:
-        """The change made by an earlier request whose response was lost; None if no such request succeeded.
+        """Return the change applied by an earlier request whose response was lost, or None if none succeeded.
 
         `later` is the history since the first of these requests.
 
         Raises:
-            OutcomeUnknown: If the history no longer contains the entry that would tell.
+            OutcomeUnknown: If the relevant entry is no longer in the history.
         """
         for item in later:
             if is_written_by(item, self._metadata):
@@ -290,12 +289,12 @@ class Update:
                 made = [each for _, each in self._attempts if each.after == entry.texts]
                 return replace(made[0], revision=item.mod_revision)
         if self._attempts and later and self._keys.entry_number(later[0].key) > self._attempts[0][0]:
-            raise OutcomeUnknown("the history is too short to tell whether the change was made")
+            raise OutcomeUnknown("the history is too short to determine whether the change was applied")
         return None
 
 
 def group_operations(ops: tuple[Op, ...]) -> tuple[Op, ...]:
-    """The same operations, in nested transactions if they are too many for one level."""
+    """Nest the operations in transactions if there are too many for one level."""
     if len(ops) <= MAX_OPERATIONS:
         return ops
     return tuple(Txn((), ops[start : start + MAX_OPERATIONS]) for start in range(0, len(ops), MAX_OPERATIONS))

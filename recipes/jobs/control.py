@@ -29,10 +29,10 @@ class PeriodicJobStatus:
         name: Name of the job.
         paused: Whether scheduled runs are suspended.
         run_requested: Whether a `run_now` request has not been started yet.
-        schedule: The schedule of the latest leader as text; empty if the job was never started.
+        schedule: The latest leader's schedule as a string; empty if the job was never started.
         runs: The most recent runs, newest first.
         next_run: The Unix time of the next scheduled run; None if the job is paused or its schedule is unknown.
-        processes: The processes that have started the job. The first is the leader. Without any, nothing runs.
+        processes: The processes that have started the job, leader first. If there are none, the job does not run.
     """
 
     name: str
@@ -90,7 +90,7 @@ class AsyncPeriodicJob(Named):
         )
 
     async def pause(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Start no scheduled runs until `resume` is called, even after restarts. A run in progress continues.
+        """Suspend scheduled runs until `resume` is called, even across restarts. A run in progress continues.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
@@ -98,7 +98,7 @@ class AsyncPeriodicJob(Named):
         await self._write(Put(self._keys.paused), timeout)
 
     async def resume(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Resume the schedule. As after an outage, the latest missed run is caught up if `grace` allows it.
+        """Resume the schedule. As after an outage, the latest missed run is executed if it is within `grace`.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
@@ -120,14 +120,14 @@ class AsyncPeriodicJob(Named):
 
 
 def status_request(name: bytes, limit: int) -> Txn:
-    """Return a read of a job's runs, processes, pause flag, run request and schedule."""
+    """Return the requests that read a job's runs, processes, pause flag, run request and schedule."""
     runs, queue, keys = every_runs_of(name), every_queue_of(name) + b"/", ControlKeys(name)
     ranges = (Get(runs, prefix_end(runs), limit=limit, order=Order.DESCEND), Get(queue, prefix_end(queue)))
     return Txn(then=(*ranges, Get(keys.paused), Get(keys.requested), Get(keys.schedule)))
 
 
 def describe_schedule(item: KeyValue | None) -> tuple[str, float | None]:
-    """Return a stored schedule as text, and its next due time."""
+    """Return a stored schedule as a string, and its next due time."""
     try:
         fields = json.loads(b"" if item is None else item.value)
         schedule = Cron(**fields) if "expression" in fields else Interval(**fields)

@@ -54,32 +54,32 @@ MIN_PERIOD: Final = 0.01
 MIN_GRACE: Final = 1000
 """The shortest grace period, in milliseconds.
 
-No process wakes up exactly on time. Without any grace a daily job was left out on some days.
+No process wakes up exactly on time, so without a grace period runs would occasionally be skipped.
 """
 
 MAX_KEPT_RUNS: Final = 1000
-"""How many runs can be remembered. One response must be able to contain them."""
+"""The maximum number of stored runs. They must fit in one response."""
 
 CLOCK_CHECK_SECONDS: Final = 30.0
-"""The longest sleep before the leader looks at the wall clock again, because the clock may have been set."""
+"""The longest sleep before the leader checks the wall clock again, in case it has been adjusted."""
 
 CONFLICT_PAUSE: Final = 1000
-"""Milliseconds to wait after a run could not be started."""
+"""The delay after a run fails to start, in milliseconds."""
 
 LEADERSHIP_ENDED: Final = (LeaseLost, PlaceLost)
-"""Errors with which `JobRunner.lead` ends when another process leads or soon will."""
+"""Exceptions that `JobRunner.lead` raises when another process has taken over or is about to."""
 
 _LOOKBACK_HOURS: Final = (4, 50, 800, 12_000, 1_000_000)
 """How far back to search for the latest due time of a cron expression, in steps."""
 
 
 def every_runs_of(name: bytes) -> bytes:
-    """The prefix of the keys that record the runs of a periodic job."""
+    """Return the prefix of the keys that record the runs of a periodic job."""
     return own_range(b"every", name) + b"/runs/"
 
 
 def every_queue_of(name: bytes) -> bytes:
-    """The prefix of the keys of processes that lead a periodic job or wait to lead."""
+    """Return the prefix of the wait queue of a periodic job."""
     return own_range(b"every", name) + b"/line"
 
 
@@ -97,28 +97,28 @@ class ControlKeys:
 
 
 class Schedule(ABC):
-    """When a job is due.
+    """The schedule of a periodic job.
 
     Attributes:
-        grace: Milliseconds by which a run may begin late, None for until the next one is due.
+        grace: How late a run may start, in milliseconds. None means until the next run is due.
     """
 
     grace: int | None
 
     @abstractmethod
     def current(self, wall: int) -> int:
-        """The latest due time up to this instant."""
+        """Return the latest due time at or before the given time."""
 
     @abstractmethod
     def after(self, instant: int) -> int:
-        """The first due time after this instant."""
+        """Return the first due time after the given time."""
 
     @abstractmethod
     def arguments(self) -> dict[str, object]:
-        """The constructor arguments that determine the due times."""
+        """Return the constructor arguments that determine the due times."""
 
     def next(self, last: int, wall: int) -> int:
-        """Return the next due time, always later than `last`. Only the latest missed run is caught up.
+        """Return the next due time, always later than `last`. Of any missed runs, only the latest is executed.
 
         Args:
             last: Due time of the latest run that was started.
@@ -132,11 +132,11 @@ class Schedule(ABC):
 
 @dataclass(frozen=True, slots=True)
 class Interval(Schedule):
-    """Whole multiples of a period, counted from the epoch.
+    """A schedule at whole multiples of a period since the epoch.
 
     Attributes:
-        period: Milliseconds from one due time to the next.
-        offset: Milliseconds by which due times are later than the multiples.
+        period: The interval between due times, in milliseconds.
+        offset: How far the due times are shifted, in milliseconds.
         grace: See `Schedule`.
     """
 
@@ -163,9 +163,9 @@ class Interval(Schedule):
 class Cron(Schedule):
     """A cron expression in a time zone.
 
-    When daylight saving time begins or ends, the rules of Debian's cron apply. A job at a fixed time runs once: at
-    03:00 if there is no 02:30, and at the first 02:30 if there are two. A job whose minute or hour begins with ``*``
-    runs whenever the local time matches.
+    Daylight saving time is handled as in Debian's cron. A job at a fixed time runs once: at 03:00 if 02:30 is skipped,
+    and at the first 02:30 if it is repeated. A job whose minute or hour starts with ``*`` runs whenever the local time
+    matches.
 
     Raises:
         UsageError: If the expression is invalid or never due, or the time zone is unknown.
@@ -177,7 +177,7 @@ class Cron(Schedule):
         try:
             self._zone = ZoneInfo(zone) if isinstance(zone, str) else zone
         except (LookupError, ValueError, OSError) as error:
-            text = f"unknown time zone {zone!r}; if this machine has no time zone database, install the package tzdata"
+            text = f"unknown time zone {zone!r}; if this machine has no time zone database, install the tzdata package"
             raise UsageError(text) from error
         try:
             if len(expression.split()) != 5:
@@ -194,8 +194,8 @@ class Cron(Schedule):
         return {"expression": self.expression, "zone": str(self._zone)}
 
     def current(self, wall: int) -> int:
-        """See `Schedule.current`. The epoch if the job was never due."""
-        # Search forward from some time before: cronsim's backward search confuses the two 02:30 of one night.
+        """See `Schedule.current`. Return the epoch if the job has never been due."""
+        # Search forward from an earlier time: cronsim's backward search mishandles a repeated 02:30.
         for hours in _LOOKBACK_HOURS:
             found = 0
             due = self.after(max(0, wall - hours * 3_600_000))
@@ -209,7 +209,7 @@ class Cron(Schedule):
         """See `Schedule.after`."""
         begin = datetime.fromtimestamp(instant // 1000, UTC).astimezone(self._zone)
         epoch, unit = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
-        # In the second of two equal hours, cronsim may return a time of the first one, which has passed.
+        # During a repeated hour, cronsim may return a time in its first occurrence, which has already passed.
         return next(due for each in CronSim(self.expression, begin) if (due := (each - epoch) // unit) > instant)
 
 
@@ -222,7 +222,7 @@ def _schedule(every: Duration, timezone: str | tzinfo | None, offset: int, grace
         raise UsageError(f"timezone needs a cron expression, but every is {every!r}")
     period = seconds(every, "every")
     if period < MIN_PERIOD:
-        raise UsageError(f"the period must be at least {MIN_PERIOD} seconds, not {every!r}")
+        raise UsageError(f"the period must be at least {MIN_PERIOD} seconds, got {every!r}")
     return Interval(_milliseconds(period), offset, grace)
 
 
@@ -239,8 +239,8 @@ class JobOptions(NamedTuple):
     Attributes:
         name: Name of the job.
         schedule: When it is due.
-        keep: How many runs are kept.
-        ttl: Seconds after which a leader that died is replaced.
+        keep: The number of runs to keep.
+        ttl: How long it takes to replace a crashed leader, in seconds.
     """
 
     name: bytes
@@ -250,7 +250,7 @@ class JobOptions(NamedTuple):
 
 
 RunBody = Callable[[G, JobRun], Awaitable[JobRun]]
-"""Runs the job and returns the run with its end. Never raises an exception of the job."""
+"""Runs the job and returns the finished run. The job's exceptions do not propagate."""
 
 
 class JobRunner(Generic[G]):
@@ -258,9 +258,9 @@ class JobRunner(Generic[G]):
 
     Args:
         backend: The backend for all requests.
-        options: What the job is.
+        options: The definition of the job.
         wall: Returns the wall clock time in seconds.
-        make_guard: Makes the guard of a leadership that was won.
+        make_guard: Creates the guard when this process is elected.
     """
 
     def __init__(
@@ -297,14 +297,14 @@ class JobRunner(Generic[G]):
             Txn(guard.proof, (Put(self._keys.schedule, json.dumps(self._schedule.arguments()).encode()),))
         )
         recent = await self._recent(retrier)
-        # Before the first run ever, no run counts as missed.
+        # Before the very first run, no run counts as missed.
         first = self._schedule.current(int(self._wall() * 1000))
         while True:
             control = await retrier.read(Get(self._keys.control, prefix_end(self._keys.control)))
             flags = {item.key: item for item in control.items}
             request = flags.get(self._keys.requested)
             wall = int(self._wall() * 1000)
-            first = min(first, self._schedule.current(wall))  # The clock may have been years ahead, and was set back.
+            first = min(first, self._schedule.current(wall))  # The clock may have been years ahead and then corrected.
             last = recent[0] if recent else first
             due = self._schedule.next(last, wall)
             if request is not None:
@@ -321,7 +321,8 @@ class JobRunner(Generic[G]):
             run = await self._begin(guard, by, due, recent, request, retrier)
             guard.check()
             if run is None:
-                # The clock of the previous leader is ahead, or something else uses these keys. Do not retry at once.
+                # The previous leader's clock is ahead, or the keys are used for something else. Do not retry
+                # immediately.
                 await self._sleep(guard, CONFLICT_PAUSE, control.header.revision)
                 recent = await self._recent(retrier)
                 continue
@@ -339,7 +340,7 @@ class JobRunner(Generic[G]):
         if not self._warned:
             self._warned = True
             name = self._options.name.decode("utf-8", "backslashreplace")
-            text = "the latest run of %r is recorded %.0f s ahead of this machine's clock; nothing is run until then"
+            text = "the latest run of %r is %.0f s ahead of this machine's clock; the job will not run until then"
             logger.warning(text, name, milliseconds / 1000)
 
     async def _recent(self, retrier: Retrier) -> list[int]:
@@ -376,7 +377,7 @@ class JobRunner(Generic[G]):
         found = answer.range(1).first
         if found is None or (run := parse_run(found)).fence != guard.fence:
             return None
-        return run  # An earlier attempt succeeded and its response was lost: this leader begins no run twice.
+        return run  # An earlier attempt succeeded but its response was lost: this leader never starts a run twice.
 
     async def _finish(self, guard: G, run: JobRun, retrier: Retrier) -> None:
         key = self._key(round(run.due * 1000))
@@ -393,7 +394,7 @@ class JobRunner(Generic[G]):
         """Return the most recent runs, newest first.
 
         Raises:
-            UsageError: If something else uses the keys.
+            UsageError: If the keys contain other data.
             CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError: If the request fails.
         """
         prefix = every_queue_of(self._options.name) + b"/"
@@ -421,15 +422,16 @@ class AsyncEvery(Named):
     Each run starts at most once in the cluster. It also works as a decorator.
 
     Args:
-        every: Time between two runs: seconds, a `timedelta`, or text like ``"5m"`` and ``"1h30m"``. Runs are due at
-            whole multiples of it since the epoch, in UTC. Or a cron expression: ``"0 3 * * *"``.
-        name: Name of the job, the same in all processes.
-        timezone: Time zone of a cron expression, like ``"Europe/Berlin"``. UTC by default.
-        ttl: Seconds after which a leader that died is replaced.
-        offset: How much later than the multiples runs are due: ``every("1d", offset="3h")``.
-        grace: How late a run may begin, at least one second. By default until the next one is due.
-        keep: How many runs are kept, from 1 to 1000.
-        guard: Name of the function's parameter that gets the guard of the leader.
+        every: The interval between runs, as seconds, a `timedelta`, or a string such as ``"5m"`` or ``"1h30m"``. Runs
+            are due at whole multiples of the interval since the epoch, in UTC. A cron expression such as ``"0 3 * *
+            *"`` is also accepted.
+        name: The name of the job, which must be the same in all processes.
+        timezone: The time zone of a cron expression, such as ``"Europe/Berlin"``. Defaults to UTC.
+        ttl: How long it takes to replace a crashed leader, in seconds.
+        offset: Delays every run by this duration: ``every("1d", offset="3h")``.
+        grace: How late a run may start, at least one second. By default it may start until the next one is due.
+        keep: The number of runs to keep, from 1 to 1000.
+        guard: The name of the function parameter that receives the leader's guard.
 
     Raises:
         UsageError: If the name is empty, a duration, the cron expression or the time zone is invalid, or `keep` is out
@@ -480,7 +482,7 @@ class AsyncEvery(Named):
         return when ``ended`` is set. Closing the client stops the job and waits for a run in progress.
 
         Raises:
-            UsageError: If the function cannot be called this way.
+            UsageError: If the function has an incompatible signature or is of the wrong kind.
             ClosedError: If the client was closed.
         """
         self._check(function)
@@ -492,7 +494,7 @@ class AsyncEvery(Named):
         """Like `start`, but run in the calling thread or task. This calls `coord.exit_on_sigterm`.
 
         Raises:
-            UsageError: If the function cannot be called this way.
+            UsageError: If the function has an incompatible signature or is of the wrong kind.
             ClosedError: If the client was closed.
             ForkedError, RequestRefused: If a request fails permanently.
         """
@@ -501,7 +503,7 @@ class AsyncEvery(Named):
         await run_async(self._program(self._client._backend, function))
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]]) -> AsyncScheduledFunction[P, R]:
-        """Decorator: the function can still be called, and has the methods `start`, `run` and `history`.
+        """Decorate a function, adding the methods `start`, `run` and `history`. It can still be called directly.
 
         Nothing runs before `start` or `run` is called, so importing a module does not start jobs.
 
@@ -552,7 +554,7 @@ class AsyncEvery(Named):
                     with async_lost_on_close(backend, held):
                         await run_async(job.lead(held, by, body))
             except LEADERSHIP_ENDED as end:
-                logger.info("this process does not lead %r anymore: %s", self.name, end)
+                logger.info("this process is no longer the leader of %r: %s", self.name, end)
 
         while True:
             await run_async(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))

@@ -94,7 +94,7 @@ class OnceJob(Generic[G]):
         return await with_session(self._backend, options, attempt, self._name)
 
     def _next_attempt(self, stored: KeyValue | None) -> int:
-        """Return the number of the next attempt, or raise `AlreadyDone` or `OnceFailed` if there must not be one."""
+        """Return the number of the next attempt, or raise `AlreadyDone` or `OnceFailed` if none is allowed."""
         if stored is None:
             return 1
         run, name = parse_run(stored), as_text(self._name)

@@ -47,11 +47,11 @@ from coord.recipes._base.wait_queue import Ownership, Waiter
 logger = logging.getLogger("coord.partitions")
 
 MAX_SHARDS: Final = 100_000
-RETRY_SECONDS: Final = 0.5  # after a claim that was not answered
-CLAIM_SECONDS: Final = 1.0  # for claims in a row, before looking for members that joined in the meantime
-COLLECT_SECONDS: Final = 0.002  # for every hundred shards, to collect events. Rebalancing takes a quarter of that.
+RETRY_SECONDS: Final = 0.5  # after a claim that got no response
+CLAIM_SECONDS: Final = 1.0  # time spent claiming shards before checking for new members
+COLLECT_SECONDS: Final = 0.002  # per hundred shards, to batch events; rebalancing takes a quarter of that
 _CLOSE_SECONDS: Final = 5.0  # beyond the grace period
-_MAX_DELETIONS: Final = 100  # in one transaction; etcd refuses more than 128 operations
+_MAX_DELETIONS: Final = 100  # per transaction; etcd rejects more than 128 operations
 
 S = TypeVar("S")
 Owned = Mapping[int, "ShardBase"]
@@ -68,7 +68,7 @@ def assign_shards(members: Collection[str], owners: Mapping[int, str], shards: i
 
     Args:
         members: Names of the members.
-        owners: The current owner of each shard. Those that are not members any more lose their shards.
+        owners: The current owner of each shard. Owners that are no longer members lose their shards.
         shards: Number of shards.
     """
     if not members:
@@ -99,7 +99,7 @@ class GroupKeys:
 
     Attributes:
         start: First key of the group.
-        end: End of the keys of the group.
+        end: End of the group's key range.
         members: Prefix of the members' keys.
         all_shards: Prefix of the owners' keys, for any number of shards.
         shards: Prefix of the owners' keys, for this member's number of shards.
@@ -116,15 +116,15 @@ class GroupKeys:
         self.shards = b"%s%d/" % (self.all_shards, count)
 
     def member(self, name: str) -> bytes:
-        """The key of a member."""
+        """Return the key of a member."""
         return self.members + name.encode()
 
     def shard(self, number: int) -> bytes:
-        """The prefix of the key of a shard's owner, without the last slash."""
+        """Return the prefix of a shard's owner key, without the trailing slash."""
         return b"%s%d" % (self.shards, number)
 
     def shard_of(self, key: bytes) -> int | None:
-        """The shard whose owner has this key. None for all other keys."""
+        """Return the shard for an owner key, or None for any other key."""
         if not key.startswith(self.shards):
             return None
         number, _, place = key.removeprefix(self.shards).partition(b"/")
@@ -139,8 +139,8 @@ class GroupMirror(Mirror[Any]):
     Attributes:
         members: The number of shards that each member uses.
         owners: The key of each shard's owner, for this member's number of shards.
-        others: Owners' keys for other numbers of shards, with that number.
-        revision: Revision of the latest change that was seen.
+        others: Owner keys that use a different shard count, with that count.
+        revision: The revision of the latest observed change.
     """
 
     def __init__(self, backend: Backend, keys: GroupKeys) -> None:
@@ -152,7 +152,7 @@ class GroupMirror(Mirror[Any]):
         self.revision = 0
 
     def valid_count(self, own: int) -> int:
-        """The number of shards that most members use. If there is a tie, the one that is in use."""
+        """Return the shard count that most members use. In a tie, prefer the one that is already in use."""
         votes = Counter(self.members.values())
         used = {own} if self.owners else set(self.others.values())
         return max(votes, key=lambda count: (votes[count], count in used, count), default=own)
@@ -164,7 +164,7 @@ class GroupMirror(Mirror[Any]):
         return [self._put(item) for item in items]
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[bytes]:
-        """Apply the events of one revision. Returns the changed keys."""
+        """Apply the events of one revision, and return the changed keys."""
         self.revision = revision
         return [
             self._put(event.item) if event.kind is EventKind.PUT else self._delete(event.item.key) for event in events
@@ -200,13 +200,13 @@ class GroupMirror(Mirror[Any]):
 
 
 class ShardBase(GuardBase):
-    """The guard of a shard, as `Share` needs it."""
+    """The shard guard interface that `Share` depends on."""
 
     _kind: ClassVar[str] = "Shard"
     _loss_type: ClassVar[type[LeaseLost]] = ShardLost
     _release_ends_block: ClassVar[bool] = True
 
-    release_deadline = inf  # The client deletes the key then, at the latest.
+    release_deadline = inf  # The time by which the client deletes the key.
 
     def __init__(
         self,
@@ -225,31 +225,31 @@ class ShardBase(GuardBase):
         return LeaseState.LOST if self._backend.now() >= self.release_deadline else super().state
 
     def remaining(self) -> float:
-        """Seconds for which ownership is proven. See `GuardBase.remaining`."""
+        """Return the seconds for which ownership is guaranteed. See `GuardBase.remaining`."""
         return max(0.0, min(super().remaining(), self.release_deadline - self._backend.now()))
 
     def _release_by(self, deadline: float) -> None:
-        """Release the shard at this instant at the latest, whatever happens until then."""
+        """Schedule the shard to be released no later than this time."""
         self.release_deadline = min(self.release_deadline, deadline)
         self._backend.limit(self._ticket, self.release_deadline, partial(_key_is_gone, weakref.ref(self)))
 
     @property
     def _ticket(self) -> Ticket:
-        """The owner's key and its session."""
+        """Return the owner's key and its session."""
         return self._ownership.ticket
 
     def _retire(self) -> bool:
-        """End ownership in this process, before the key is deleted. False if it had ended before."""
+        """End ownership locally, before the key is deleted. Return False if it had already ended."""
         if not self._released:
-            self._interrupt()  # the shard is taken away from the code that works on it
+            self._interrupt()  # signal the code that is working on the shard
         return self._finish("released")
 
 
 class AsyncShard(ShardBase, AsyncGuard):
-    """A shard that this member owns. It is a guard, with the methods of a lock's guard.
+    """A shard that this member owns. It has the same methods as a lock's guard.
 
     Attributes:
-        number: Number of the shard, from 0.
+        number: The shard number, starting at 0.
     """
 
 
@@ -285,11 +285,11 @@ class ShareOptions(NamedTuple):
     """Options of one member.
 
     Attributes:
-        name: Name of the group.
-        member: Name of the member, which is never used again.
+        name: The name of the group.
+        member: The name of the member, which is never reused.
         shards: Number of shards.
-        ttl: Time to live of the lease, in seconds.
-        grace: Seconds that releasing a shard may take.
+        ttl: The TTL of the lease in seconds.
+        grace: How long releasing a shard may take, in seconds.
     """
 
     name: str
@@ -327,8 +327,8 @@ class Share(GroupMirror):
         self._declared: Declared | None = None  # the member's own key
         self._held: dict[int, ShardBase] = {}
         self._releasing: dict[int, ShardBase] = {}
-        self._retry = False  # A claim was not answered, or there was no time for it.
-        self._outvoted = False  # Most members use another number of shards.
+        self._retry = False  # A claim got no response, or ran out of time.
+        self._outvoted = False  # Most members use a different shard count.
 
     @property
     def snapshot(self) -> Owned:
@@ -338,7 +338,7 @@ class Share(GroupMirror):
         return MappingProxyType(held)
 
     def diff(self, before: Owned | None, after: Owned) -> list[ShardChange[ShardBase]]:
-        """The changes between two snapshots: lost shards first, then gained ones."""
+        """Return the changes between two snapshots: lost shards first, then gained ones."""
         before = before or {}
         lost = [ShardChange(False, shard) for number, shard in before.items() if after.get(number) is not shard]
         return lost + [ShardChange(True, shard) for number, shard in after.items() if before.get(number) is not shard]
@@ -398,8 +398,8 @@ class Share(GroupMirror):
         Rebalancing takes time proportional to the number of shards. Running it after each of a thousand claims delayed
         a joining member by 15 seconds.
         """
-        # With fewer than a hundred shards there is no pause. The simulator uses few shards, and some defects only show
-        # in members that act immediately.
+        # With fewer than a hundred shards there is no pause. The simulator uses few shards, and some bugs appear only
+        # when members act immediately.
         collected = self._backend.now() + self._options.shards // 100 * COLLECT_SECONDS
         await self._backend.sleep(until=collected if deadline is None else min(collected, deadline))
         with suppress(CallTimeout):  # no more events
@@ -409,7 +409,7 @@ class Share(GroupMirror):
     async def _rebalance(self, deadline: float | None, seconds: float) -> None:
         """Release the shards that others should own, and claim those that this member should own.
 
-        Claims that are not made within `seconds` are left for the next call.
+        Shards that are not claimed within `seconds` are left for the next call.
         """
         self._drop_lost()
         members = [name for name, count in self.members.items() if count == self._options.shards]
@@ -420,7 +420,7 @@ class Share(GroupMirror):
             await self._release(surplus)
         self._retry = False
         if self.others:
-            return  # Shards of another number are still owned. Their deletion is an event.
+            return  # Shards of a different count are still owned. Their deletion will trigger an event.
         until = inf if deadline is None else deadline
         end = min(until, self._backend.now() + seconds)
         for number, member in plan.items():
@@ -437,7 +437,7 @@ class Share(GroupMirror):
                 return
 
     def _uses_valid_count(self) -> bool:
-        """True if this member uses the valid number of shards."""
+        """Return whether this member uses the majority's shard count."""
         own = self._options.shards
         valid = self.valid_count(own)
         if valid != own and not self._outvoted:
@@ -456,7 +456,7 @@ class Share(GroupMirror):
                     del shards[number]
 
     async def _claim(self, number: int, until: float) -> None:
-        """Become the owner of a shard if it has none."""
+        """Take ownership of a shard if it has no owner."""
         backend, keys = self._backend, self.keys
         session = await backend.session(self._options.ttl, deadline=until)
         prefix = keys.shard(number)
@@ -516,7 +516,7 @@ class Share(GroupMirror):
             shard._release_by(deadline)
         try:
             if declared is not None:
-                # This must come first: released shards of a member would be assigned to it again.
+                # This must come first, or the released shards would be assigned to this member again.
                 await declared.withdraw()
         finally:
             if shards:
@@ -530,21 +530,21 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
     """Divides shards among the members of a group: ``async with client.partitioner("orders", shards=4) as part: ...``.
 
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
-    shards are divided again: all members own the same number or one more, and as few shards as possible change their
-    owner. A shard never has two owners at a time.
+    shards are rebalanced so that the members' shares differ by at most one and as few shards as possible move. A shard
+    never has two owners at a time.
 
     Args:
-        name: Name of the group.
-        shards: Number of shards. They are numbered from 0. To change it, deploy the new number to one process after the
-            other: members with the new number own nothing until most members use it.
-        on_release: Called with shards before they are released, so that their work can be finished: on the event loop
-            in asyncio, otherwise in a separate thread.
-        grace: Time limit for `on_release`, after which the shards are released regardless.
-        ttl: Seconds after which others get the shards of a member that died.
-        timeout: Time limit for joining. Shards that could not be claimed in this time are claimed later.
+        name: The name of the group.
+        shards: The number of shards, which are numbered from 0. To change it, roll out the new number one process at a
+            time; members with the new number own nothing until they are the majority.
+        on_release: Called with shards before they are released, so that work on them can finish. It runs on the event
+            loop in asyncio and otherwise in a separate thread.
+        grace: The time limit for `on_release`, after which the shards are released regardless.
+        ttl: How long it takes to reassign the shards of a crashed member.
+        timeout: The timeout for joining. Shards that are not claimed in time are claimed later.
 
     Raises:
-        UsageError: If the name is not a string or is empty, or the number or a duration is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -576,12 +576,12 @@ class AsyncPartitioner(AsyncLiveView[Share, ShardChange[AsyncShard]]):
 
     @property
     def owned(self) -> Mapping[int, AsyncShard]:
-        """The shards that this member owns now and is not releasing, by number. Each is a guard.
+        """The shards that this member currently owns and is not releasing, by number. Each is a guard.
 
         Raises:
             UsageError: If the partitioner has not been opened.
             ClosedError: If the partitioner or its client is closed.
-            RequestRefused: If the client may not read or write the group any more.
+            RequestRefused: If access to the group was revoked.
         """
         return cast("Mapping[int, AsyncShard]", self._mirror.snapshot)
 

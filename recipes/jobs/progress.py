@@ -43,16 +43,16 @@ logger = logging.getLogger("coord.progress")
 
 ROOT: Final = b"coord/progress/"
 END_TIMES: Final = b"coord/progressed/"
-"""Prefix of the keys that find ended parts by the time at which they ended."""
+"""Prefix of the index of ended parts by end time."""
 
 REPORT_INTERVAL_SECONDS: Final = 0.5
-"""Minimum time between two reports that are written."""
+"""The minimum interval between two writes of a report."""
 
 KEEP_ENDED_SECONDS: Final = 3600.0
 """How long ended parts are kept."""
 
 DELETE_BATCH: Final = 50
-"""Ended parts that are deleted per transaction."""
+"""The number of ended parts to delete per transaction."""
 
 MAX_TEXT_LENGTH: Final = 1000
 
@@ -66,10 +66,9 @@ _RUN_ID: Final = re.compile(r"[0-9a-f]{16}")
 class PartState(enum.Enum):
     """The state of a part.
 
-    RUNNING: Its worker reports.
-    FINISHED, FAILED: Its worker has ended it.
-    VANISHED: Its worker died, or could not reach the server for longer than its lease lasts. It may come back.
-    MISSED: It ended while the follower was disconnected, and it is not known how.
+    RUNNING: Its worker is reporting progress. FINISHED, FAILED: Its worker has ended it. VANISHED: Its worker died, or
+    was disconnected for longer than its lease's TTL. It may come back. MISSED: It ended while the watcher was
+    disconnected, and the outcome is unknown.
     """
 
     RUNNING = "running"
@@ -80,7 +79,7 @@ class PartState(enum.Enum):
 
 
 ENDED: Final = (PartState.FINISHED, PartState.FAILED)
-"""States that a worker sets at the end, and that never change afterwards."""
+"""The final states that a worker can set."""
 
 _STATE_PRECEDENCE: Final = (
     PartState.RUNNING,
@@ -89,11 +88,11 @@ _STATE_PRECEDENCE: Final = (
     PartState.MISSED,
     PartState.FINISHED,
 )
-"""A job has the first of these states that one of its parts has."""
+"""A job's state is the first of these that any of its parts is in."""
 
 
 class PartRun(NamedTuple):
-    """One attempt at a part: a revision read before it started, and a unique id."""
+    """One attempt at a part: a revision read before it started, and a unique ID."""
 
     since: int
     id: str
@@ -106,12 +105,12 @@ class ProgressPart:
     Attributes:
         job: Name of the job.
         name: Name of the part.
-        done: How much is done.
-        total: How much there is to do; None if unknown.
-        message: What the worker reported last.
+        done: The amount of work completed.
+        total: The total amount of work; None if unknown.
+        message: The worker's latest message.
         state: State of the part.
         error: Why it failed; empty if it did not.
-        run: The worker's attempt at this part. Of several attempts, the greatest is the latest.
+        run: The worker's attempt at this part. Later attempts compare greater.
     """
 
     job: str
@@ -125,16 +124,16 @@ class ProgressPart:
 
     @property
     def key(self) -> bytes:
-        """Its key on the worker's lease, while it runs."""
+        """The key of the part while it is running, attached to the worker's lease."""
         return ProgressKeys(self.job).live_prefix(self.name) + self.run.id.encode()
 
     @property
     def ended_key(self) -> bytes:
-        """Its key after its end."""
+        """The key of the part after it has ended."""
         return ProgressKeys(self.job).ended_prefix(self.name) + self.run.id.encode()
 
     def _encode(self) -> bytes:
-        """The value that is stored."""
+        """Serialize the part."""
         fields: dict[str, object] = {"since": self.run.since, "state": self.state.value, "done": self.done}
         if self.total is not None:
             fields["total"] = self.total
@@ -146,11 +145,11 @@ class ProgressKeys:
     """The keys of one job.
 
     Attributes:
-        job: Name of the job, as the user gave it.
+        job: Name of the job, as passed by the user.
         start: First key of the job.
         end: End of the range of its keys.
-        live_start: Prefix of the parts that run.
-        ended_start: Prefix of the parts that ended.
+        live_start: Prefix of the running parts.
+        ended_start: Prefix of the ended parts.
     """
 
     def __init__(self, job: str) -> None:
@@ -161,15 +160,15 @@ class ProgressKeys:
         self.ended_start: Final = self.start + b"ended/"
 
     def live_prefix(self, part: str) -> bytes:
-        """Prefix of the keys of a part while it runs, one for each run."""
+        """Return the prefix of a running part's keys, one per run."""
         return self.live_start + quoted("the name of a part", part) + b"/"
 
     def ended_prefix(self, part: str) -> bytes:
-        """Prefix of the keys of a part after its end, one for each run."""
+        """Return the prefix of an ended part's keys, one per run."""
         return self.ended_start + quoted("the name of a part", part) + b"/"
 
     def parse(self, key: bytes) -> tuple[str, str] | None:
-        """Name of the part and id of the run that a key belongs to; None if it is another key."""
+        """Return the part name and run ID in a key, or None for any other key."""
         start = self.live_start if key.startswith(self.live_start) else self.ended_start
         try:
             part, slash, run = key.removeprefix(start).decode("ascii").partition("/")
@@ -180,7 +179,7 @@ class ProgressKeys:
 
 
 def new_part(job: str, name: str | None, total: float | None) -> ProgressPart:
-    """A part with a new run. Without a name, the id of the run is the name.
+    """Create a part with a new run. The name defaults to the run ID.
 
     Raises:
         UsageError: If a name or the total is invalid.
@@ -242,7 +241,7 @@ def parse_part(keys: ProgressKeys, item: KeyValue) -> ProgressPart | None:
 
 @dataclass(frozen=True, slots=True)
 class ProgressStatus:
-    """The progress of a job: all its parts together.
+    """The combined progress of all parts of a job.
 
     Attributes:
         job: Name of the job.
@@ -256,7 +255,7 @@ class ProgressStatus:
 
     @property
     def done(self) -> float:
-        """How much is done, without parts whose total is unknown. A finished part counts with its whole total."""
+        """The work completed, excluding parts with an unknown total. A finished part counts in full."""
         return sum(
             part.total if part.state is PartState.FINISHED else min(part.done, part.total)
             for part in self.parts
@@ -265,19 +264,19 @@ class ProgressStatus:
 
     @property
     def total(self) -> float | None:
-        """How much there is to do; None if no part has a total."""
+        """The total amount of work, or None if no part has a total."""
         totals = [part.total for part in self.parts if part.total is not None]
         return sum(totals) if totals else None
 
     @property
     def percent(self) -> float | None:
-        """How much is done, from 0 to 100; None if no part has a total."""
+        """The percentage completed, from 0 to 100, or None if no part has a total."""
         total = self.total
         return None if total is None else 100.0 * self.done / total if total else 100.0
 
     @property
     def state(self) -> PartState | None:
-        """RUNNING while any part runs, then FAILED, VANISHED or MISSED if any part is, else FINISHED.
+        """RUNNING if any part is running; otherwise FAILED, VANISHED or MISSED if any part is; otherwise FINISHED.
 
         None if there are no parts.
         """
@@ -286,7 +285,7 @@ class ProgressStatus:
 
     @property
     def message(self) -> str:
-        """The latest message of one of the parts, preferring a running part."""
+        """The latest message from any part, preferring a running one."""
         parts = sorted((part for part in self.parts if part.message), key=lambda part: part.state != PartState.RUNNING)
         return parts[0].message if parts else ""
 
@@ -301,12 +300,12 @@ class StatusMirror(Mirror[ProgressStatus]):
     def __init__(self, backend: Backend, keys: ProgressKeys) -> None:
         super().__init__(backend, keys.start, keys.end, f"the progress of {keys.job!r}")
         self._keys = keys
-        self._parts: dict[str, ProgressPart] = {}  # by name, of the run that began last
+        self._parts: dict[str, ProgressPart] = {}  # the latest run of each part, by name
         self._reported: set[bytes] = set()  # keys that are not parts
         self.status = ProgressStatus(keys.job, (), 0)
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[ProgressStatus]:
-        """Use all keys of the job at a revision. Returns the new status if it has changed."""
+        """Replace the whole state with the keys at a revision, and return the status if it changed."""
         stored = {part.run for part in (self._update(item) for item in items) if part is not None}
         for name, part in self._parts.items():
             if part.state is PartState.RUNNING and part.run not in stored:
@@ -314,10 +313,9 @@ class StatusMirror(Mirror[ProgressStatus]):
         return self._changed_status(revision)
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[ProgressStatus]:
-        """Apply the events of one revision. Returns the new status if it has changed."""
+        """Apply the events of one revision, and return the status if it changed."""
         events = list(events)
-        # The deletion of a running part and the key that says how it ended have the same revision. The latter goes
-        # first.
+        # A running part is deleted in the same revision that records its outcome. Process the outcome first.
         for event in events:
             if event.kind is EventKind.PUT:
                 self._update(event.item)
@@ -334,8 +332,8 @@ class StatusMirror(Mirror[ProgressStatus]):
                 logger.warning("ignoring the key %r among the parts of a job: it is not a part", item.key)
             return None
         known = self._parts.get(part.name)
-        # Two kinds of reports are ignored: of a worker whose part another one has begun again, and those that arrive
-        # after the end of their run.
+        # Ignore reports from a worker whose part another worker has restarted, and those that arrive after their run
+        # has ended.
         if known is None or part.run > known.run or (part.run == known.run and known.state not in ENDED):
             self._parts[part.name] = part
         return part
@@ -365,7 +363,7 @@ async def prepare_part(client: RecipeClient, part: ProgressPart, now: float, tim
     get_oldest = Get(END_TIMES, prefix_end(END_TIMES), limit=DELETE_BATCH, order=Order.ASCEND)
     found = await retrier.read(get_oldest)
     until = END_TIMES + b"%016x" % milliseconds(now - KEEP_ENDED_SECONDS)
-    # The value names the key to delete. If another program wrote it, nothing but progress must be deleted.
+    # The value names the key to delete. Another application may have written it, so delete only progress keys.
     old = [item for item in found.items if item.key < until and item.value.startswith(ROOT)]
     if old:
         await retrier.txn(Txn(then=tuple(Delete(key) for item in old for key in (item.key, item.value))))
@@ -373,7 +371,7 @@ async def prepare_part(client: RecipeClient, part: ProgressPart, now: float, tim
 
 
 class AsyncReporter(EphemeralBase[ProgressPart]):
-    """Reports one part of a job, until `finish` or `fail` ends it. `AsyncProgress.begin` returns it."""
+    """Reports on one part of a job until `finish` or `fail` is called. Returned by `AsyncProgress.begin`."""
 
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
 
@@ -388,7 +386,7 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
 
     @property
     def part(self) -> ProgressPart:
-        """The part as it was reported last."""
+        """The part as last reported."""
         return self._value
 
     def report(self, done: float, message: str | None = None, *, total: float | None = None) -> None:
@@ -397,9 +395,9 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
         The latest report is written in the background, at most twice a second.
 
         Args:
-            done: How much is done, of `total`.
-            message: What to show; None keeps the last message.
-            total: How much there is to do, if that has changed.
+            done: The amount of work completed, out of `total`.
+            message: A status message. None keeps the previous one.
+            total: The total amount of work, if it has changed.
 
         Raises:
             UsageError: If a number or the message is invalid.
@@ -413,9 +411,8 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
         """Mark the part as FINISHED. Has no effect if it has already ended.
 
         Raises:
-            CallTimeout, OutcomeUnknown: If the end was not written in time. While the client is open, it keeps trying
-                in the background.
-            RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, OutcomeUnknown: If the outcome was not written in time. The client keeps trying in the
+                background until it is closed. RequestRefused, HistoryLost, ClosedError.
         """
         await self._finish(PartState.FINISHED, "", timeout)
 
@@ -434,35 +431,35 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
         with self._lock:
             if self._closed:
                 return
-            self._check_open()  # A forked child that leaves the block must not end the part of its parent.
+            self._check_open()  # A forked child that leaves the block must not end its parent's part.
             self._closed = True
             part = self._value = end_part(self._value, state, error)
         last_value: bytes | None = part._encode()
         end_time_key = END_TIMES + b"%016x-%s" % (milliseconds(self._wall()), part.run.id.encode())
         try:
-            # This may be repeated or arrive late, because only this worker uses these keys.
+            # Duplicate or delayed requests are harmless, because only this worker uses these keys.
             ops = (Put(part.ended_key, part._encode()), Put(end_time_key, part.ended_key), Delete(part.key))
             await run_async(Retrier(self._client._backend, client_deadline(self._client, timeout)).txn(Txn(then=ops)))
             last_value = None
         finally:
             assert self._declared is not None  # a part always has one
-            # If the end could not be written, the client writes it to the key of the running part before it
-            # deletes that. Followers see it there.
+            # If the outcome could not be written, the client writes it to the running part's key before deleting that
+            # key, so that watchers still see it.
             await run_async(self._declared.withdraw(last_value))
 
 
 class AsyncProgress:
-    """Report or follow a job's progress: ``async with client.progress("import-42", total=9) as part: part.report(1)``.
+    """Report or watch a job's progress: ``async with client.progress("import-42", total=9) as part: part.report(1)``.
 
-    The block is one worker's part of the job. At its end the part is FINISHED, or FAILED if an exception leaves the
-    block. `status` and `changes` show all parts of the job together.
+    The block is one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an exception was
+    raised. `status` and `changes` combine all parts of the job.
 
     Args:
-        job: Name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
-        total: How much there is to do in this part; None if unknown.
-        part: Name of this worker's part, so that another worker can do it again. Without a name each part is a new one.
-        ttl: Seconds after which the part of a worker that died is VANISHED.
-        timeout: Seconds to wait when the part begins and ends, by default those of the client.
+        job: The name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
+        total: The total amount of work in this part; None if unknown.
+        part: The name of this worker's part, which lets another worker retry it. By default, every part is distinct.
+        ttl: How long after a worker crashes its part becomes VANISHED.
+        timeout: The timeout for starting and ending the part. Defaults to the client's timeout.
 
     Raises:
         UsageError: If a name is empty or an argument is invalid.
@@ -518,7 +515,7 @@ class AsyncProgress:
 
     async def __aenter__(self) -> AsyncReporter:
         if self._reporter is not None:
-            raise UsageError(f"the progress of {self.job!r} is already reported by this object; use another one")
+            raise UsageError(f"this object is already reporting the progress of {self.job!r}; create another one")
         self._reporter = await self.begin()
         return self._reporter
 
@@ -535,7 +532,7 @@ class AsyncProgress:
             error.add_note(f"this failure could not be written to the progress of {self.job!r}: {trouble}")
 
     async def status(self, *, timeout: Timeout = DEFAULT) -> ProgressStatus:
-        """The current progress of the job.
+        """Return the current progress of the job.
 
         Raises:
             CallTimeout, RequestRefused, ClosedError.
@@ -548,7 +545,8 @@ class AsyncProgress:
         """Iterate over the progress of the job: the current status, then a new one after each change.
 
         Args:
-            parts: How many parts the job has. The iteration ends when at least so many have ended and none runs.
+            parts: The number of parts in the job. Iteration stops when at least that many have ended and none is
+                running.
 
         Raises:
             UsageError: If the number is invalid.

@@ -36,7 +36,7 @@ class JobRun:
         began: When the run started.
         ended: When it finished, or 0 if no end was recorded.
         attempts: How many times the job has been started, including this run.
-        error: The exception that ended the run, as text.
+        error: The exception that the run raised, as a string.
         result: The job's return value, decoded from JSON.
         due: When the run was scheduled, or 0 for a job without a schedule.
         fence: The fencing token of the owner.

@@ -127,7 +127,7 @@ class AsyncUniqueGuard(UniqueGuardBase, AsyncGuard):
 class AsyncUnique(AsyncGuarded[AsyncUniqueGuard]):
     """Work that never overlaps and runs at most once per period: ``@client.unique("sync-{user}", expiry="10m")``.
 
-    Only successful runs count for the period. With the decorator and `run`, the name may refer to the function's
+    Only successful runs count toward the period. With the decorator and `run`, the name may refer to the function's
     arguments. A block cannot be skipped, so it raises `AlreadyRunning` or `AlreadyDone` instead.
 
     Args:

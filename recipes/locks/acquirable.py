@@ -1,4 +1,4 @@
-"""The interface that all locks share with those of `threading` and `asyncio`: acquire, release, block and decorator."""
+"""The `threading`- and `asyncio`-style interface of all locks: acquire, release, context manager and decorator."""
 
 from __future__ import annotations
 

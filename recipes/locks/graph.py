@@ -33,8 +33,8 @@ from coord.recipes._base.keys import (
 from coord.recipes.locks.contenders import Contender, lock_contenders, rwlock_contenders, semaphore_contenders
 from coord.recipes.locks.semaphore import parse_count
 
-PAGE: Final = 1000  # keys in one read
-BATCH: Final = 100  # values in one read; etcd refuses more than 128 operations
+PAGE: Final = 1000  # keys per read
+BATCH: Final = 100  # values per read; etcd rejects more than 128 operations
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class LockWait:
         name: Name of the lock.
         waiter: The waiter.
         blockers: The contenders that it waits for.
-        any_of: Whether one of them has to release, as with the permits of a semaphore; otherwise all have to.
+        any_of: True if any one blocker releasing is enough, as with a semaphore; False if all of them must.
     """
 
     name: str
@@ -222,7 +222,7 @@ async def read_graph(backend: Backend, prefix: str | bytes, deadline: float | No
     ranges = [span(own_range(recipe, name) if recipe else name, prefix=True) for recipe in _KINDS]
     while True:
         revision, keys = 0, []
-        with suppress(Compacted):  # reading took so long that the revision is gone
+        with suppress(Compacted):  # the revision was compacted during the read
             for start, end in ranges:
                 revision, found = await list_keys(backend, start, end, revision, deadline)
                 keys += found
@@ -249,8 +249,8 @@ def _may_contend(key: bytes) -> bool:
 
 
 async def graph_of_keys(backend: Backend, keys: Iterable[bytes], revision: int, deadline: float | None) -> LockGraph:
-    """Build the graph from those of `keys` that are contenders at `revision`."""
-    # etcd 3.7 omits the lease from reads without values, and only the lease tells a contender from other data.
+    """Build the graph from the `keys` that are contenders at `revision`."""
+    # etcd 3.7 omits the lease from keys-only reads, and only the lease distinguishes a contender from other data.
     items = (await _values(backend, sorted(filter(_may_contend, set(keys))), revision, deadline)).values()
     semaphores = [permit_count_of(name) for name, kind in _group(items) if kind == "semaphore"]
     counts = await _values(backend, semaphores, revision, deadline)

@@ -28,7 +28,7 @@ from coord.recipes._base.wait_queue import AcquireOptions, Ownership
 from coord.recipes.locks.acquirable import AsyncAcquirable
 
 Owner = tuple[bytes, Hashable]
-"""The name of a lock, and who holds it."""
+"""The name of a lock, and its owner."""
 
 
 class SharedHold:
@@ -36,7 +36,7 @@ class SharedHold:
 
     Attributes:
         ownership: The place in the queue.
-        gone: Whether the server said that the key does not exist anymore.
+        gone: Whether the server has reported the key as deleted.
     """
 
     def __init__(self, lock: AbstractContextManager[object], ownership: Ownership) -> None:
@@ -47,7 +47,7 @@ class SharedHold:
         self.ended = False
 
     def join(self, guard: GuardBase) -> bool:
-        """Add a guard; returns False if the last one was released meanwhile, or the key is gone."""
+        """Add a guard. Return False if the last one has already been released, or the key is gone."""
         with self._lock:
             joins = not (self.ended or self.gone)
             if joins:
@@ -55,7 +55,7 @@ class SharedHold:
             return joins
 
     def leave(self, guard: GuardBase) -> bool:
-        """Remove a guard; returns whether it was the last one."""
+        """Remove a guard, and return whether it was the last one."""
         with self._lock:
             self.guards.discard(guard)
             self.ended = not self.guards
@@ -72,7 +72,7 @@ class Holds:
     """The reentrant locks held by one client.
 
     Args:
-        lock: Guard around every change.
+        lock: Protects all changes.
     """
 
     def __init__(self, lock: AbstractContextManager[object]) -> None:
@@ -82,10 +82,10 @@ class Holds:
         self.gates: weakref.WeakValueDictionary[Owner, Any] = weakref.WeakValueDictionary()
 
     def find(self, owner: Owner) -> SharedHold | None:
-        """Return the owner's hold, if any.
+        """Return the owner's entry, if any.
 
         Raises:
-            LockLost: If it was lost and the blocks under it were not left yet. No further block may begin.
+            LockLost: If the lock was lost and its blocks have not exited yet. No new block may be entered.
         """
         found = self._holds.get(owner)
         if found is None or found.ended or found.ownership.ticket.session.cause == "forked":
@@ -100,10 +100,10 @@ class Holds:
     async def find_or_take(
         self, owner: Owner, take: Callable[[Callable[[Ownership], SharedHold]], Awaitable[SharedHold]]
     ) -> SharedHold:
-        """Return the owner's hold, acquiring it with `take` if necessary. The caller must hold the gate.
+        """Return the owner's entry, acquiring the lock with `take` if necessary. The caller must hold the gate.
 
         Raises:
-            LockLost: As `find`. And whatever `take` raises.
+            LockLost: As for `find`. Exceptions from `take` also propagate.
         """
         found = self.find(owner)
         if found is None:
@@ -131,7 +131,7 @@ class ReentrantBase(GuardBase):
             GuardBase._mark_lost(guard)
 
     async def _withdraw(self) -> bool:
-        # A forked child has nothing to release, and a thread that it does not have may hold the inherited lock.
+        # A forked child has nothing to release, and the inherited mutex may be held by a thread that no longer exists.
         if self._ownership.ticket.session.cause != "forked" and self._hold.leave(self):
             return await super()._withdraw()
         return True
@@ -156,8 +156,7 @@ class AsyncRLock(AsyncAcquirable[AsyncReentrantGuard]):
     Args:
         name: The name of the lock.
         owner: An owner name that threads and tasks can share. The default is the calling thread or task.
-        ttl: Seconds after which the lock is free again if its holder dies or cannot reach the server. If the owner
-            acquires it again, the first one's counts.
+        ttl: As for `lock`. Nested acquisitions keep the TTL of the first one.
         timeout: As for `lock`.
         on_lost: Called with each guard if ownership is lost.
 

@@ -51,7 +51,7 @@ class AsyncRWLock:
 
     Args:
         name: The name of the lock.
-        ttl: Seconds after which a holder that dies or cannot reach the server loses it.
+        ttl: As for `lock`.
         timeout: As for `lock`.
         on_lost: Called with the guard if ownership is lost.
 
@@ -86,11 +86,11 @@ class AsyncRWLock:
         return f"<{type(self).__name__} {self.name!r}>"
 
     def read(self) -> AsyncReadLock:
-        """The read side."""
+        """Return the shared (read) lock."""
         return self._read
 
     def write(self) -> AsyncWriteLock:
-        """The write side."""
+        """Return the exclusive (write) lock."""
         return self._write
 
     async def contenders(self, *, timeout: Timeout = DEFAULT) -> list[Contender]:

@@ -31,7 +31,7 @@ from coord.recipes._base.wait_queue import AcquireOptions, PlaceLost, WaitQueue,
 from coord.recipes.locks.acquirable import AsyncAcquirable
 from coord.recipes.locks.contenders import Contender, semaphore_contenders
 
-MAX_PERMITS: Final = 10_000  # a waiter reads as many keys
+MAX_PERMITS: Final = 10_000  # a waiter reads this many keys
 
 
 class PermitQueue(WaitQueue):
@@ -40,7 +40,7 @@ class PermitQueue(WaitQueue):
     Args:
         backend: The client.
         name: Name of the semaphore.
-        permits: How many permits the caller expects.
+        permits: The number of permits that the caller expects.
     """
 
     def __init__(self, backend: Backend, name: bytes, permits: int) -> None:
@@ -52,7 +52,7 @@ class PermitQueue(WaitQueue):
         """Join the queue, provided that the stored number of permits matches.
 
         Raises:
-            UsageError: If it is another one.
+            UsageError: If it does not match.
         """
         key = ticket.key
         number = b"%d" % self._permits
@@ -111,7 +111,7 @@ class PermitQueue(WaitQueue):
             count = self._permits_in(seen.range(1).first)
             if count == permits:
                 return seen, permits
-            permits = count  # the semaphore was resized; read as many places as it has permits now
+            permits = count  # the semaphore was resized; read as many keys as it now has permits
 
     async def _announce(self, ticket: Ticket, fence: int, retrier: Retrier) -> None:
         """Rewrite our key to notify the next waiter that we hold a permit."""
@@ -135,7 +135,7 @@ class PermitQueue(WaitQueue):
         await retrier.watch(targets, from_revision, lambda event: event.item.key in keys)
 
     async def holding(self, deadline: float | None, limit: int = 0) -> tuple[list[KeyValue], int]:
-        """The contenders, as `places` returns them, and the number of permits.
+        """Return the contenders, as `places` does, and the number of permits.
 
         Raises:
             OutcomeUnknown, CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
@@ -151,15 +151,14 @@ async def resize(backend: Backend, name: bytes, permits: int, deadline: float | 
     """Change the number of permits. Current holders keep theirs.
 
     Raises:
-        CallTimeout: If it timed out; it may have been applied.
-        RequestRefused, HistoryLost, ClosedError.
+        CallTimeout: If the timeout expired. The change may have been applied. RequestRefused, HistoryLost, ClosedError.
     """
     retrier, key, number = Retrier(backend, deadline), permit_count_of(name), b"%d" % permits
     while True:
         found = (await retrier.read(Get(key))).first
         if found is not None and found.value == number:
             return
-        # The condition keeps a late copy of this write from undoing a later resize of another client.
+        # The condition prevents a delayed copy of this write from undoing a later resize by another client.
         if (await retrier.txn(Txn((unchanged(key, found),), (Put(key, number),)))).succeeded:
             return
 
@@ -183,7 +182,7 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
     Args:
         name: The name of the semaphore.
         value: The number of permits. Acquiring raises `UsageError` if it differs from the stored number.
-        ttl: Seconds after which the permit of a holder that dies or cannot reach the server is free again.
+        ttl: How long a permit outlives a holder that has crashed or lost its connection.
         timeout: As for `lock`.
         on_lost: Called with the guard if a permit is lost.
 
@@ -225,8 +224,8 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
 
         Raises:
             UsageError: If the number is invalid.
-            CallTimeout: If it timed out; it may have been applied.
-            RequestRefused, HistoryLost, ClosedError.
+            CallTimeout: If the timeout expired. The change may have been applied. RequestRefused, HistoryLost,
+            ClosedError.
         """
         check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
         backend = self._client._backend

@@ -68,12 +68,12 @@ class MonitorEventKind(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class MonitorEvent:
-    """An event of a party.
+    """A membership event in a party.
 
     Attributes:
         kind: What happened.
         member: The member after the event, or before it if the member is gone.
-        revision: Revision at which the event was seen.
+        revision: The revision at which the event was observed.
         members: For MASS_EXPIRY, all members that vanished. `member` is the last of them.
     """
 
@@ -87,9 +87,9 @@ class MassExpiryDetector:
     """Detects when most members vanish within a short time.
 
     Args:
-        share: More than this share of the members must vanish.
-        window: Time in which they vanish, in seconds.
-        minimum: The smallest number of vanished members that counts.
+        share: The fraction of members that must be exceeded.
+        window: The time window, in seconds.
+        minimum: The minimum number of vanished members.
     """
 
     def __init__(self, share: float, *, window: float = WINDOW_SECONDS, minimum: int = MIN_VANISHED) -> None:
@@ -104,12 +104,12 @@ class MassExpiryDetector:
     def on_change(
         self, vanished: Sequence[PartyMember], others: Iterable[bytes], present: int, now: float
     ) -> tuple[PartyMember, ...]:
-        """Process a change of the party. Returns the vanished members when a mass expiry is detected.
+        """Process a membership change, and return the vanished members if it completes a mass expiry.
 
         Args:
             vanished: Members that vanished.
-            others: Keys of members to which something else happened.
-            present: Number of members that are left.
+            others: Keys of members that changed in some other way.
+            present: Number of remaining members.
             now: Time of the change, in seconds.
         """
         returned = set(others)
@@ -148,7 +148,7 @@ class MonitorMirror(PartyMirrorBase[MonitorEvent]):
         return super().replace(items, revision)
 
     def apply(self, events: Iterable[WatchEvent], revision: int) -> list[MonitorEvent]:
-        """Apply the events of one revision. Returns what happened."""
+        """Apply the changes of one revision, and return the events."""
         events = list(events)
         self._deleted = {event.item.key for event in events if event.kind is EventKind.DELETE}
         return super().apply(events, revision)
@@ -201,11 +201,11 @@ class AsyncMonitor(AsyncOpenable[MonitorMirror]):
     While the monitor is open, it passes each event to `on_event`, and `members` lists the current members.
 
     Args:
-        party: Name of the party.
-        on_event: Called with each event while the monitor is open: on the event loop in asyncio, otherwise on a thread
-            of its own.
-        mass: If more than this share of the members vanishes within 15 s, there is a MASS_EXPIRY event. 1 means never.
-        timeout: Time limit for opening the monitor, by default the client's timeout.
+        party: The name of the party.
+        on_event: Called with each event while the monitor is open, on the event loop in asyncio and otherwise in a
+            separate thread.
+        mass: Emit MASS_EXPIRY if more than this fraction of the members vanishes within 15 seconds. 1 disables it.
+        timeout: The timeout for opening the monitor. Defaults to the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -243,7 +243,7 @@ class AsyncMonitor(AsyncOpenable[MonitorMirror]):
         Raises:
             UsageError: If the monitor has not been opened.
             ClosedError: If the monitor or its client is closed.
-            RequestRefused: If the client may not read the party any more.
+            RequestRefused: If access to the party was revoked.
         """
         return self._mirror.members
 
@@ -254,7 +254,7 @@ class AsyncMonitor(AsyncOpenable[MonitorMirror]):
         """Iterate over all events, beginning with the current members.
 
         Raises:
-            RequestRefused: If the client may not read the party.
+            RequestRefused: If the server denied access to the party.
             ClosedError: If the client was closed.
         """
         with closing(MonitorMirror(self._client._backend, self._party, MassExpiryDetector(self._mass))) as follower:

@@ -50,10 +50,10 @@ class PartyMember:
 
     Attributes:
         party: Name of the party.
-        id: Id of the member, unique in the party.
-        metadata: The member's description of itself.
+        id: The member's ID, which is unique within the party.
+        metadata: Metadata provided by the member.
         revision: Revision at which the member joined. 0 before it is stored.
-        leaving: True if the member has announced that it leaves.
+        leaving: Whether the member has announced that it is leaving.
     """
 
     party: str
@@ -71,7 +71,7 @@ class PartyMember:
         return party_prefix(self.party) + self.id.encode()
 
     def _encode(self) -> bytes:
-        """The stored value."""
+        """Serialize the member."""
         facts: dict[str, object] = {"metadata": dict(self.metadata)}
         if self.leaving:
             facts["leaving"] = True
@@ -83,7 +83,7 @@ def new_member(
     metadata: Mapping[str, str] | None = None,
     id: str | None = None,  # noqa: A002  # the name of the attribute
 ) -> PartyMember:
-    """Create a validated member. The id is random by default.
+    """Create a validated member. The ID is random by default.
 
     Raises:
         UsageError: If a field cannot be stored.
@@ -99,7 +99,7 @@ def new_member(
 
 
 def party_prefix(party: str) -> bytes:
-    """The prefix of the keys of a party's members.
+    """Return the prefix of a party's member keys.
 
     Raises:
         UsageError: If the name is not a string or is empty.
@@ -116,7 +116,7 @@ def parse_member(item: KeyValue) -> PartyMember | None:
     except PARSE_ERRORS:
         return None
     if not slash or found.key != item.key:
-        return None  # The name is quoted in another way. One member must not have two keys.
+        return None  # The name is quoted differently, and one member must not have two keys.
     return replace(found, revision=item.create_revision, leaving=facts.get("leaving") is True)
 
 
@@ -125,12 +125,12 @@ def parse_member(item: KeyValue) -> PartyMember | None:
 
 @dataclass(frozen=True, slots=True)
 class PartyChange:
-    """A change of a party.
+    """A membership change in a party.
 
     Attributes:
-        kind: JOINED, UPDATED or LEFT. A monitor tells more about members that are gone.
+        kind: JOINED, UPDATED or LEFT. Use a monitor to find out why a member is gone.
         member: The member after the change, or before it if the member is gone.
-        revision: Revision at which the change was seen.
+        revision: The revision at which the change was observed.
     """
 
     kind: ChangeKind
@@ -139,7 +139,7 @@ class PartyChange:
 
 
 class PartyMirrorBase(MemberMirror[PartyMember, C]):
-    """The members of a party, without those that are leaving."""
+    """The members of a party, excluding those that are leaving."""
 
     def __init__(self, backend: Backend, party: str) -> None:
         start = party_prefix(party)
@@ -191,14 +191,14 @@ class AsyncMembership(AsyncEphemeral[PartyMember]):
 
 
 class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
-    """A group of processes that know each other: ``async with client.party("workers").join({"role": "x"}) as me: ...``.
+    """A group of cooperating processes: ``async with client.party("workers").join({"role": "x"}) as me: ...``.
 
     `join` makes this process a member, and `wait` waits for a number of members. While the party is open as a context
     manager, `members` lists the current members, and `changes` yields them and every later change.
 
     Args:
-        name: Name of the party.
-        timeout: Time limit for opening the party, by default the client's timeout.
+        name: The name of the party.
+        timeout: The timeout for opening the party. Defaults to the client's timeout.
 
     Raises:
         UsageError: If the name is not a string or is empty.
@@ -220,12 +220,12 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
     def members(self) -> tuple[PartyMember, ...]:
         """The members, oldest first, kept up to date in the background while the party is open.
 
-        If the server cannot be reached, these are the members that were seen last.
+        While the server is unreachable, these are the last known members.
 
         Raises:
             UsageError: If the party has not been opened.
             ClosedError: If the party or its client is closed.
-            RequestRefused: If the client may not read the party any more.
+            RequestRefused: If access to the party was revoked.
         """
         return self._mirror.members
 
@@ -247,9 +247,9 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
 
         Args:
             metadata: Arbitrary strings that are visible to other members.
-            ttl: Seconds after which a member whose process died is removed.
-            id: Id of the member. Random by default.
-            timeout: Time limit for joining, by default the client's timeout.
+            ttl: How long it takes to remove a member whose process has crashed.
+            id: The member's ID. Random by default.
+            timeout: The timeout for joining. Defaults to the client's timeout.
 
         Raises:
             UsageError: If an argument is invalid.
@@ -262,7 +262,7 @@ class AsyncParty(AsyncLiveView[PartyMirror, PartyChange]):
 
         Args:
             count: Number of members. 0 returns the current members immediately.
-            timeout: Seconds to wait. There is no limit by default, and 0 does not wait.
+            timeout: How long to wait. The default is to wait forever; 0 does not wait.
 
         Raises:
             WaitTimeout: If there were fewer members when the timeout expired.

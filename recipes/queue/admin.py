@@ -19,7 +19,7 @@ class ActiveJob:
     """A job that a consumer is processing.
 
     Attributes:
-        id: The id that `put` returned.
+        id: The ID that `put` returned.
         value: The encoded item.
         attempts: How many times the job has been delivered, including this time.
         put_at: The Unix time at which the job was put, by the producer's clock; 0 if unknown.

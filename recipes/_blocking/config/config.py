@@ -164,7 +164,7 @@ class Config(LiveView[ConfigMirror[T], ConfigChange[T]]):
         failure = None if self._following is None else self._following.failure
         if failure is None:
             return state.error
-        return failure if isinstance(failure, CoordError) else ClosedError(f"it is no longer followed: {failure!r}")
+        return failure if isinstance(failure, CoordError) else ClosedError(f"updates have stopped: {failure!r}")
 
     @property
     def stale(self) -> bool:

@@ -64,7 +64,7 @@ class PeriodicJob(Named):
         )
 
     def pause(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Start no scheduled runs until `resume` is called, even after restarts. A run in progress continues.
+        """Suspend scheduled runs until `resume` is called, even across restarts. A run in progress continues.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.
@@ -72,7 +72,7 @@ class PeriodicJob(Named):
         self._write(Put(self._keys.paused), timeout)
 
     def resume(self, *, timeout: Timeout = DEFAULT) -> None:
-        """Resume the schedule. As after an outage, the latest missed run is caught up if `grace` allows it.
+        """Resume the schedule. As after an outage, the latest missed run is executed if it is within `grace`.
 
         Raises:
             CallTimeout, OutcomeUnknown: If the server is unreachable.

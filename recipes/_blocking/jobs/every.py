@@ -46,15 +46,16 @@ class Every(Named):
     Each run starts at most once in the cluster. It also works as a decorator.
 
     Args:
-        every: Time between two runs: seconds, a `timedelta`, or text like ``"5m"`` and ``"1h30m"``. Runs are due at
-            whole multiples of it since the epoch, in UTC. Or a cron expression: ``"0 3 * * *"``.
-        name: Name of the job, the same in all processes.
-        timezone: Time zone of a cron expression, like ``"Europe/Berlin"``. UTC by default.
-        ttl: Seconds after which a leader that died is replaced.
-        offset: How much later than the multiples runs are due: ``every("1d", offset="3h")``.
-        grace: How late a run may begin, at least one second. By default until the next one is due.
-        keep: How many runs are kept, from 1 to 1000.
-        guard: Name of the function's parameter that gets the guard of the leader.
+        every: The interval between runs, as seconds, a `timedelta`, or a string such as ``"5m"`` or ``"1h30m"``. Runs
+            are due at whole multiples of the interval since the epoch, in UTC. A cron expression such as ``"0 3 * *
+            *"`` is also accepted.
+        name: The name of the job, which must be the same in all processes.
+        timezone: The time zone of a cron expression, such as ``"Europe/Berlin"``. Defaults to UTC.
+        ttl: How long it takes to replace a crashed leader, in seconds.
+        offset: Delays every run by this duration: ``every("1d", offset="3h")``.
+        grace: How late a run may start, at least one second. By default it may start until the next one is due.
+        keep: The number of runs to keep, from 1 to 1000.
+        guard: The name of the function parameter that receives the leader's guard.
 
     Raises:
         UsageError: If the name is empty, a duration, the cron expression or the time zone is invalid, or `keep` is out
@@ -105,7 +106,7 @@ class Every(Named):
         return when ``ended`` is set. Closing the client stops the job and waits for a run in progress.
 
         Raises:
-            UsageError: If the function cannot be called this way.
+            UsageError: If the function has an incompatible signature or is of the wrong kind.
             ClosedError: If the client was closed.
         """
         self._check(function)
@@ -117,7 +118,7 @@ class Every(Named):
         """Like `start`, but run in the calling thread or task. This calls `coord.exit_on_sigterm`.
 
         Raises:
-            UsageError: If the function cannot be called this way.
+            UsageError: If the function has an incompatible signature or is of the wrong kind.
             ClosedError: If the client was closed.
             ForkedError, RequestRefused: If a request fails permanently.
         """
@@ -126,7 +127,7 @@ class Every(Named):
         run_blocking(self._program(self._client._backend, function))
 
     def __call__(self, function: Callable[P, R]) -> ScheduledFunction[P, R]:
-        """Decorator: the function can still be called, and has the methods `start`, `run` and `history`.
+        """Decorate a function, adding the methods `start`, `run` and `history`. It can still be called directly.
 
         Nothing runs before `start` or `run` is called, so importing a module does not start jobs.
 
@@ -177,7 +178,7 @@ class Every(Named):
                     with lost_on_close(backend, held):
                         run_blocking(job.lead(held, by, body))
             except LEADERSHIP_ENDED as end:
-                logger.info("this process does not lead %r anymore: %s", self.name, end)
+                logger.info("this process is no longer the leader of %r: %s", self.name, end)
 
         while True:
             run_blocking(retry_forever(backend, repr(self), lead, ttl=self._options.ttl))

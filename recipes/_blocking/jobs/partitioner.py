@@ -29,10 +29,10 @@ from coord.recipes.jobs.partitioner import (
 
 
 class Shard(ShardBase, Guard):
-    """A shard that this member owns. It is a guard, with the methods of a lock's guard.
+    """A shard that this member owns. It has the same methods as a lock's guard.
 
     Attributes:
-        number: Number of the shard, from 0.
+        number: The shard number, starting at 0.
     """
 
 
@@ -40,21 +40,21 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
     """Divides shards among the members of a group: ``with client.partitioner("orders", shards=4) as part: ...``.
 
     Entering the block joins the group, and leaving it releases all shards. Whenever a member joins, leaves or dies, the
-    shards are divided again: all members own the same number or one more, and as few shards as possible change their
-    owner. A shard never has two owners at a time.
+    shards are rebalanced so that the members' shares differ by at most one and as few shards as possible move. A shard
+    never has two owners at a time.
 
     Args:
-        name: Name of the group.
-        shards: Number of shards. They are numbered from 0. To change it, deploy the new number to one process after the
-            other: members with the new number own nothing until most members use it.
-        on_release: Called with shards before they are released, so that their work can be finished: on the event loop
-            in asyncio, otherwise in a separate thread.
-        grace: Time limit for `on_release`, after which the shards are released regardless.
-        ttl: Seconds after which others get the shards of a member that died.
-        timeout: Time limit for joining. Shards that could not be claimed in this time are claimed later.
+        name: The name of the group.
+        shards: The number of shards, which are numbered from 0. To change it, roll out the new number one process at a
+            time; members with the new number own nothing until they are the majority.
+        on_release: Called with shards before they are released, so that work on them can finish. It runs on the event
+            loop in asyncio and otherwise in a separate thread.
+        grace: The time limit for `on_release`, after which the shards are released regardless.
+        ttl: How long it takes to reassign the shards of a crashed member.
+        timeout: The timeout for joining. Shards that are not claimed in time are claimed later.
 
     Raises:
-        UsageError: If the name is not a string or is empty, or the number or a duration is invalid.
+        UsageError: If an argument is invalid.
 
     Example:
         >>> import coord
@@ -86,12 +86,12 @@ class Partitioner(LiveView[Share, ShardChange[Shard]]):
 
     @property
     def owned(self) -> Mapping[int, Shard]:
-        """The shards that this member owns now and is not releasing, by number. Each is a guard.
+        """The shards that this member currently owns and is not releasing, by number. Each is a guard.
 
         Raises:
             UsageError: If the partitioner has not been opened.
             ClosedError: If the partitioner or its client is closed.
-            RequestRefused: If the client may not read or write the group any more.
+            RequestRefused: If access to the group was revoked.
         """
         return cast("Mapping[int, Shard]", self._mirror.snapshot)
 

@@ -34,7 +34,7 @@ from coord.recipes.jobs.progress import (
 
 
 class Reporter(EphemeralBase[ProgressPart]):
-    """Reports one part of a job, until `finish` or `fail` ends it. `Progress.begin` returns it."""
+    """Reports on one part of a job until `finish` or `fail` is called. Returned by `Progress.begin`."""
 
     _pace: ClassVar[float] = REPORT_INTERVAL_SECONDS
 
@@ -49,7 +49,7 @@ class Reporter(EphemeralBase[ProgressPart]):
 
     @property
     def part(self) -> ProgressPart:
-        """The part as it was reported last."""
+        """The part as last reported."""
         return self._value
 
     def report(self, done: float, message: str | None = None, *, total: float | None = None) -> None:
@@ -58,9 +58,9 @@ class Reporter(EphemeralBase[ProgressPart]):
         The latest report is written in the background, at most twice a second.
 
         Args:
-            done: How much is done, of `total`.
-            message: What to show; None keeps the last message.
-            total: How much there is to do, if that has changed.
+            done: The amount of work completed, out of `total`.
+            message: A status message. None keeps the previous one.
+            total: The total amount of work, if it has changed.
 
         Raises:
             UsageError: If a number or the message is invalid.
@@ -74,9 +74,8 @@ class Reporter(EphemeralBase[ProgressPart]):
         """Mark the part as FINISHED. Has no effect if it has already ended.
 
         Raises:
-            CallTimeout, OutcomeUnknown: If the end was not written in time. While the client is open, it keeps trying
-                in the background.
-            RequestRefused, HistoryLost, ClosedError.
+            CallTimeout, OutcomeUnknown: If the outcome was not written in time. The client keeps trying in the
+                background until it is closed. RequestRefused, HistoryLost, ClosedError.
         """
         self._finish(PartState.FINISHED, "", timeout)
 
@@ -95,35 +94,35 @@ class Reporter(EphemeralBase[ProgressPart]):
         with self._lock:
             if self._closed:
                 return
-            self._check_open()  # A forked child that leaves the block must not end the part of its parent.
+            self._check_open()  # A forked child that leaves the block must not end its parent's part.
             self._closed = True
             part = self._value = end_part(self._value, state, error)
         last_value: bytes | None = part._encode()
         end_time_key = END_TIMES + b"%016x-%s" % (milliseconds(self._wall()), part.run.id.encode())
         try:
-            # This may be repeated or arrive late, because only this worker uses these keys.
+            # Duplicate or delayed requests are harmless, because only this worker uses these keys.
             ops = (Put(part.ended_key, part._encode()), Put(end_time_key, part.ended_key), Delete(part.key))
             run_blocking(Retrier(self._client._backend, client_deadline(self._client, timeout)).txn(Txn(then=ops)))
             last_value = None
         finally:
             assert self._declared is not None  # a part always has one
-            # If the end could not be written, the client writes it to the key of the running part before it
-            # deletes that. Followers see it there.
+            # If the outcome could not be written, the client writes it to the running part's key before deleting that
+            # key, so that watchers still see it.
             run_blocking(self._declared.withdraw(last_value))
 
 
 class Progress:
-    """Report or follow a job's progress: ``with client.progress("import-42", total=9) as part: part.report(1)``.
+    """Report or watch a job's progress: ``with client.progress("import-42", total=9) as part: part.report(1)``.
 
-    The block is one worker's part of the job. At its end the part is FINISHED, or FAILED if an exception leaves the
-    block. `status` and `changes` show all parts of the job together.
+    The block is one worker's part of the job. Leaving it marks the part as FINISHED, or as FAILED if an exception was
+    raised. `status` and `changes` combine all parts of the job.
 
     Args:
-        job: Name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
-        total: How much there is to do in this part; None if unknown.
-        part: Name of this worker's part, so that another worker can do it again. Without a name each part is a new one.
-        ttl: Seconds after which the part of a worker that died is VANISHED.
-        timeout: Seconds to wait when the part begins and ends, by default those of the client.
+        job: The name of the job. Use a new name each time it runs, because ended parts are kept for an hour.
+        total: The total amount of work in this part; None if unknown.
+        part: The name of this worker's part, which lets another worker retry it. By default, every part is distinct.
+        ttl: How long after a worker crashes its part becomes VANISHED.
+        timeout: The timeout for starting and ending the part. Defaults to the client's timeout.
 
     Raises:
         UsageError: If a name is empty or an argument is invalid.
@@ -179,7 +178,7 @@ class Progress:
 
     def __enter__(self) -> Reporter:
         if self._reporter is not None:
-            raise UsageError(f"the progress of {self.job!r} is already reported by this object; use another one")
+            raise UsageError(f"this object is already reporting the progress of {self.job!r}; create another one")
         self._reporter = self.begin()
         return self._reporter
 
@@ -196,7 +195,7 @@ class Progress:
             error.add_note(f"this failure could not be written to the progress of {self.job!r}: {trouble}")
 
     def status(self, *, timeout: Timeout = DEFAULT) -> ProgressStatus:
-        """The current progress of the job.
+        """Return the current progress of the job.
 
         Raises:
             CallTimeout, RequestRefused, ClosedError.
@@ -209,7 +208,8 @@ class Progress:
         """Iterate over the progress of the job: the current status, then a new one after each change.
 
         Args:
-            parts: How many parts the job has. The iteration ends when at least so many have ended and none runs.
+            parts: The number of parts in the job. Iteration stops when at least that many have ended and none is
+                running.
 
         Raises:
             UsageError: If the number is invalid.

@@ -35,8 +35,7 @@ class RLock(Acquirable[ReentrantGuard]):
     Args:
         name: The name of the lock.
         owner: An owner name that threads and tasks can share. The default is the calling thread or task.
-        ttl: Seconds after which the lock is free again if its holder dies or cannot reach the server. If the owner
-            acquires it again, the first one's counts.
+        ttl: As for `lock`. Nested acquisitions keep the TTL of the first one.
         timeout: As for `lock`.
         on_lost: Called with each guard if ownership is lost.
 

@@ -48,7 +48,7 @@ class RWLock:
 
     Args:
         name: The name of the lock.
-        ttl: Seconds after which a holder that dies or cannot reach the server loses it.
+        ttl: As for `lock`.
         timeout: As for `lock`.
         on_lost: Called with the guard if ownership is lost.
 
@@ -83,11 +83,11 @@ class RWLock:
         return f"<{type(self).__name__} {self.name!r}>"
 
     def read(self) -> ReadLock:
-        """The read side."""
+        """Return the shared (read) lock."""
         return self._read
 
     def write(self) -> WriteLock:
-        """The write side."""
+        """Return the exclusive (write) lock."""
         return self._write
 
     def contenders(self, *, timeout: Timeout = DEFAULT) -> list[Contender]:

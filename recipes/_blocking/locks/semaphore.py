@@ -31,7 +31,7 @@ class Semaphore(Acquirable[Permit]):
     Args:
         name: The name of the semaphore.
         value: The number of permits. Acquiring raises `UsageError` if it differs from the stored number.
-        ttl: Seconds after which the permit of a holder that dies or cannot reach the server is free again.
+        ttl: How long a permit outlives a holder that has crashed or lost its connection.
         timeout: As for `lock`.
         on_lost: Called with the guard if a permit is lost.
 
@@ -73,8 +73,8 @@ class Semaphore(Acquirable[Permit]):
 
         Raises:
             UsageError: If the number is invalid.
-            CallTimeout: If it timed out; it may have been applied.
-            RequestRefused, HistoryLost, ClosedError.
+            CallTimeout: If the timeout expired. The change may have been applied. RequestRefused, HistoryLost,
+            ClosedError.
         """
         check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
         backend = self._client._backend

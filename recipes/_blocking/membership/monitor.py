@@ -25,11 +25,11 @@ class Monitor(Openable[MonitorMirror]):
     While the monitor is open, it passes each event to `on_event`, and `members` lists the current members.
 
     Args:
-        party: Name of the party.
-        on_event: Called with each event while the monitor is open: on the event loop in asyncio, otherwise on a thread
-            of its own.
-        mass: If more than this share of the members vanishes within 15 s, there is a MASS_EXPIRY event. 1 means never.
-        timeout: Time limit for opening the monitor, by default the client's timeout.
+        party: The name of the party.
+        on_event: Called with each event while the monitor is open, on the event loop in asyncio and otherwise in a
+            separate thread.
+        mass: Emit MASS_EXPIRY if more than this fraction of the members vanishes within 15 seconds. 1 disables it.
+        timeout: The timeout for opening the monitor. Defaults to the client's timeout.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -67,7 +67,7 @@ class Monitor(Openable[MonitorMirror]):
         Raises:
             UsageError: If the monitor has not been opened.
             ClosedError: If the monitor or its client is closed.
-            RequestRefused: If the client may not read the party any more.
+            RequestRefused: If access to the party was revoked.
         """
         return self._mirror.members
 
@@ -78,7 +78,7 @@ class Monitor(Openable[MonitorMirror]):
         """Iterate over all events, beginning with the current members.
 
         Raises:
-            RequestRefused: If the client may not read the party.
+            RequestRefused: If the server denied access to the party.
             ClosedError: If the client was closed.
         """
         with closing(MonitorMirror(self._client._backend, self._party, MassExpiryDetector(self._mass))) as follower:

@@ -46,14 +46,14 @@ class Membership(Ephemeral[PartyMember]):
 
 
 class Party(LiveView[PartyMirror, PartyChange]):
-    """A group of processes that know each other: ``with client.party("workers").join({"role": "x"}) as me: ...``.
+    """A group of cooperating processes: ``with client.party("workers").join({"role": "x"}) as me: ...``.
 
     `join` makes this process a member, and `wait` waits for a number of members. While the party is open as a context
     manager, `members` lists the current members, and `changes` yields them and every later change.
 
     Args:
-        name: Name of the party.
-        timeout: Time limit for opening the party, by default the client's timeout.
+        name: The name of the party.
+        timeout: The timeout for opening the party. Defaults to the client's timeout.
 
     Raises:
         UsageError: If the name is not a string or is empty.
@@ -75,12 +75,12 @@ class Party(LiveView[PartyMirror, PartyChange]):
     def members(self) -> tuple[PartyMember, ...]:
         """The members, oldest first, kept up to date in the background while the party is open.
 
-        If the server cannot be reached, these are the members that were seen last.
+        While the server is unreachable, these are the last known members.
 
         Raises:
             UsageError: If the party has not been opened.
             ClosedError: If the party or its client is closed.
-            RequestRefused: If the client may not read the party any more.
+            RequestRefused: If access to the party was revoked.
         """
         return self._mirror.members
 
@@ -102,9 +102,9 @@ class Party(LiveView[PartyMirror, PartyChange]):
 
         Args:
             metadata: Arbitrary strings that are visible to other members.
-            ttl: Seconds after which a member whose process died is removed.
-            id: Id of the member. Random by default.
-            timeout: Time limit for joining, by default the client's timeout.
+            ttl: How long it takes to remove a member whose process has crashed.
+            id: The member's ID. Random by default.
+            timeout: The timeout for joining. Defaults to the client's timeout.
 
         Raises:
             UsageError: If an argument is invalid.
@@ -117,7 +117,7 @@ class Party(LiveView[PartyMirror, PartyChange]):
 
         Args:
             count: Number of members. 0 returns the current members immediately.
-            timeout: Seconds to wait. There is no limit by default, and 0 does not wait.
+            timeout: How long to wait. The default is to wait forever; 0 does not wait.
 
         Raises:
             WaitTimeout: If there were fewer members when the timeout expired.
