@@ -19,6 +19,6 @@ up, are:
 
 `unknown_senders` filters messages from outside the configuration before they are passed to the node.
 
-Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"; Ongaro's thesis; etcd-io/raft. The
-behaviour is that of etcd-io/raft unless a docstring says otherwise.
+Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm"; Ongaro's thesis; etcd-io/raft.
+Behaviour matches etcd-io/raft unless a docstring says otherwise.
 """

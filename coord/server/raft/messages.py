@@ -40,7 +40,7 @@ flight.
 """
 
 TRANSFER = b"transfer"
-"""Context of a vote request in a leadership transfer. Voters answer it although they hear from the leader."""
+"""The context of a leadership transfer's vote request, which voters accept even with an active leader."""
 
 
 @dataclass(slots=True)

@@ -37,7 +37,7 @@ class SnapshotReceiver:
         request_parts: Callable[[int, StateRequest], AsyncIterator[StateResponse]],
         install: Callable[[Message, IncomingSnapshot], Awaitable[None]],
     ) -> None:
-        """`request_parts` asks a member for its snapshot; `install` gets the offer and the complete snapshot."""
+        """`request_parts` requests a member's snapshot; `install` receives the offer and the complete snapshot."""
         self._incoming = incoming
         self._request_parts = request_parts
         self._install = install

@@ -134,7 +134,7 @@ class LmdbBackend:
 
     def seal(self, index: int, term: int) -> None:
         """Mark all effects up to the log position (index, term) as written and eligible for flushing."""
-        invariant((index, term) >= self.applied, "the sealed position went back", index=index, before=self.applied)
+        invariant((index, term) >= self.applied, "the sealed position regressed", index=index, before=self.applied)
         for overlay in self._overlays.values():
             fresh = overlay.fresh
             if fresh.keys or fresh.deleted:  # inlined because it runs for every entry and bucket

@@ -80,7 +80,7 @@ class MemoryBackend:
 
     def seal(self, index: int, term: int) -> None:
         """Mark all effects up to the log position (index, term) as written."""
-        invariant(index >= self.applied[0], "the sealed position moved backwards", index=index, applied=self.applied)
+        invariant(index >= self.applied[0], "the sealed position regressed", index=index, applied=self.applied)
         self.applied = (index, term)
 
     @property

@@ -124,7 +124,7 @@ class WatchHub:
 
     def _advance(self, watcher: Watcher, budget: int) -> Steps[None]:
         stream, store = watcher.stream, self._store
-        if not (stream.has_room or watcher.batch):  # or thousands of watchers would each read a batch and discard it
+        if not (stream.has_room or watcher.batch):  # avoids reading and discarding thousands of batches
             del self.lagging[watcher]
             stream.block(watcher)
             return
