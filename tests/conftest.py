@@ -18,7 +18,7 @@ from tests.support.servers import CLUSTER, ETCD, KINDS, ServerMissing, ServerPro
 
 _prefixes = itertools.count()
 
-settings.register_profile("unhurried", deadline=None)  # a busy machine takes long, and is right all the same
+settings.register_profile("unhurried", deadline=None)  # a busy machine is slow but still correct
 settings.load_profile("unhurried")
 
 
@@ -34,9 +34,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Let signals mean something: runs in the background ignore SIGINT, and under nohup SIGHUP. Children would, too.
+    """Restore default signal handling, which children inherit: background jobs ignore SIGINT, and nohup SIGHUP.
 
-    Tests of what a signal does would then fail on one machine and pass on another.
+    Otherwise signal tests would fail on one machine and pass on another.
     """
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -61,7 +61,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` deselects
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Mark the tests that need a program of etcd, which `make test` leaves out."""
+    """Mark the tests that need an etcd binary, which `make test` excludes."""
     for item in items:
         kind = item.callspec.params.get("server_kind", "") if hasattr(item, "callspec") else ""
         if str(kind).startswith(ETCD) or "etcdctl" in item.fixturenames:
@@ -69,7 +69,7 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
 
 
 def make_server(kind: str, **options: object) -> ServerProcess:
-    """A prepared server; a test whose kind of server is missing is skipped, and fails in CI."""
+    """Prepare a server. If this kind is not installed, skip the test, or fail it in CI."""
     if kind == CLUSTER:
         return FaultyCluster(**options)  # type: ignore[arg-type]  # as below
     try:
@@ -82,13 +82,13 @@ def make_server(kind: str, **options: object) -> ServerProcess:
 
 @pytest.fixture(scope="session")
 def server_kind(request: pytest.FixtureRequest) -> str:
-    """One of `KINDS`, or "cluster"; every test that asks for a server runs once for each."""
+    """One of `KINDS`, or "cluster". Every test that uses a server runs once per kind."""
     return str(request.param)
 
 
 @pytest.fixture(scope="session")
 def server(server_kind: str) -> Iterator[ServerProcess]:
-    """One server of the kind for the whole session; tests keep to their own `prefix` and never compact it."""
+    """A server shared by the whole session. Tests stay within their `prefix` and never compact it."""
     with make_server(server_kind) as process:
         yield process.start()
         if isinstance(process, FaultyCluster):
@@ -103,7 +103,7 @@ def endpoint(server: ServerProcess) -> str:
 
 @pytest.fixture
 def fresh_server(server_kind: str) -> Iterator[Callable[..., ServerProcess]]:
-    """Starts servers of the kind for this test alone: ``fresh_server("--max-txn-ops=4")``."""
+    """A factory for servers private to this test: ``fresh_server("--max-txn-ops=4")``."""
     started: list[ServerProcess] = []
 
     def start(*flags: str, **options: object) -> ServerProcess:
@@ -118,7 +118,7 @@ def fresh_server(server_kind: str) -> Iterator[Callable[..., ServerProcess]]:
 
 @pytest.fixture(autouse=True)
 def _forget_default_client() -> Iterator[None]:
-    """Keep the settings of one test from the next, and from the processes that it starts."""
+    """Keep one test's settings from leaking into the next, or into its subprocesses."""
     yield
     if (sync := sys.modules.get("coord._client.default_client.blocking")) and (
         sync._default is not None or sync.configured
@@ -132,13 +132,13 @@ def _forget_default_client() -> Iterator[None]:
 
 @pytest.fixture
 def prefix() -> bytes:
-    """A key prefix that no other test of any run against the same server uses."""
+    """A key prefix that is unique across all tests and runs."""
     return b"%x.%x/" % (os.getpid(), next(_prefixes))
 
 
 @pytest.fixture
 def sigterm() -> Iterator[None]:
-    """For tests that raise SIGTERM in this process: its handler is the default one at first, and again afterwards."""
+    """Install the default SIGTERM handler before and after a test that raises the signal in this process."""
     before = signal.signal(signal.SIGTERM, signal.SIG_DFL)
     yield
     signal.signal(signal.SIGTERM, before)

@@ -1,4 +1,4 @@
-"""The commands for operators, run in this process against a server."""
+"""Operator commands, run in-process against a server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server on a socket whose responses a test decides; HTTP/2 by a library of others."""
+"""A scriptable HTTP/2 server, built on a third-party library."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ class Connection:
     """One client.
 
     Attributes:
-        requests: how many of it came whole.
-        given_up: streams that the client wants no response on.
-        ended: released when the connection has ended.
+        requests: Number of complete requests received.
+        given_up: Streams that the client has cancelled.
+        ended: Released when the connection closes.
     """
 
     def __init__(self, server: Answering, client: socket.socket) -> None:
@@ -43,7 +43,7 @@ class Connection:
         self._h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False, header_encoding="utf-8"))
 
     def serve(self) -> None:
-        """Talk to the client until one of both goes."""
+        """Serve the client until either side disconnects."""
         self._serve()
         self.ended.release()
 
@@ -85,7 +85,7 @@ class Connection:
                 self._server.asked.post()
 
     def say(self, stream_id: int, message: bytes = b"") -> None:
-        """Answer a call."""
+        """Respond to a call."""
         self._h2.send_headers(stream_id, START)
         body = b"\0" + len(message).to_bytes(4, "big") + message
         for at in range(0, len(body), 16384):
@@ -93,33 +93,33 @@ class Connection:
         self._h2.send_headers(stream_id, [("grpc-status", "0")], end_stream=True)
 
     def respond(self, stream_id: int, message: bytes = b"") -> None:
-        """Answer one message of a stream that stays open."""
+        """Send one response and keep the stream open."""
         if stream_id not in self._streams:
             self._streams.add(stream_id)
             self._h2.send_headers(stream_id, START)
         self._h2.send_data(stream_id, b"\0" + len(message).to_bytes(4, "big") + message)
 
     def bad_gateway(self, stream_id: int) -> None:
-        """Answer as nginx does when the server behind it is down."""
+        """Respond as nginx does when its upstream is down."""
         self._h2.send_headers(stream_id, [(":status", "502"), ("content-type", "text/html")])
         self._h2.send_data(stream_id, b"<html>502 Bad Gateway</html>", end_stream=True)
 
     def refuse(self, stream_id: int) -> None:
-        """Say that a request was not looked at."""
+        """Reject a request as unprocessed."""
         self._h2.reset_stream(stream_id, h2.errors.ErrorCodes.REFUSED_STREAM)
 
     def nonsense(self) -> None:
-        """Send what is no frame, if the client is still there."""
+        """Send an invalid frame, if the client is still connected."""
         with contextlib.suppress(OSError):
             self._socket.sendall(self._h2.data_to_send() + b"\xff" * 9)
 
     def reset(self) -> None:
-        """Break the connection off."""
+        """Abort the connection."""
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         self._socket.close()
 
     def ping(self) -> bool:
-        """Send a PING; False if the client has gone."""
+        """Send a PING. Return False if the client has disconnected."""
         self._h2.ping(b"12345678")
         try:
             self.send()
@@ -128,7 +128,7 @@ class Connection:
         return True
 
     def send(self) -> None:
-        """Send what was said outside of `answer`."""
+        """Flush data that was queued outside `answer`."""
         self._socket.sendall(self._h2.data_to_send())
 
     def end(self) -> None:
@@ -140,14 +140,14 @@ class Answering:
     """Listens until `close`.
 
     Attributes:
-        answer: called with each request's connection and stream; says nothing unless a test wants it.
-        greets: False for one that takes connections and says nothing.
-        goes: True for one that says goodbye with its greeting.
-        converses: True for one that responds each message, and not the end of a request.
-        deaf: True for one that reads and does nothing with it.
-        max_streams: calls that it takes on one connection.
-        asked: posted after each request, and each that is given up.
-        connections: all of them so far.
+        answer: Called with each request's connection and stream. By default, no response is sent.
+        greets: If False, accept connections but send nothing.
+        goes: If True, send GOAWAY along with the preface.
+        converses: If True, respond to each message instead of waiting for the end of the request.
+        deaf: If True, discard all input.
+        max_streams: Maximum concurrent calls per connection.
+        asked: Posted after each request and each cancellation.
+        connections: All connections so far.
     """
 
     def __init__(
@@ -209,4 +209,4 @@ def _shut(each: socket.socket) -> None:
     try:
         each.shutdown(socket.SHUT_RDWR)
     except OSError:
-        return  # the client has gone
+        return  # the client has disconnected

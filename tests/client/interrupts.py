@@ -25,7 +25,7 @@ class Interrupt:
     """Calls a handler before one instruction.
 
     Attributes:
-        happened: Whether the handler was called. It is not if fewer instructions were executed.
+        happened: Whether the handler was called. False if fewer instructions were executed.
     """
 
     def __init__(self, number: int, modules: tuple[ModuleType | type, ...]) -> None:
@@ -37,7 +37,7 @@ class Interrupt:
         self._errors: list[Exception] = []
 
     def during(self, work: Work, handler: Work) -> None:
-        """Call `work` and interrupt it with `handler`. Errors of both are raised here. A deadlock is a failure."""
+        """Call `work` and interrupt it with `handler`. Re-raise errors from either, and fail on deadlock."""
         self._handler = handler
         thread = threading.Thread(target=self._run, args=(work,), daemon=True)
         thread.start()
@@ -48,7 +48,7 @@ class Interrupt:
 
     def _run(self, work: Work) -> None:
         sys._getframe().f_trace_opcodes = True  # Python 3.12 reports instructions only if this is set here
-        sys.settrace(self._enter)  # for this thread alone
+        sys.settrace(self._enter)  # for this thread only
         try:
             work()
         except Exception as error:
@@ -73,16 +73,16 @@ class Interrupt:
 
 
 def _file_and_prefix(wanted: ModuleType | type) -> tuple[str | None, str]:
-    """The file of a module or class, and what the qualified names of its functions begin with."""
+    """Return the file of a module or class, and the prefix of its functions' qualified names."""
     if isinstance(wanted, ModuleType):
         return wanted.__file__, ""
     return sys.modules[wanted.__module__].__file__, f"{wanted.__qualname__}."
 
 
 def everywhere(*modules: ModuleType | type) -> Iterator[Interrupt]:
-    """Yield an interrupt for each instruction that runs in these modules or classes, until one does not happen."""
+    """Yield an interrupt for each instruction executed in these modules or classes, until one does not fire."""
     for number in itertools.count():
-        for _ in range(2):  # Python 3.13 reports the instructions of a function from its second run on
+        for _ in range(2):  # Python 3.13 reports a function's instructions only from its second call
             interrupt = Interrupt(number, modules)
             yield interrupt
             if interrupt.happened:

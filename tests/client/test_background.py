@@ -1,4 +1,4 @@
-"""Background tasks: started, stopped, and their errors reported. No server is needed."""
+"""Starting and stopping background tasks, and reporting their errors. No server is needed."""
 
 from __future__ import annotations
 
@@ -234,7 +234,7 @@ def test_closing_an_asyncio_backend_under_a_task_is_not_a_failure() -> None:
 
 
 def test_a_forked_child_cannot_start_tasks_if_the_server_is_in_the_parent(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The backend is looked up for each task, since it refuses."""
+    """The backend is looked up for each task, because the lookup can fail."""
 
     def refuse(_client: Client) -> None:
         raise ForkedError("the server stayed in the parent process")

@@ -1,4 +1,4 @@
-"""What waits in the caller's thread: what it holds up is told, and why it was in vain. There is no server."""
+"""Blocking waits warn when they stall an event loop, and report why they timed out. No server is needed."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ def wait(backend: BlockingBackend, seconds: float) -> None:
 
 
 def test_a_wait_that_blocks_a_loop_warns_once(backend: BlockingBackend) -> None:
-    """Somebody waited for a lock inside of a web framework's `async def`, and nothing else was served meanwhile."""
+    """Regression: waiting for a lock inside a web framework's `async def` silently blocked all other requests."""
 
     async def main() -> None:
-        wait(backend, LONG / 2)  # not long enough to be worth a word
+        wait(backend, LONG / 2)  # too short to warn about
         with pytest.warns(RuntimeWarning, match=r"use coord\.aio") as reported:
             wait(backend, LONG * 2)
         if sys.version_info >= (3, 12):
@@ -72,7 +72,7 @@ def test_waits_that_time_out_report_the_cause(backend: BlockingBackend) -> None:
 
 
 def test_a_server_that_accepts_connections_and_does_not_answer_is_reported() -> None:
-    """A web framework answers 503 then, and 409 if a caller else has the lock."""
+    """A web framework returns 503 in this case, and 409 if another caller holds the lock."""
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
         connect(f"http://127.0.0.1:{silent.getsockname()[1]}") as client,

@@ -1,4 +1,4 @@
-"""The descriptions of calls: method, message, whether a call may be repeated, and how errors are judged."""
+"""Call descriptors: method, message, retry safety and error classification."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_calls_that_may_be_repeated(call: calls.Call[Any]) -> None:
         (calls.txn(ops.Txn(then=(ops.get("k"),))), True),
         (calls.txn(ops.Txn(then=(ops.get("k", serializable=True),))), False),
         (calls.txn(ops.Txn(then=(ops.get("k", serializable=True), ops.get("l")))), True),
-        # etcd answers it from the member's own state.
+        # etcd serves it from the member's local state.
         (calls.txn(ops.Txn()), False),
         (calls.status("a:1"), False),
         (calls.members(linearizable=True), False),

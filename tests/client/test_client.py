@@ -1,4 +1,4 @@
-"""Arguments of a client."""
+"""Client arguments."""
 
 from __future__ import annotations
 

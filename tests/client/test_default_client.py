@@ -19,7 +19,7 @@ from coord.recipes.election import AsyncLeadership
 
 @pytest.fixture(autouse=True)
 def _as_in_a_new_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Whoever asks the environment where to connect fails."""
+    """Fail on any attempt to read the endpoint from the environment."""
     monkeypatch.setenv("COORD_ENDPOINTS", "no://where")
     yield
     for choice in defaults.client_choices.copy():
@@ -52,7 +52,7 @@ def test_asyncio_recipes_are_made_anywhere_and_used_in_a_loop() -> None:
 
 
 async def stored(key: str) -> str | None:
-    """What a default client of asyncio reads."""
+    """Read through the default asyncio client."""
     async with coord.aio.default_client() as client:
         found = await client.get(key)
     return None if found is None else found.text
@@ -67,7 +67,7 @@ def test_configure_is_for_threads_and_event_loops() -> None:
     for _ in range(2):
         assert asyncio.run(stored("a")) == "1"
     client.close()
-    assert coord.default_client().get("a") is None  # the settings stay: it is another server in this process
+    assert coord.default_client().get("a") is None  # the settings are kept, although the in-process server is a new one
 
 
 def test_configure_never_leaves_something_on_another_server(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,7 +102,7 @@ def test_a_chosen_client_stays_the_default_until_its_block_is_left() -> None:
             assert coord.default_client() is chosen is second
         assert coord.default_client() is first
     with pytest.raises(ClosedError):
-        coord.lock("stock").acquire()  # and not the server that the environment names
+        coord.lock("stock").acquire()  # not the server named in the environment
 
 
 def test_a_chosen_client_of_asyncio_stays_the_default_and_other_loops_connect_alike() -> None:
@@ -126,7 +126,7 @@ def test_a_blocking_choice_holds_for_asyncio_too() -> None:
 
 
 def test_a_recipe_keeps_the_client_that_was_the_default_when_it_was_made() -> None:
-    """A lock excluded nobody once another client was the default, and a closed queue's consumer connected anew."""
+    """Regression: after the default client changed, locks lost exclusion and a closed queue's consumer reconnected."""
     with coord.connect("memory://") as first, coord.connect("memory://") as second:
         with coord.use_as_default(first):
             visits = coord.counter("visits")

@@ -1,4 +1,4 @@
-"""Calls in a signal's handler, which interrupts the main thread anywhere: also in the midst of a call."""
+"""Calls from a signal handler, which can interrupt the main thread anywhere, even during another call."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def answer(known: History, sent: Mark, revision: int, cluster: int = 1) -> None:
 
 
 def in_a_thread(work: Any, *arguments: Any) -> None:
-    """As the keeper does its renewals, which must go on while a handler runs."""
+    """The keeper's renewals work this way, and must continue while a handler runs."""
     thread = threading.Thread(target=work, args=arguments, daemon=True)
     thread.start()
     thread.join()
@@ -50,7 +50,7 @@ def in_a_thread(work: Any, *arguments: Any) -> None:
 
 @pytest.mark.parametrize("elsewhere", [False, True])
 def test_a_response_during_another(elsewhere: bool) -> None:
-    """The handler's call waited forever for a lock that its own thread held."""
+    """Regression: the handler's call deadlocked on a lock held by its own thread."""
     for interrupt in everywhere(history):
         known = History()
         answer(known, known.mark, 5)
@@ -160,7 +160,7 @@ def test_a_renewal_that_is_interrupted_by_another_or_by_the_close(responding: An
 
         def renew(made: Pool = made) -> None:
             with contextlib.suppress(*(Broken, ClientClosed) if closes else ()):
-                for _ in range(2):  # the second one on the stream of the first
+                for _ in range(2):  # the second reuses the first one's stream
                     assert made.call_on_stream(methods.LEASE_KEEP_ALIVE.path, b"", now() + 20, None) == b"renewed"
 
         interrupt.during(renew, made.close if closes else renew)

@@ -58,7 +58,7 @@ class FakeHub:
 
 
 class FakeBackend(BackendBase):
-    """A backend in which nothing happens while one waits."""
+    """A backend in which nothing happens during a wait."""
 
     def __init__(self) -> None:
         self._hub = self.hub = FakeHub()
@@ -101,7 +101,7 @@ def test_entering_waits_for_the_confirmation() -> None:
 
 
 def test_a_watch_for_deletions_does_not_report_existing_keys() -> None:
-    """After a compaction, a program that cleans up after deletions did so for every existing key."""
+    """Regression: after a compaction, code that cleans up after deletions ran for every existing key."""
     backend = FakeBackend()
     spec = WatchSpec(b"a", b"c", 10, puts=False)
     watch = Watch(backend, spec, on_compacted="resync", timeout=None, opening=5.0).open()

@@ -1,4 +1,4 @@
-"""What listeners are told of clients and recipes."""
+"""The events that clients and recipes emit."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def client(seen: list[AnyEvent]) -> Iterator[coord.Client]:
 
 
 def ownership(seen: list[AnyEvent]) -> list[tuple[str, ...]]:
-    """Acquisitions and their ends, in a few words."""
+    """Summarize the acquisitions and how they ended."""
     words: list[tuple[str, ...]] = []
     for event in seen:
         if isinstance(event, Acquired):

@@ -23,7 +23,7 @@ def _unused_resolver() -> Iterator[None]:
 
 
 class Caller:
-    """A thread that uses the resolver until it is told to stop."""
+    """A thread that uses the resolver until it is stopped."""
 
     def __init__(self) -> None:
         self.inside = threading.Event()
@@ -71,7 +71,7 @@ def test_look_ups_wait_for_a_fork_in_progress() -> None:
 
 
 def test_the_thread_that_forks_may_use_the_resolver() -> None:
-    """A fork hook or a destructor may do so, and would wait for itself."""
+    """A fork hook or a destructor may do this, and would deadlock."""
     fork._before_fork()
     fork.enter_resolver()
     fork.leave_resolver()

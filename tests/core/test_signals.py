@@ -1,4 +1,4 @@
-"""`coord.exit_on_sigterm`: SIGTERM leaves all `with` blocks before the program ends."""
+"""`coord.exit_on_sigterm`: SIGTERM unwinds all `with` blocks before the process exits."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_asyncio_run_waits_until_all_tasks_have_left_their_blocks() -> None:
         try:
             await asyncio.Event().wait()
         finally:
-            await asyncio.sleep(0)  # the loop still runs: a lock can be given back
+            await asyncio.sleep(0)  # the loop is still running, so a lock can be released
             left.append(name)
 
     async def main() -> None:
@@ -57,7 +57,7 @@ def test_asyncio_run_waits_until_all_tasks_have_left_their_blocks() -> None:
 
 def test_an_existing_handler_is_kept() -> None:
     def handler(*_: object) -> None:
-        """The program's own."""
+        """The application's own handler."""
 
     signal.signal(signal.SIGTERM, handler)
     coord.exit_on_sigterm()
@@ -76,7 +76,7 @@ def lead(client: coord.Client, work: Callable[[], object]) -> None:
     def job(_leader: Leadership) -> None:
         work()
 
-    job()  # as a call it is a lock like any other
+    job()  # when called, it is an ordinary lock
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
     job.run()
 
@@ -99,13 +99,13 @@ def test_long_running_decorators_call_it(run: Callable[[coord.Client, Callable[[
         if signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
             signal.raise_signal(signal.SIGTERM)
         elif calls > 3:
-            client.close()  # nobody asked for it, and a periodic job would go on
+            client.close()  # not requested, and a periodic job would keep running
 
     with coord.connect("memory://") as client:
         with pytest.raises(SystemExit):
             run(client, work)
         assert calls
-        assert client.range("job", prefix=True, count_only=True).count <= 1  # a periodic job remembers its run
+        assert client.range("job", prefix=True, count_only=True).count <= 1  # a periodic job records its run
 
 
 def test_long_running_asyncio_decorators_call_it() -> None:

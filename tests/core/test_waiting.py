@@ -1,4 +1,4 @@
-"""Waiting in threads and in asyncio tasks ends by a post or after the given time."""
+"""A wait in a thread or asyncio task returns on a post or a timeout."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_mailbox_wait_returns_whether_there_was_a_post() -> None:
     box = Mailbox()
     for _ in range(1000):
         box.post()
-    assert box._queue.qsize() == 1  # a busy thread does not find thousands
+    assert box._queue.qsize() == 1  # they do not pile up for a busy thread
     assert [box.wait(0), box.wait(0)] == [True, False]
 
 

@@ -4,9 +4,9 @@
     python -m tests.e2e.etcd_suites --all           # every test that applies
     python -m tests.e2e.etcd_suites TestWatch TestCurlV3Auth
 
-Each test has a process, a time limit, a folder and a network of its own: all use the same ports, and a test that
-hangs would end the others. What a test printed is in `.etcd/suites/TEST/output`. The exit code is 1 if a test
-fails that `FAILING` does not name.
+Each test gets its own process, timeout, directory and network, because they all use the same ports and one hung test
+would abort the rest. Output goes to `.etcd/suites/TEST/output`. The exit code is 1 if a test that is not listed in
+`FAILING` fails.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ HOME = BUILT / "suites"
 SUITES = ("common", "e2e")
 LIMIT_S = 150
 REPEATED_MAX = 4
-"""A busy machine can make a test fail, so it gets a second run. More failures than this are no accident."""
+"""Failed tests are retried once, since a busy machine can cause failures. More failures than this are real."""
 
 SELECTION = (
     *("TestAlarm", "TestAuthGracefulDisable", "TestAuthLeaseKeepAlive", "TestAuthTxn", "TestCompact"),
@@ -60,7 +60,7 @@ NOT_APPLICABLE = {
     "TestEtctlutlMigrate",
     "It reads the debug log of Go's HTTP/2 library.": "TestAuthority",
 }
-"""Tests that only etcd can pass, and that are not counted: why, and patterns of their names."""
+"""Tests that only etcd can pass, which are not counted. Maps reasons to name patterns."""
 
 FAILING = {
     "coord does not keep the hashes of compactions. Its check after a compaction hashes all data.": (
@@ -83,7 +83,7 @@ FAILING = {
     "They need `--discovery-insecure-skip-tls-verify`, which coord refuses.": "TestClusterOf3UsingV3Discovery_*",
     "It reads a file that the Go module of the tests does not contain.": "TestEtcdExampleConfig",
 }
-"""Tests that fail, and are counted as failures: why, and patterns of their names."""
+"""Known failures, which are counted as such. Maps reasons to name patterns."""
 
 _ETCD = """#!/bin/sh
 [ "$1" = --version ] && exec echo "etcd Version: {version}"  # asked for each member; Python would take a second
@@ -97,11 +97,11 @@ _ALONE = (
 
 
 class NoNamespaces(Exception):
-    """This machine cannot give a test a network of its own."""
+    """This machine cannot create network namespaces."""
 
 
 def main() -> int:
-    """Run the tests and print a line for each, then the numbers. Returns the exit code."""
+    """Run the tests, print a line for each and the totals, and return the exit code."""
     options = _options()
     try:
         _check_namespaces()
@@ -144,7 +144,7 @@ def _options() -> argparse.Namespace:
 
 
 def _reason(table: dict[str, str], name: str) -> str:
-    """Why a test is in the table; empty if it is not."""
+    """Return the reason why a test is in the table, or an empty string."""
     return next((why for why, patterns in table.items() if any(fnmatch(name, each) for each in patterns.split())), "")
 
 
@@ -164,7 +164,7 @@ def _check_namespaces() -> None:
 
 
 def _prepare() -> Path:
-    """Build the programs where the tests look for them; returns the folder of etcd's tests."""
+    """Build the binaries where the tests expect them, and return etcd's test directory."""
     for name in ("etcdctl", "etcdutl"):
         link = HOME / "bin" / name
         link.parent.mkdir(parents=True, exist_ok=True)
@@ -187,7 +187,7 @@ def _names(suite: str, sources: Path) -> list[str]:
 
 
 def _run(suite: str, name: str, sources: Path) -> str:
-    """Run one test, print how it ended, and return that."""
+    """Run one test, then print and return its result."""
     home, began = HOME / name, time.monotonic()
     shutil.rmtree(home, ignore_errors=True)
     (home / suite).mkdir(parents=True)

@@ -1,8 +1,8 @@
 """Kubernetes on coord: `make kubernetes` compares an unmodified API server on coord with one on etcd.
 
-Each stores ConfigMaps in three members. What Kubernetes relies on must hold: conflicting updates are refused, lists in
-pages are complete, a watch reports every change in order, and no object is lost with the leader. Speed and pauses are
-only printed, because they depend on the machine.
+Each stores ConfigMaps in a three-member cluster. The guarantees that Kubernetes relies on must hold: conflicting
+updates are rejected, paginated lists are complete, a watch reports every change in order, and no object is lost when
+the leader fails. Throughput and pauses depend on the machine, so they are only printed.
 
 kube-apiserver is built with Go from the modules that `tests/etcd/kubernetes` pins. The rest takes about a minute.
 """
@@ -54,7 +54,7 @@ class ApiServer:
     certificate: Path
 
     def is_ready(self) -> bool:
-        """Whether it serves requests, and has created the namespace `default`, which it does a moment later."""
+        """Return whether it serves requests and has created the `default` namespace, which happens slightly later."""
         try:
             return all(
                 requests.get(self.url + path, headers=HEADERS, verify=str(self.certificate), timeout=5).ok
@@ -76,10 +76,10 @@ class ConfigMaps:
     session: aiohttp.ClientSession
 
     async def ask(self, method: str, name: str = "", body: object = None, **query: str | int) -> Any:
-        """Send a request about a ConfigMap, or about all of them, and return the answer.
+        """Send a request for one ConfigMap or for all of them, and return the response.
 
         Raises:
-            aiohttp.ClientError: it failed or was refused.
+            aiohttp.ClientError: If the request failed or was rejected.
         """
         async with self.session.request(method, f"{PATH}/{name}".rstrip("/"), json=body, params=query) as response:
             return await response.json()
@@ -100,7 +100,7 @@ class ConfigMaps:
                 return found
 
     async def changes(self, revision: str, count: int) -> list[tuple[str, str]]:
-        """The next changes after a revision, as a watch reports them: what happened, and to which ConfigMap."""
+        """Watch from a revision and return the next changes, each as its type and ConfigMap."""
         found: list[tuple[str, str]] = []
         async with self.session.get(PATH, params={"watch": "1", "resourceVersion": revision}) as response:
             while len(found) < count:
@@ -117,9 +117,9 @@ def api_server(kind: str, program: Path) -> Iterator[ApiServer]:
         home = Path(directory)
         key, tokens, log = home / "key.pem", home / "tokens", home / "log"
         subprocess.run(["openssl", "genpkey", "-algorithm", "RSA", "-out", key], check=True, capture_output=True)
-        tokens.write_text('secret,tester,1,"system:masters"\n')  # the rate of this group's requests is not limited
+        tokens.write_text('secret,tester,1,"system:masters"\n')  # this group is not rate-limited
         command = [
-            *(sys.executable, "-m", "coord._system.launch", "exec", str(os.getpid())),  # ends with this process
+            *(sys.executable, "-m", "coord._system.launch", "exec", str(os.getpid())),  # exits with this process
             str(program),
             f"--etcd-servers={','.join(member.endpoint for member in members)}",
             "--bind-address=127.0.0.1",
@@ -149,7 +149,7 @@ def api_server(kind: str, program: Path) -> Iterator[ApiServer]:
 
 
 async def check_conflicts(maps: ConfigMaps) -> None:
-    """Of two updates of the same version, the second is refused."""
+    """The second of two updates to the same version is rejected."""
     read = await maps.create("contended")
     await maps.ask("PUT", "contended", {**read, "data": {"value": "first"}})
     with pytest.raises(aiohttp.ClientResponseError, match="409"):
@@ -172,7 +172,7 @@ async def by_clients(request: Callable[[str], Awaitable[object]], names: Iterabl
 
 
 async def measure_round(maps: ConfigMaps) -> dict[str, float]:
-    """Create, read, update and delete ConfigMaps while a watch follows; returns requests per second."""
+    """Create, read, update and delete ConfigMaps under a watch. Return the requests per second."""
     names = [f"object-{number:04}" for number in range(OBJECTS)]
     read: dict[str, Any] = {}
 
@@ -202,7 +202,7 @@ async def measure_round(maps: ConfigMaps) -> dict[str, float]:
 
 
 async def lose_leader(maps: ConfigMaps, leader: ServerProcess) -> dict[str, float]:
-    """Kill the leader while clients create ConfigMaps; returns how they noticed it."""
+    """Kill the leader while clients create ConfigMaps, and return the impact on them."""
     created: dict[str, float] = {}  # and when it was acknowledged
     durations, failures = [], []
     killed_at = time.monotonic() + SECONDS_BEFORE_KILL
@@ -232,12 +232,12 @@ async def lose_leader(maps: ConfigMaps, leader: ServerProcess) -> dict[str, floa
 
 
 async def compare(on_coord: ApiServer, on_etcd: ApiServer) -> None:
-    """Check both, and print their figures."""
+    """Check both servers and print their results."""
     async with asyncio.timeout(RUN_SECONDS), on_coord.connect() as first, on_etcd.connect() as second:
         both = ConfigMaps(first), ConfigMaps(second)
         for maps in both:
             await check_conflicts(maps)
-        # In turn, so that whatever else the machine does disturbs both alike.
+        # Alternate, so that background load affects both equally.
         rounds = [[await measure_round(maps) for maps in both] for _ in range(ROUNDS)]
         leaders = leader_of(on_coord.members), leader_of(on_etcd.members)
         pauses = [await lose_leader(maps, leader) for maps, leader in zip(both, leaders, strict=True)]

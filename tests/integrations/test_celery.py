@@ -15,7 +15,7 @@ from tests.support.waiting import until
 
 
 class Sending(Scheduler):
-    """Remembers what it sent."""
+    """Records what it sent."""
 
     def send_task(self, name: str, *_: object, **__: object) -> None:
         self.sent = [*getattr(self, "sent", []), name]

@@ -1,4 +1,4 @@
-"""What Django's checks say about coord's server, and the names of commands."""
+"""Django system checks for the coord server, and command names."""
 
 import pytest
 from django.conf import settings

@@ -1,4 +1,4 @@
-"""The integration with FastAPI and Starlette, in one process. tests/e2e/integrations has real servers."""
+"""The FastAPI and Starlette integration, in one process. tests/e2e/integrations has real servers."""
 
 import asyncio
 import contextlib
@@ -20,7 +20,7 @@ from tests.support.waiting import PATIENCE, until
 
 
 def make() -> tuple[Coord, FastAPI]:
-    """An application with a server of its own."""
+    """An application with its own server."""
     bound = Coord("orders", url="memory://", address="10.0.0.7:80")
     return bound, FastAPI(lifespan=bound.lifespan)
 
@@ -253,7 +253,7 @@ async def listen() -> asyncio.Server:
 
 
 async def registered(client: coord.aio.Client) -> str:
-    """The address of the only instance, once there is one."""
+    """Wait for the only instance and return its address."""
     async with client.discover("orders") as view:
         return (await view.pick(timeout=PATIENCE)).address
 

@@ -28,7 +28,7 @@ SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 
 @contextmanager
 def serving(credentials: Any = None, host: str = "127.0.0.1", **options: Any) -> Iterator[str]:
-    """The address of a server that answers health checks."""
+    """The address of a server that responds to health checks."""
     server = grpc.server(ThreadPoolExecutor(4))
     add_health(server, **options)
     if credentials is None:

@@ -1,4 +1,4 @@
-"""httpx, requests and aiohttp send a request again only if it cannot take effect twice."""
+"""httpx, requests and aiohttp retry a request only if it cannot take effect twice."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ NOT_LISTENING = "127.0.0.1:1"
 
 
 class Send(Protocol):
-    """Sends a request with a body, and returns the answer."""
+    """Sends a request with a body and returns the response."""
 
     def __call__(self, method: str, url: str = URL, timeout: float = 20) -> str: ...
 
 
 class Shop(ThreadingHTTPServer):
-    """Answers requests, or reads them and closes the connection."""
+    """Responds to requests, or reads them and closes the connection."""
 
     def __init__(self, *, answers: bool = True, tls: ssl.SSLContext | None = None) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)

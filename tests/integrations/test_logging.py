@@ -1,4 +1,4 @@
-"""Log messages name what their thread or task holds."""
+"""Log messages include the locks that their thread or task holds."""
 
 import asyncio
 import logging

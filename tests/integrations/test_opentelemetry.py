@@ -1,4 +1,4 @@
-"""Spans and metrics of OpenTelemetry."""
+"""OpenTelemetry spans and metrics."""
 
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider

@@ -1,4 +1,4 @@
-"""The metrics of Prometheus, and the files that it reads."""
+"""Prometheus metrics and target files."""
 
 import json
 import threading

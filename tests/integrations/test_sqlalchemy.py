@@ -32,7 +32,7 @@ def test_a_former_owner_is_refused_once_the_next_one_has_written(engine: Engine)
         write(engine, old)
         client.lease.revoke(old.lease)
         with client.lock("stock") as new:
-            write(engine, old)  # nobody else has written yet
+            write(engine, old)  # no other owner has written yet
             write(engine, new)
             write(engine, new)
             with pytest.raises(LockLost, match="a later owner has written") as caught:

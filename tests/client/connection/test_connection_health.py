@@ -26,7 +26,7 @@ PATIENCE = 20.0
 
 
 class Reports:
-    """Reports of requests, and the resulting states."""
+    """Request outcomes and the resulting states."""
 
     def __init__(self) -> None:
         self.monitor = HealthMonitor()
@@ -62,7 +62,7 @@ def test_a_lease_that_ends_in_an_outage_is_lost_until_there_is_a_response() -> N
     reported.answer()
     reported.outage(SUSPENDED_SECONDS)
     reported.monitor.lease_lost(EXPIRED)
-    reported.monitor.lease_lost(EXPIRED)  # another one of the same client
+    reported.monitor.lease_lost(EXPIRED)  # another connection of the same client
     reported.outage(60)
     assert (reported.monitor.health.state, reported.monitor.health.error) == (LOST, EXPIRED)
     reported.answer()
@@ -70,7 +70,7 @@ def test_a_lease_that_ends_in_an_outage_is_lost_until_there_is_a_response() -> N
 
 
 def test_a_lease_that_ends_while_the_server_answers_leaves_the_client_connected() -> None:
-    """Otherwise a program that makes no more requests would stay LOST."""
+    """Otherwise an application that makes no more requests would stay LOST."""
     reported = Reports()
     reported.answer()
     reported.monitor.lease_lost(EXPIRED)

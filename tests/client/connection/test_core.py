@@ -1,5 +1,5 @@
-"""What a failure means while the client is being closed, whose answers count, and what is said when none come; the rest
-is tested through the connections."""
+"""Failures during close, which responses count, and what is logged when none arrive. The connection tests cover the
+rest."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_anything_else_ended_with_the_client(write: bool, sent: bool) -> None:
 
 
 def answered(core: Core, cluster: int, pinned: Endpoint | None) -> None:
-    """A server of this cluster says how it is."""
+    """Simulate a status response from this cluster."""
     pending = core.begin(Call(methods.STATUS, None, id), None, once=False, pinned=pinned)
     response = methods.STATUS.response()
     response.header.cluster_id = cluster
@@ -47,7 +47,7 @@ def answered(core: Core, cluster: int, pinned: Endpoint | None) -> None:
 
 
 def test_the_status_of_another_cluster_says_nothing_of_this_one() -> None:
-    """A health check with a wrong address took every lock of the client."""
+    """Regression: a health check with a wrong address caused the client to lose all its locks."""
     core = Core(Settings((ENDPOINT,)), None)
     answered(core, 1, None)
     answered(core, 2, Endpoint("b:1"))
@@ -73,7 +73,7 @@ def test_a_strangers_status_is_not_what_the_own_cluster_is_measured_by() -> None
 
 
 class Asking:
-    """A client on a clock of the test's own, and what it said."""
+    """A client with a fake clock, and its log messages."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
         self.clock = ManualClock()
@@ -82,14 +82,14 @@ class Asking:
         self.core = Core(Settings((ENDPOINT, Endpoint("b:1"))), None)
 
     def fail(self, *, core: Core | None = None, pinned: Endpoint | None = None, status: Status = REFUSED) -> None:
-        """One call of one attempt."""
+        """Make one call with a single attempt."""
         core = core or self.core
         pending = core.begin(Call(methods.KV_RANGE, None, id), None, once=True, pinned=pinned)
         with pytest.raises(CoordError):
             core.failed(pending, Failure(status, ENDPOINT))
 
     def fail_for(self, seconds: int) -> None:
-        """A call each second."""
+        """Make one call per second."""
         for _ in range(seconds):
             self.fail()
             self.clock.advance(1)
@@ -105,7 +105,7 @@ def asking(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) ->
 
 
 def test_an_outage_is_logged_once_and_its_end_once(asking: Asking) -> None:
-    """A lock without a limit waited forever, and nobody knew for what."""
+    """Regression: a lock without a timeout waited forever and logged nothing."""
     asking.fail_for(3)
     assert not asking.said, "a server that restarts is there again sooner"
     asking.fail_for(60)
@@ -118,7 +118,7 @@ def test_an_outage_is_logged_once_and_its_end_once(asking: Asking) -> None:
     assert asking.said[1:] == ["a:1, b:1 is responding again after 3723 s"]
     asking.fail_for(60)
     assert len(asking.said) == 3, "the next one is logged again"
-    asking.core.heard()  # a message of a watch
+    asking.core.heard()  # a watch response
     assert len(asking.said) == 4
 
 
@@ -132,7 +132,7 @@ def test_an_outage_is_reported_once_for_all_connections_of_a_client(asking: Aski
 
 
 def test_rare_calls_that_all_fail_are_an_outage(asking: Asking) -> None:
-    """A web service whose every request failed after a second said that it was ready."""
+    """Regression: a web service reported ready although every request failed after a second."""
     asking.fail()
     asking.clock.advance(60)
     asking.fail()
@@ -144,7 +144,7 @@ def test_a_member_that_is_unreachable_is_not_an_outage(asking: Asking) -> None:
         asking.fail_for(2)
         answered(asking.core, 1, None)
         asking.fail_for(2)
-        asking.fail(status=statuses.COMPACTED)  # to be refused is a response, too
+        asking.fail(status=statuses.COMPACTED)  # a rejection counts as a response
     for _ in range(10):
         asking.fail(pinned=ENDPOINT)
         asking.clock.advance(1)

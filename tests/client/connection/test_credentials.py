@@ -34,7 +34,7 @@ def test_jwt_is_renewed_before_it_ends_however_much_it_is_used() -> None:
 
 
 def test_server_whose_clock_is_behind() -> None:
-    """Its tokens seem dead at birth; fetching one for each call would never end."""
+    """Its tokens appear to expire immediately; fetching a new one for each call would loop forever."""
     login = Login("me", "x")
     login.accepted(jwt(exp=900), 0.0, 1000.0)
     assert not login.needed(1.0)

@@ -1,4 +1,4 @@
-"""Which endpoint is asked."""
+"""Endpoint selection."""
 
 from __future__ import annotations
 

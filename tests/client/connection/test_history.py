@@ -28,7 +28,7 @@ def test_a_lower_revision_is_reported_once() -> None:
 
 
 def test_a_lower_term() -> None:
-    """The same cluster id, and a revision that has grown beyond the old one: a server on an empty disk, in use."""
+    """Same cluster ID, higher revision: a server that restarted on an empty disk and has since been written to."""
     history = History()
     answer(history, 9, term=7)
     with pytest.raises(HistoryLost, match="term 2"):

@@ -1,4 +1,4 @@
-"""The health of a client that makes no requests of its own."""
+"""The health of an idle client."""
 
 import pytest
 

@@ -40,7 +40,7 @@ DEADLINE = Status(4, "Deadline Exceeded")
 
 
 class Call:
-    """A call whose failures come from the test."""
+    """A call with scripted failures."""
 
     def __init__(self, *, write: bool = False, deadline: float | None = 5.0, once: bool = False) -> None:
         self.attempts = Attempts(deadline=deadline, write=write, once=once, started=0.0)
@@ -179,7 +179,7 @@ def test_reads_leave_time_for_other_endpoints() -> None:
 
 
 def test_unanswered_attempts_are_counted() -> None:
-    """So that a refusal after a repetition can mean "done already"."""
+    """This lets a rejection after a retry mean "already applied"."""
     call = Call()
     call.fail(REFUSED)
     call.fail(RESET)
@@ -194,7 +194,7 @@ def test_unanswered_attempts_are_counted() -> None:
         (DEFAULT, (107.0, False)),
         (None, (None, False)),
         (float("inf"), (None, False)),
-        (1e10, (None, False)),  # gRPC stood still: the deadline overflowed
+        (1e10, (None, False)),  # gRPC used to hang because the deadline overflowed
         (0, (100.0 + NO_WAIT, True)),
         (0.0, (100.0 + NO_WAIT, True)),
         (timedelta(0), (100.0 + NO_WAIT, True)),

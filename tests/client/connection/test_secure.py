@@ -64,7 +64,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 def serving(
     certificate: tuple[Path, Path], *, clients: Path | None = None, answer: Any = Connection.say
 ) -> Iterator[Answering]:
-    """A server that shows `certificate`, and asks for those that `clients` has issued."""
+    """A server that presents `certificate` and requires client certificates issued by `clients`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*certificate)
     context.set_alpn_protocols(["h2"])
@@ -79,7 +79,7 @@ def serving(
 
 
 def test_calls(ask: Ask, authority: Authority) -> None:
-    """Also with messages of many records, and with certificates that are given as text."""
+    """Covers messages that span many records, and certificates passed as strings."""
     given = authority.tls()
     assert isinstance(given.ca, Path)
     assert isinstance(given.cert, Path)
@@ -122,7 +122,7 @@ def test_a_server_without_tls(ask: Ask) -> None:
 
 
 def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -> None:
-    """The end of TLS was not noticed, and the next write on that connection would have had an unknown outcome."""
+    """Regression: a TLS shutdown went unnoticed, so the next write on the connection had an unknown outcome."""
     ends = threading.Event()
 
     def serve(listener: socket.socket, context: ssl.SSLContext) -> None:
@@ -164,7 +164,7 @@ def test_a_server_that_closes_tls_but_not_the_connection(authority: Authority) -
 
 
 def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authority, tmp_path: Path) -> None:
-    """The old one was shown for as long as the client lived, also when it had expired."""
+    """Regression: the client kept presenting the old certificate, even after it had expired."""
     ca = tmp_path / "ca.pem"
     ca.write_bytes(Authority(tmp_path / "old").ca.read_bytes())
     with serving(authority.issue("server")) as server:
@@ -172,7 +172,7 @@ def test_a_renewed_certificate_is_used_by_the_next_connection(authority: Authori
         with pytest.raises(Broken, match="not trusted"):
             calls.call(PATH, b"", now() + 20, None)
         ca.write_bytes(authority.ca.read_bytes())
-        os.utime(ca, ns=(1, 1))  # the clock of some file systems is coarse
+        os.utime(ca, ns=(1, 1))  # some file systems have coarse timestamps
         assert calls.call(PATH, b"", now() + 20, None) == b""
         calls.close()
 

@@ -1,4 +1,4 @@
-"""Closing a client ends what waits for the server: calls, and the readers of streams."""
+"""Closing a client interrupts pending calls and stream readers."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ SECONDS = 20.0
 
 @pytest.fixture
 def server() -> Iterator[Answering]:
-    """A server that takes requests and never answers."""
+    """A server that accepts requests and never responds."""
     made = Answering(lambda _connection, _stream_id: None)
     yield made
     made.close()
 
 
 async def asked(server: Answering) -> None:
-    """Wait until the server has a request."""
+    """Wait until the server has received a request."""
     assert await asyncio.to_thread(server.asked.wait, SECONDS)
 
 
@@ -91,7 +91,7 @@ def test_a_reader_that_is_cancelled_tells_the_server(server: Answering) -> None:
             task.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await task
-            await asked(server)  # posted for each call that is given up, too
+            await asked(server)  # also posted for each cancelled call
             assert server.connections[0].given_up == [1]
 
     asyncio.run(main())

@@ -45,7 +45,7 @@ def port() -> Iterator[int]:
 
 
 class Names:
-    """What is found under which name; `slow.test` takes until `go`."""
+    """Fake DNS records. Resolving `slow.test` blocks until `go`."""
 
     def __init__(self, known: Callable[..., Any]) -> None:
         self.found: dict[str, list[str]] = {}
@@ -56,7 +56,7 @@ class Names:
     def look_up(self, host: str, port: str, *_: Any, **options: Any) -> Any:
         if options.get("flags"):
             return self._known(host, port, **options)
-        host.encode("idna")  # as the true one does
+        host.encode("idna")  # as the real one does
         self.asked += 1
         if host == "slow.test":
             self.go.wait(20)
@@ -112,7 +112,7 @@ def test_an_unknown_host_name(dialled: Dial) -> None:
 
 
 def test_a_slow_lookup_is_shared(names: Names, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Later calls wait for the same lookup. Otherwise one that takes longer than a call would never succeed."""
+    """Later calls share the pending lookup. Otherwise a lookup slower than the call timeout would never succeed."""
     names.found["slow.test"] = ["127.0.0.1"]
     address = Address("slow.test:1")
     for _ in range(3):
@@ -130,7 +130,7 @@ def test_a_slow_lookup_is_shared(names: Names, monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_lookup_without_a_thread(names: Names, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python 3.12 starts none once its exit handlers run."""
+    """Python 3.12 cannot start threads once its exit handlers are running."""
     names.found["host.test"] = ["127.0.0.1"]
 
     def start(_self: threading.Thread) -> None:

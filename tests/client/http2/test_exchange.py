@@ -1,4 +1,4 @@
-"""The client's side of HTTP/2 against a library of others, which refuses whatever breaks the protocol."""
+"""The HTTP/2 client, tested against a third-party library that rejects any protocol violation."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def framed(message: bytes) -> bytes:
 
 
 class Server:
-    """The other end, and the client."""
+    """The client and its peer."""
 
     def __init__(self) -> None:
         self.h2 = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False, header_encoding="utf-8"))
@@ -40,17 +40,17 @@ class Server:
         self.receive(self.client.preface())
 
     def receive(self, said: bytes) -> None:
-        """Take what the client said, and tell it what the library says to that, until both are silent."""
+        """Exchange data between the client and the library until neither has more to send."""
         while said:
             self.events += self.h2.receive_data(said)
             said = self.client.receive(self.h2.data_to_send())
 
     def tell(self) -> None:
-        """Let the client hear what was done with the library."""
+        """Deliver the library's pending output to the client."""
         self.receive(self.client.receive(self.h2.data_to_send()))
 
     def ask(self, message: bytes = b"question") -> int:
-        """Have the client ask; returns the stream's number."""
+        """Send a request from the client and return its stream ID."""
         self.request = UnaryCall()
         self.receive(self.client.start(self.request, BLOCK, message))
         opened = [each for each in self.events if isinstance(each, h2.events.RequestReceived)]
@@ -221,7 +221,7 @@ def test_a_call_that_is_reset(code: int, meaning: int) -> None:
 
 
 def test_more_concurrent_calls_than_the_server_accepts() -> None:
-    """The others wait for their turn, also for good."""
+    """The other streams wait their turn, indefinitely if necessary."""
     server = Server()
     server.h2.update_settings({h2.settings.SettingCodes.MAX_CONCURRENT_STREAMS: 2})
     server.tell()
@@ -244,7 +244,7 @@ def test_more_concurrent_calls_than_the_server_accepts() -> None:
 
 
 def test_room_that_comes_in_small_pieces() -> None:
-    """Each piece was shared out immediately, in frames that became ever smaller."""
+    """Regression: each piece was divided up immediately, producing ever smaller frames."""
     server = Server()
     asked = []
     for _ in range(20):
@@ -270,7 +270,7 @@ def test_a_request_that_is_given_up(size: int) -> None:
 
 
 def test_a_server_that_goes() -> None:
-    """What it took it responds; what it did not take can be done elsewhere, even if it must not be done twice."""
+    """Accepted requests get a response. The rest can be retried elsewhere, even if they are not idempotent."""
     server = Server()
     call = server.ask()
     server.client.receive(frame(frames.GOAWAY, 0, 0, frames.TWO_NUMBERS.pack(call, frames.NO_ERROR)))
@@ -331,12 +331,12 @@ def test_messages_on_a_stream() -> None:
 
 
 def test_a_server_waits_for_a_reader_that_is_behind() -> None:
-    """One long message is let in whole; of many messages only as many as the window holds."""
+    """A single long message is accepted whole; multiple messages are limited by the window."""
     server = Server()
     stream_id, stream = open_stream(server)
 
     def fill(data: bytes) -> int:
-        """Send as much of `data` as the window allows; returns what is left of it."""
+        """Send as much of `data` as the window allows, and return the rest."""
         while data and (room := min(server.h2.local_flow_control_window(stream_id), 16384)):
             server.h2.send_data(stream_id, data[:room])
             data = data[room:]
@@ -381,7 +381,7 @@ def test_what_is_not_http2(said: bytes) -> None:
     [b"\x15\x03\x01\0\2\2\x46", b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"],
 )
 def test_a_server_that_expects_tls(said: bytes) -> None:
-    """An alert of OpenSSL's, and what Go's servers say."""
+    """An OpenSSL alert, and the response of a Go server."""
     client: Exchange[UnaryCall] = Exchange()
     with pytest.raises(ProtocolError, match="use https://"):
         client.receive(said)

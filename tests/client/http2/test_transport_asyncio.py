@@ -1,4 +1,4 @@
-"""Calls of tasks over connections of our own."""
+"""The asyncio HTTP/2 transport."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def server() -> Iterator[Answering]:
 
 
 def run(server: Answering, main: Callable[[AsyncPool], Awaitable[Any]]) -> None:
-    """Run `main` with a pool; nothing may be left of it."""
+    """Run `main` with a pool, and check that nothing leaks."""
 
     async def whole() -> None:
         calls = AsyncPool(server.endpoint)
@@ -49,12 +49,12 @@ async def call(calls: AsyncPool, message: bytes = b"", seconds: float | None = S
 
 
 async def heard(server: Answering) -> None:
-    """Until the server got something."""
+    """Wait until the server has received something."""
     assert await asyncio.to_thread(server.asked.wait, SECONDS)
 
 
 def silent(_connection: Connection, _stream_id: int) -> None:
-    """Take a request and say nothing."""
+    """Accept a request without responding."""
 
 
 @pytest.mark.linux
@@ -62,7 +62,7 @@ def test_a_connection_that_was_closed_meanwhile(server: Answering) -> None:
     async def main(calls: AsyncPool) -> None:
         await call(calls)
         server.connections[0].end()
-        assert server.connections[0].ended.acquire(timeout=SECONDS)  # and the loop has not looked since
+        assert server.connections[0].ended.acquire(timeout=SECONDS)  # the loop has not polled since
         assert await call(calls) == b""
         assert len(server.connections) == 2
 
@@ -84,7 +84,7 @@ def test_a_server_that_takes_connections_and_says_nothing(server: Answering, mon
 
 
 def test_a_slow_call_does_not_affect_a_concurrent_one(server: Answering) -> None:
-    """It costs nobody else the response, nor the next one a new connection."""
+    """Other calls still get their responses, and the next call reuses the connection."""
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
 
@@ -109,7 +109,7 @@ def test_a_slow_call_does_not_affect_a_concurrent_one(server: Answering) -> None
 
 
 def test_a_call_on_a_connection_that_is_used_no_more(server: Answering) -> None:
-    """It may end, and then the connection does; and closing ends it too."""
+    """The stream may finish, which closes the connection. Closing the pool also ends it."""
     waiting: list[tuple[Connection, int]] = []
     server.answer = lambda *request: waiting.append(request)
 
@@ -179,7 +179,7 @@ def test_a_server_that_goes_as_it_greets(server: Answering) -> None:
 
 
 def test_a_connection_that_ends_before_the_call_that_waited_for_it(server: Answering) -> None:
-    """Its request was given to a connection that nobody read anymore, and waited forever."""
+    """Regression: the request was assigned to a connection with no reader, and hung forever."""
 
     async def main(calls: AsyncPool) -> None:
         await calls.connect(None)
@@ -193,7 +193,7 @@ def test_a_connection_that_ends_before_the_call_that_waited_for_it(server: Answe
 
 
 def test_a_response_before_a_connection_that_broke(server: Answering) -> None:
-    """What could not be sent behind it is no reason to throw it away."""
+    """A later send failure must not discard the response."""
 
     def answer(connection: Connection, stream_id: int) -> None:
         connection.say(stream_id, b"yes")
@@ -207,7 +207,7 @@ def test_a_response_before_a_connection_that_broke(server: Answering) -> None:
         assert calls._connection is not None
         asked = asyncio.create_task(call(calls))
         await asyncio.sleep(0)
-        assert server.connections[0].ended.acquire(timeout=SECONDS)  # and the loop has not looked since
+        assert server.connections[0].ended.acquire(timeout=SECONDS)  # the loop has not polled since
         calls._connection._write(b"something")
         assert await asked == b"yes"
 
@@ -216,7 +216,7 @@ def test_a_response_before_a_connection_that_broke(server: Answering) -> None:
 
 @pytest.mark.linux
 def test_a_response_that_came_while_the_loop_was_blocked(server: Answering) -> None:
-    """The loop reads a part of it, and then looks at the clock."""
+    """The loop reads part of it, then checks the clock."""
     server.answer = lambda connection, stream_id: connection.say(stream_id, b"x" * 4_000_000)
 
     async def main(calls: AsyncPool) -> None:
@@ -306,7 +306,7 @@ def test_closing_ends_who_waits_for_a_connection(server: Answering) -> None:
 
 @pytest.mark.parametrize("closed", [False, True])
 def test_a_loop_that_ends_first(server: Answering, closed: bool) -> None:
-    """As with the default client of a loop. asyncio's own transports complain then."""
+    """This happens with a loop's default client. asyncio's own transports emit a warning in that case."""
     calls = AsyncPool(server.endpoint)
     asyncio.run(call(calls))
     if closed:
@@ -330,7 +330,7 @@ def test_nobody_listens(server: Answering, caplog: pytest.LogCaptureFixture) -> 
 
 @pytest.mark.linux
 def test_a_call_that_is_cancelled_at_any_moment(server: Answering) -> None:
-    """The server is told, the next call works, and no task is left that makes a connection."""
+    """The server is notified, the next call works, and no connecting task is leaked."""
 
     async def main(calls: AsyncPool) -> None:
         for turns in range(200):

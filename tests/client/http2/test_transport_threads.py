@@ -1,4 +1,4 @@
-"""Calls over connections of our own: which connection, and what ends a call."""
+"""The blocking HTTP/2 transport: connection selection and call termination."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ PATH = "/service/Method"
 
 
 def silent(_connection: Connection, _stream_id: int) -> None:
-    """Take a request and say nothing."""
+    """Accept a request without responding."""
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ class InterruptedByTest(Exception):
 
 
 class Calling:
-    """A call in a thread."""
+    """A call running in a thread."""
 
     def __init__(self, calls: Pool, message: bytes = b"", seconds: float | None = 20) -> None:
         self._work = (calls, message, seconds)
@@ -89,7 +89,7 @@ def test_threads_have_connections_of_their_own(server: Answering, calls: Pool) -
 
 
 def test_connections_that_nobody_needs_any_more(server: Answering, calls: Pool) -> None:
-    """A burst leaves none behind; and what forwards connections forgets silent ones, silently."""
+    """A burst must not leak connections, and middleboxes silently drop idle ones."""
     pipes = [calls._connect(now() + 20) for _ in range(5)]
     for each in pipes:
         calls._give_back(each)
@@ -103,7 +103,7 @@ def test_connections_that_nobody_needs_any_more(server: Answering, calls: Pool) 
 
 
 def test_a_connection_that_was_closed_meanwhile(server: Answering, calls: Pool) -> None:
-    """A request on it might have been applied, for all that anybody knows."""
+    """The outcome of a request sent on it would be unknown."""
     call(calls)
     server.connections[0].end()
     (idle,) = calls._idle
@@ -124,7 +124,7 @@ def test_a_server_that_takes_connections_and_says_nothing(
 
 
 def test_a_conversation(server: Answering, calls: Pool) -> None:
-    """Its stream stays open. If the server was restarted since, the next request gets a new one."""
+    """The stream stays open. If the server has restarted since, the next request opens a new one."""
     server.converses = True
     server.answer = lambda connection, stream_id: connection.respond(stream_id, b"%d" % connection.requests)
 
@@ -146,7 +146,7 @@ def test_a_conversation(server: Answering, calls: Pool) -> None:
 def test_a_stream_whose_reader_is_woken_all_the_time(
     server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As by threads that wait for locks. A frozen server went unnoticed for as long as they came."""
+    """Regression: while threads waiting for locks kept sending requests, a frozen server went undetected."""
     monkeypatch.setattr(transport_threads, "KEEPALIVE_SECONDS", 0.0)
     monkeypatch.setattr(transport_threads, "KEEPALIVE_TIMEOUT_SECONDS", 0.1)
     waker = Waker()
@@ -182,7 +182,7 @@ def test_a_time_that_ends_before_the_whole_request_was_sent(server: Answering, c
 
 
 def test_one_that_takes_too_long_costs_the_others_nothing(server: Answering, calls: Pool) -> None:
-    """With every call that timed out an overloaded server got as many new connections as there were threads."""
+    """Regression: each timeout made every thread open a new connection to the overloaded server."""
     pipes = [calls._connect(now() + 20) for _ in range(5)]
     for each in pipes:
         calls._give_back(each)
@@ -205,7 +205,7 @@ def test_an_idle_connection_to_a_frozen_server(server: Answering, calls: Pool) -
 
 
 def test_a_server_that_says_goodbye_to_a_request(server: Answering, calls: Pool) -> None:
-    """Some end a connection after so many requests; the next one is on its way then."""
+    """Some servers close a connection after a number of requests, when the next one is already in flight."""
     server.answer = Connection.refuse
     call_ends = Calling(calls)
     assert call_ends.end() == status.NOT_TAKEN
@@ -220,7 +220,7 @@ def test_a_server_that_says_goodbye_to_a_request(server: Answering, calls: Pool)
 
 
 def test_a_response_is_not_lost_with_the_connection(server: Answering, calls: Pool) -> None:
-    """What the client says to a PING behind it can meet a closed connection."""
+    """The client's reply to a later PING may hit a closed connection."""
 
     def answer(connection: Connection, stream_id: int) -> None:
         connection.say(stream_id, b"yes")
@@ -234,7 +234,7 @@ def test_a_response_is_not_lost_with_the_connection(server: Answering, calls: Po
 
 @pytest.mark.parametrize("seconds", [None, 20])
 def test_a_time_limit_of_the_programs_own(server: Answering, calls: Pool, seconds: float | None) -> None:
-    """A signal's handler that raises a TimeoutError is a common one, and an OSError; it counted as ours."""
+    """Regression: signal handlers often raise TimeoutError, an OSError, which was mistaken for a socket error."""
     server.answer = silent
 
     def limit(*_: Any) -> None:
@@ -251,7 +251,7 @@ def test_a_time_limit_of_the_programs_own(server: Answering, calls: Pool, second
 
 
 def test_a_server_that_goes_as_it_greets(server: Answering, calls: Pool) -> None:
-    """What is asked behind its goodbye is never answered."""
+    """Requests sent after the GOAWAY never get a response."""
     server.goes = True
     with pytest.raises(Broken, match="no more requests") as caught:
         call(calls)
@@ -259,7 +259,7 @@ def test_a_server_that_goes_as_it_greets(server: Answering, calls: Pool) -> None
 
 
 def test_a_request_that_was_sent_whole(server: Answering, calls: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is sent last may be a response to a PING, and fail; the write was applied three times."""
+    """Regression: the last send may be a PING reply that fails. The write was then applied three times."""
     send = PooledConnection.send
 
     def failing(self: PooledConnection, data: bytes, until: float | None) -> None:
@@ -320,7 +320,7 @@ def test_a_socket_file_that_is_not_there(tmp_path: Path) -> None:
 
 
 def test_a_call_during_another(server: Answering) -> None:
-    """A signal's handler that uses the client."""
+    """A signal handler that uses the client."""
     for interrupt in everywhere(transport_threads):
         calls = Pool(server.endpoint)
         interrupt.during(partial(call, calls), partial(call, calls))
@@ -372,7 +372,7 @@ def test_the_server_hears_of_the_end_though_a_child_has_the_socket(server: Answe
 
 
 def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By a signal's handler. It must not read what its parent waits for, nor end the connection."""
+    """A child forked by a signal handler must not read its parent's response or close the connection."""
     calls = Pool(server.endpoint)
     parents = calls._connect(None)
     copy = os.dup(parents._socket.fileno())  # as the parent has one
@@ -386,9 +386,9 @@ def test_a_child_that_is_forked_during_a_call(server: Answering, monkeypatch: py
 
 
 def test_a_broken_connection_sends_no_signal(server: Answering, calls: Pool) -> None:
-    """Programs that are to end quietly with the reader of their output let SIGPIPE kill them."""
+    """Some programs let SIGPIPE kill them so that they exit quietly when their output is closed."""
     used = calls._connect(None)
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})  # blocked, it is kept even where it is ignored
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE})  # a blocked signal stays pending even if it is ignored
     try:
         used.connector.abort()
         with pytest.raises(Broken, match=r"Broken pipe|reset by peer"):

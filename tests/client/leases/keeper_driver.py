@@ -1,4 +1,4 @@
-"""A keeper whose driver is the test: it moves the clock and answers each request."""
+"""A keeper driven by the test, which advances the clock and responds to each request."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.simulation.recipes.simulator.clock import ManualClock
 
 
 class ManualDriver:
-    """A keeper, its clock, and its requests that were not answered yet."""
+    """A keeper, its clock and its pending requests."""
 
     def __init__(self) -> None:
         self.clock = ManualClock()
@@ -26,13 +26,13 @@ class ManualDriver:
         self.wakes += 1
 
     def poll(self) -> list[Request]:
-        """Poll once; returns the new requests."""
+        """Poll once and return the new requests."""
         fresh = self.keeper.poll(self.clock.now())
         self.requests += fresh
         return fresh
 
     def take(self, kind: type[Request]) -> Any:
-        """Poll, and return the oldest unanswered request of this kind."""
+        """Poll, and return the oldest pending request of this kind."""
         self.poll()
         found = next((request for request in self.requests if isinstance(request, kind)), None)
         assert found is not None, f"no {kind.__name__} among {self.requests}"
@@ -44,7 +44,7 @@ class ManualDriver:
         self.keeper.on_done(request, result, error, self.clock.now())
 
     def session(self, ttl: float = 10) -> LeaseSession:
-        """A live session. Its grant is answered if there is none yet."""
+        """Return a live session, completing its grant if necessary."""
         got: list[Outcome] = []
         self.keeper.request_session(ttl, got.append)
         if not got:
@@ -56,7 +56,7 @@ class ManualDriver:
         return got[0]
 
     def renew(self) -> Renew:
-        """Answer the renewal that is due, and return it."""
+        """Complete the renewal that is due, and return it."""
         request: Renew = self.take(Renew)
         self.answer(request, 10)
         return request

@@ -1,4 +1,4 @@
-"""Declared keys: put under a live lease, put again after its loss, and deleted when they are withdrawn."""
+"""Declared keys are written under a live lease, rewritten if it is lost, and deleted when withdrawn."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ FULL = SpaceExceeded("full", code=8, text="full")
 
 
 def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    """Otherwise nobody would learn why an instance is no longer registered."""
+    """Otherwise there would be no indication of why an instance is no longer registered."""
     driver = ManualDriver()
     stored_declaration(driver)
     driver.clock.advance(30)
@@ -89,7 +89,7 @@ def test_a_key_that_is_missing_because_the_server_is_full_is_logged_once(caplog:
 
 
 def test_refused_grants_are_repeated_with_pauses() -> None:
-    """Without pauses, one registration whose password had been changed kept an etcd server fully busy."""
+    """Regression: without backoff, a single registration with an outdated password saturated an etcd server."""
     driver = ManualDriver()
     driver.keeper.declare(b"k", b"1", 10)
     begun = driver.clock.now()

@@ -1,4 +1,4 @@
-"""The ledger of the keeper: no ticket is removed while its key may exist."""
+"""The keeper's ledger never drops a ticket while its key may exist."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Guard:
 
 
 def claimed_ticket(driver: ManualDriver, name: bytes = b"n") -> Ticket:
-    """A ticket whose claim was answered."""
+    """Return a ticket whose claim was acknowledged."""
     ticket = driver.keeper.ledger.new_ticket(driver.session(), name)
     driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.end_claim(ticket)
@@ -28,7 +28,7 @@ def deleted(commit: Commit) -> list[bytes]:
 
 
 def deletions_during(driver: ManualDriver, seconds: float) -> list[Commit]:
-    """Let time pass, with a response to each request; returns the deletions."""
+    """Advance the clock, responding to every request. Return the deletions."""
     commits: list[Commit] = []
     end = driver.clock.now() + seconds
     while driver.clock.now() < end:
@@ -45,7 +45,7 @@ def deletions_during(driver: ManualDriver, seconds: float) -> list[Commit]:
 
 
 def used_ticket(driver: ManualDriver) -> Ticket:
-    """A ticket whose claim and deletion were sent once and answered."""
+    """Return a ticket whose claim and deletion were each sent once and acknowledged."""
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
     driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.end_claim(ticket)
@@ -72,7 +72,7 @@ def test_a_key_is_reused_if_all_requests_about_it_were_answered() -> None:
 def test_a_key_is_not_reused_if_a_claim_may_arrive_late() -> None:
     driver = ManualDriver()
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
-    for _ in range(2):  # the first is never answered
+    for _ in range(2):  # the first never gets a response
         driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.end_claim(ticket)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)
@@ -87,7 +87,7 @@ def test_a_key_is_not_reused_if_the_keeper_deleted_it() -> None:
     ticket = driver.keeper.ledger.new_ticket(driver.session(), b"n", again=True)
     driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 5)
     driver.keeper.ledger.end_claim(ticket)
-    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)  # the caller's deletion is cut off
+    driver.keeper.ledger.release(ticket, driver.clock.now() + 1)  # the caller's deletion is interrupted
     deletions_during(driver, 60)
     assert ticket.owner is TicketOwner.NOBODY
     assert next_key(driver) != ticket.key
@@ -141,7 +141,7 @@ def test_a_deletion_without_a_result_is_requested_again() -> None:
 
 
 def ticket_with_late_claim(driver: ManualDriver) -> Ticket:
-    """A ticket whose deletion was acknowledged, but whose claim may be executed later by a server that was frozen."""
+    """Return a deleted ticket whose claim may still be executed by a server that was frozen."""
     ticket = driver.keeper.ledger.new_ticket(driver.session(60), b"n")
     driver.keeper.ledger.begin_claim(ticket, driver.clock.now() + 1)
     driver.keeper.ledger.release(ticket, driver.clock.now() + 1)

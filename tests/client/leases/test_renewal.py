@@ -1,4 +1,4 @@
-"""Sessions of the keeper: shared by TTL, renewed in time, and lost for good when that fails."""
+"""Sessions are shared by TTL, renewed in time, and permanently lost if renewal fails."""
 
 from __future__ import annotations
 
@@ -222,7 +222,7 @@ def test_a_grant_that_was_not_applied_is_repeated() -> None:
 
 
 def test_after_an_unanswered_grant_a_lease_with_another_id_is_requested() -> None:
-    """A second grant with the same id could bring the lease back after its end."""
+    """A second grant with the same ID could resurrect the lease."""
     driver = ManualDriver()
     outcomes: list[Outcome] = []
     driver.keeper.request_session(10, outcomes.append)
@@ -297,7 +297,7 @@ def test_an_id_that_exists_is_replaced() -> None:
 
 
 def test_the_time_of_one_attempt_is_limited_for_a_long_time_to_live() -> None:
-    """Otherwise, with a TTL of an hour, an endpoint that hangs would be given up after seven minutes."""
+    """Otherwise, with a TTL of an hour, it would take seven minutes to abandon a hung endpoint."""
     driver = ManualDriver()
     driver.keeper.request_session(3600, lambda outcome: None)
     grant = driver.take(Grant)

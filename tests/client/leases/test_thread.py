@@ -86,7 +86,7 @@ def test_without_worker_threads_requests_are_sent_by_the_keepers_thread(monkeypa
 
 
 def test_slow_writes_do_not_delay_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
-    """More writes than there are threads for them wait for a slow disk."""
+    """More writes are waiting on a slow disk than there are threads."""
     write_ends, reported = threading.Event(), queue.SimpleQueue[str]()
 
     def unary(_connection: Connection, call: Call[Any], **_options: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The watch stream in unusual situations. tests/e2e/support has tests with real servers."""
+"""Edge cases of the watch stream. tests/e2e/support has tests with real servers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_a_bug_in_the_thread_ends_the_watches(monkeypatch: pytest.MonkeyPatch) -
     reported: list[Any] = []
     monkeypatch.setattr(threading, "excepthook", lambda report: reported.append(report.exc_type))
     hub = BlockingHub(Broken(), namespace=b"", authenticated=False)  # type: ignore[arg-type]  # all it needs
-    for _ in range(2):  # the second one gets a thread of its own
+    for _ in range(2):  # the second one gets a separate thread
         inbox, received = Inbox(), threading.Event()
         inbox.listen(received.set)
         hub.add(WatchSpec(b"k"), inbox)
@@ -79,7 +79,7 @@ class Answering:
 
 
 class Replies:
-    """A stream that brings them."""
+    """Return a stream that delivers the responses."""
 
     endpoint = Endpoint("127.0.0.1:1")
     login_generation = 0
@@ -101,7 +101,7 @@ class Replies:
         return None
 
     def cancel(self) -> None:
-        """Nothing is open."""
+        """There is nothing to close."""
 
 
 def confirmed(hub: BlockingHub) -> int:
@@ -115,7 +115,7 @@ def confirmed(hub: BlockingHub) -> int:
 
 
 def test_a_signal_handler_can_open_a_watch_during_another_one() -> None:
-    """A signal handler waited for a watch, which waited for a lock of the interrupted thread."""
+    """Regression: a signal handler waited for a watch, which waited for a lock held by the interrupted thread."""
     for interrupt in everywhere(watch_hub):
         hub = BlockingHub(Answering(), namespace=b"", authenticated=False)  # type: ignore[arg-type]  # all it needs
 

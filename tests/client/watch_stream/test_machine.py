@@ -72,7 +72,7 @@ def machine(*, authenticated: bool = False) -> WatchMachine:
 
 
 def opened(*specs: WatchSpec, authenticated: bool = False) -> WatchMachine:
-    """A machine with an open stream and confirmed watchers, with tokens and ids 0, 1, …, at revision 10."""
+    """Return a machine at revision 10 with an open stream and confirmed watchers, whose tokens and IDs are 0, 1, …."""
     stream = machine(authenticated=authenticated)
     for token, spec in enumerate(specs):
         stream.add(token, spec, 0.0)
@@ -138,7 +138,7 @@ def test_a_progress_notification_is_delivered_on_request() -> None:
 
 
 def test_the_reply_to_a_progress_request_is_ignored() -> None:
-    # etcd before 3.4.25 and 3.5.8 sends it ahead of events that are still on their way.
+    # etcd before 3.4.25 and 3.5.8 sends it ahead of events that are still in flight.
     stream = opened(WatchSpec(b"k", progress=True))
     assert stream.on_reply(WatchReply(header(50), -1), 0.0) == []
     assert revisions(stream.on_reply(news(0, 11), 0.0)) == [11]
@@ -173,7 +173,7 @@ def test_a_refusal_by_permission_fails_immediately_without_a_user() -> None:
 
 @pytest.mark.parametrize("reason", [STALE, DENIED])
 def test_a_refused_token_is_renewed_and_the_watch_created_again(reason: str) -> None:
-    # etcd 3.5.0 to 3.5.5 call a stale token "permission denied" and reply with the id 0 of a real watcher.
+    # etcd 3.5.0 to 3.5.5 report a stale token as "permission denied" with ID 0, which belongs to a real watcher.
     stream = opened(WatchSpec(b"k"), authenticated=True)
     stream.add(1, WatchSpec(b"a"), 1.0)
     assert stream.on_reply(refused(reason, watch_id=0), 1.0) == [CloseStream()]
@@ -264,7 +264,7 @@ def test_the_last_error_is_cleared_after_a_success() -> None:
     stream = opened(WatchSpec(b"k"))
     stream.on_stream_error(UNREACHABLE, 0.0)
     reopened(stream, 1.0)
-    assert stream.last_error is UNREACHABLE  # nothing was heard from there yet
+    assert stream.last_error is UNREACHABLE  # nothing received from it yet
     stream.on_reply(created(0, 10), 1.0)
     assert stream.last_error is None
 
@@ -274,13 +274,13 @@ def test_a_silent_stream_gets_a_heartbeat() -> None:
     assert stream.next_wake() == HEARTBEAT_SECONDS
     [question] = stream.tick(HEARTBEAT_SECONDS)
     assert isinstance(question, SendCreate)
-    assert question.range_end == question.key  # an empty range: always refused immediately, kept by nobody
+    assert question.range_end == question.key  # an empty range is always rejected immediately and never registered
     assert stream.on_reply(refused(statuses.WATCH_EMPTY_RANGE), HEARTBEAT_SECONDS + 1) == []
     assert stream.next_wake() == 2 * HEARTBEAT_SECONDS + 1
 
 
 def test_a_stream_that_does_not_answer_is_dead() -> None:
-    """After a long timeout: with 15 s, a stream was closed while etcd read a long history, which then started again."""
+    """Regression: with a 15 s timeout, the stream was closed while etcd read a long history, and the read restarted."""
     stream = opened(WatchSpec(b"k"))
     stream.tick(HEARTBEAT_SECONDS)
     late = HEARTBEAT_SECONDS + REPLY_SECONDS
@@ -292,7 +292,7 @@ def test_a_stream_that_does_not_answer_is_dead() -> None:
 def test_a_new_connection_is_no_sign_of_life() -> None:
     stream = opened(WatchSpec(b"k"))
     stream.on_reply(news(0, 11), 1.0)
-    for now in (100.0, 200.0, 300.0):  # it hangs: it is asked, given up, and takes a new connection
+    for now in (100.0, 200.0, 300.0):  # the stream hangs, so it is probed, abandoned and reopened on a new connection
         stream.tick(now)
         stream.on_open(now)
     assert stream.lag(300.0) == 299.0
@@ -345,7 +345,7 @@ def test_a_paused_watcher_resumes_when_half_of_its_capacity_is_free() -> None:
 
 
 def test_a_reply_larger_than_the_capacity_is_delivered_completely() -> None:
-    """It was cut off at the capacity, and etcd read the rest of a long history again and again."""
+    """Regression: the stream was dropped at capacity, and etcd kept rereading the rest of a long history."""
     stream = opened(WatchSpec(b"k", capacity=10))
     assert revisions(stream.on_reply(news(0, 11, 12), 0.0)) == [11, 12]
 
@@ -370,7 +370,7 @@ def behind(stream: WatchMachine) -> list[Action]:
 
 
 def test_the_history_is_verified_after_every_lost_stream() -> None:
-    """A store restored from a backup had passed the old revision. That was not detected, and stale values stayed."""
+    """Regression: a restored store that had passed the old revision went undetected, leaving stale values."""
     stream = opened(WatchSpec(b"k"), WatchSpec(b"l"))
     stream.on_reply(news(0, 30), 0.0)
     stream.on_stream_error(UNREACHABLE, 1.0)
@@ -446,7 +446,7 @@ def test_a_lost_history_is_forgotten() -> None:
 
 @pytest.mark.parametrize("cluster", [7, 8])
 def test_a_loss_detected_elsewhere_is_not_reported_again(cluster: int) -> None:
-    """A watch that was opened after a call had reported the loss compared revisions to the old history."""
+    """Regression: a watch opened after a call had reported the loss compared revisions with the old history."""
     stream = opened(WatchSpec(b"k"))
     stream.on_reply(news(0, 30), 0.0)
     lost = HistoryLost("a call noticed it")

@@ -1,4 +1,4 @@
-"""Runs the watch state machine with a server that does everything that etcd may do, in random order. Ids are seeds."""
+"""Runs the watch state machine against a server that does anything etcd may do, in random order. Test IDs are seeds."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class ServerWatcher:
 
 @dataclass
 class Server:
-    """A store and one stream of it. Replies wait in `out` until the schedule hands them over."""
+    """A store with one stream. Replies wait in `out` until the schedule delivers them."""
 
     rng: random.Random
     revision: int = 1
@@ -76,7 +76,7 @@ class Server:
         self.out.append(WatchReply(self.header(), self.last_id, created=True))
 
     def serve(self) -> None:
-        """Let one watcher see some of what it has not seen."""
+        """Deliver some of the pending events to one watcher."""
         if not self.watchers:
             return
         watch_id, watcher = self.rng.choice(list(self.watchers.items()))
@@ -152,7 +152,7 @@ class Run:
                     self.done.append(reader)
                 case Verify():
                     pass
-        if any(isinstance(action, Verify) for action in actions):  # asked after all others were applied
+        if any(isinstance(action, Verify) for action in actions):  # requested after all the others were applied
             self.do(self.machine.on_verified(self.rng.choice([True, None]), self.now))
 
     def step(self) -> None:
@@ -211,7 +211,7 @@ class Run:
             self.do(self.machine.on_stream_error(Unavailable("broken", code=14), self.now))
 
     def settle(self) -> None:
-        """Let everything that was promised arrive."""
+        """Deliver all outstanding responses."""
         for _ in range(3000):
             if all(len(reader.batches) == len(self.expected(reader)) for reader in self.readers.values()):
                 return

@@ -1,4 +1,4 @@
-"""`coord elect NAME [VALUE]`, against the bundled server and real etcd, alone and beside etcdctl."""
+"""`coord elect NAME [VALUE]` against the bundled server and etcd, with and without etcdctl."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_one_leads_and_the_next_one_follows(server: ServerProcess, prefix: bytes
 
 def test_not_in_time_is_code_75_and_lost_is_76(server: ServerProcess, prefix: bytes) -> None:
     name = prefix.decode() + "busy"
-    with elect(server, name, "first", "--ttl", "2") as first:  # it looks after its lease every second
+    with elect(server, name, "first", "--ttl", "2") as first:  # it renews its lease every second
         first.wait_for("first")
         with elect(server, name, "second", "--timeout", "0.2") as second:
             assert second.end() == 75, second.text

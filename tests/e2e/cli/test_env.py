@@ -25,7 +25,7 @@ def test_it_runs_a_command_with_variables(server: ServerProcess, prefix: bytes, 
     client.put("/app/binary", b"\0")
     words = ("--endpoints", server.endpoint, "--namespace", prefix.decode(), "env", "/app/", "--", "sh", "-c", PRINTS)
     with command(*words) as actor:
-        actor.wait_for(f"pid {actor.pid} postgres://db1")  # it has taken the place of coord
+        actor.wait_for(f"pid {actor.pid} postgres://db1")  # it has replaced the coord process
         actor.signal(signal.SIGTERM)
         assert actor.end() == 3, actor.text
 

@@ -51,7 +51,7 @@ def test_the_command_of_a_killed_holder_is_killed(server: ServerProcess, prefix:
             killed = time.monotonic()
             holder.kill()
             until(lambda: not alive(command), "the command dies too", 5)
-            # The TTL, half a second in which the server looks, and what a loaded machine needs.
+            # The TTL, plus the server's half-second check interval, plus a margin for a loaded machine.
             assert waiter.wait_for("in b") - killed < 3 + 0.5 + 3
             assert waiter.end() == 0
 
@@ -110,7 +110,7 @@ def test_an_interrupted_waiter_leaves_no_key(number: int, server: ServerProcess,
             until(lambda: contenders(server, name) == 2, "two stand in line")
             waiter.signal(number)
             assert waiter.end(10) in (130, 143)
-        # If it had left its key, this one would wait for the dead one's lease.
+        # If the key had been left behind, this process would wait for the dead one's lease to expire.
         with under_lock(server, name, "c", 0) as third:
             until(lambda: contenders(server, name) >= 2, "it stands in line")
             holder.signal(signal.SIGTERM)
@@ -164,7 +164,7 @@ def test_the_command_is_ended_before_the_lease_expires(
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 def test_all_processes_of_the_command_are_ended(number: int, server: ServerProcess, prefix: bytes) -> None:
-    """A shell is ended by SIGTERM at once. Its children must not continue while the next owner has the lock."""
+    """A shell exits immediately on SIGTERM. Its children must not keep running once the next owner has the lock."""
     name = prefix.decode() + f"family-{number}"
     family = "sleep 60 & setsid sleep 60 & echo ready; sh -c 'sleep 60; sleep 60'; echo more"
     with coord("--endpoints", server.endpoint, "lock", name, "--", "sh", "-c", family) as holder:
@@ -172,7 +172,7 @@ def test_all_processes_of_the_command_are_ended(number: int, server: ServerProce
         until(lambda: len(processes_under(name)) == 6, "the launcher, two shells and three others to run")
         holder.signal(number)
         holder.end()
-        if number == signal.SIGKILL:  # nobody waits for them then
+        if number == signal.SIGKILL:  # they are orphaned then
             until(lambda: not processes_under(name), "the kernel and the launcher to end them", 5)
         assert not processes_under(name)
         assert "more" not in holder.text
@@ -275,13 +275,13 @@ print("interrupted", len(seen), flush=True)
 
 
 def test_the_command_gets_a_single_signal_for_ctrl_c(server: ServerProcess, prefix: bytes, tmp_path: Path) -> None:
-    """The terminal sends the signal to the command too. Many programs stop without clean-up after a second one."""
+    """The terminal also signals the command. Many programs skip cleanup on a second signal."""
     script = shutil.which("script")
     if script is None:
         pytest.skip("script is missing, which gives a command a terminal: apt-get install bsdutils")
     program = tmp_path / "counting.py"
     program.write_text(COUNTING)
-    # Without exec the user's shell stays in between, and some shells end with 130 whatever the command made of Ctrl-C.
+    # Without exec the user's shell stays in between, and some shells exit with 130 however the command handles Ctrl-C.
     words = f"exec {sys.executable} -m coord --endpoints {server.endpoint} lock {prefix.decode()}tty -- "
     with Actor(script, "-qec", f"{words}{sys.executable} {program}", "/dev/null", spoken_to=True) as actor:
         actor.wait_for("ready")

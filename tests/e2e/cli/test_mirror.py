@@ -1,4 +1,4 @@
-"""`coord mirror` misses no change, whatever happens to it."""
+"""`coord mirror` never misses a change, even after failures."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_it_continues_after_it_was_killed() -> None:
                 source.txn().put(f"/app/{number}", value).put("/app/last", value).delete(f"/app/{number + 1}").commit()
 
         source.put("/elsewhere", "1")
-        for first in (0, 100, 200):  # more than one transaction of the mirror
+        for first in (0, 100, 200):  # more than fits in one mirror transaction
             source.txn().then(*(ops.put(f"/app/{number}", "old") for number in range(first, first + 100))).commit()
         with command(*words) as mirror:
             until(equal, "the present keys are copied")

@@ -1,4 +1,4 @@
-"""What `coord render` writes, and when it does not. tests/e2e/integrations/test_render.py runs it with real proxies."""
+"""The output of `coord render`. tests/e2e/integrations/test_render.py runs it with real proxies."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Rendered:
         self._files = Files(templates, commands.get("check"), commands.get("reload"))
 
     def update(self) -> str:
-        """The text of the file after an update."""
+        """Return the file's contents after an update."""
         self._store.refresh()
         self._files.update()
         return self.path.read_text()
@@ -60,7 +60,7 @@ def test_only_instances_that_take_requests_are_listed(client: coord.Client, tmp_
 
 
 def test_envoys_template(client: coord.Client, tmp_path: Path) -> None:
-    """tests/e2e/integrations/test_render.py uses those of HAProxy and nginx."""
+    """tests/e2e/integrations/test_render.py covers the HAProxy and nginx templates."""
     page = (ROOT / "docs" / "integrations" / "render.md").read_text(encoding="utf-8")
     template = re.search(r"^## Envoy\n.*?^```jinja\n(.*?)^```", page, re.S | re.M)
     assert template

@@ -1,4 +1,4 @@
-"""`coord` commands without a server: they fail at once, also those that otherwise wait without a limit."""
+"""Without a server, `coord` commands fail immediately, even those that normally wait indefinitely."""
 
 from __future__ import annotations
 

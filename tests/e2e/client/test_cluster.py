@@ -1,4 +1,4 @@
-"""Calls to a real cluster of three whose members are killed, frozen and restarted one after the other."""
+"""Calls to a real three-member cluster whose members are killed, frozen and restarted in turn."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ctrl-C in every wait of every recipe: the process ends soon, by it, and leaves no key and no lease behind."""
+"""Ctrl-C during any wait of any recipe terminates the process promptly and leaves no keys or leases behind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The server restarts, with or without its data, and nobody draws the wrong conclusion."""
+"""Clients correctly detect whether a restarted server has lost its data."""
 
 from __future__ import annotations
 

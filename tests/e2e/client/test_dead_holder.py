@@ -61,7 +61,7 @@ def client(local: LocalServer) -> Iterator[coord.Client]:
 
 
 def exists(client: coord.Client, prefix: str) -> bool:
-    """Whether a key is left after the server has handled all exits so far, which takes it at most two writes."""
+    """Return whether a key remains once the server has handled all exits so far, which takes at most two writes."""
     for _ in range(2):
         client.put("sync", "")
     return client.range(prefix, prefix=True).count > 0

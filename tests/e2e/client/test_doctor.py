@@ -1,4 +1,4 @@
-"""The doctor's checks of servers."""
+"""The doctor's server checks."""
 
 from __future__ import annotations
 

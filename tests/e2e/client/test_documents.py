@@ -1,4 +1,4 @@
-"""The programs in the documents and the examples in docstrings run as they stand."""
+"""The examples in the documentation and in docstrings run unmodified."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ EXAMPLES = examples()
 
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_examples_in_docstrings_run(name: str) -> None:
-    """As they do in ``python``, or in ``python -m asyncio``, where `await` needs no function around it."""
+    """Run them as ``python`` does, or as ``python -m asyncio``, which allows top-level `await`."""
     names: dict[str, object] = {"__name__": "__main__"}
     with asyncio.Runner() as runner:
         for example in EXAMPLES[name]:

@@ -1,4 +1,4 @@
-"""A server inside the process: it comes quickly, serves like any other, and leaves nothing behind."""
+"""The in-process server starts quickly, behaves like any other, and leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def get(url: str, key: bytes) -> Any:
 
 @pytest.fixture
 def own_temp(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A temporary directory of the test's own, so that it can look for what was left."""
+    """A private temporary directory that the test can check for leftovers."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     return tmp_path
 
@@ -52,7 +52,7 @@ def descriptors() -> int:
 
 
 def test_nothing_is_left_after_a_stop(own_temp: Path) -> None:
-    with EmbeddedServer() as server:  # grpc makes descriptors of its own once, for the whole process
+    with EmbeddedServer() as server:  # grpc opens its own descriptors once per process
         put(server.url, b"k", b"v")
     threads, open_before = threading.active_count(), descriptors()
     for _ in range(3):
@@ -60,7 +60,7 @@ def test_nothing_is_left_after_a_stop(own_temp: Path) -> None:
             put(server.url, b"k", b"v")
             assert get(server.url, b"k").kvs[0].value == b"v"
     assert threading.active_count() == threads
-    # grpc closes those of a client a moment later, which may be after they were counted; three servers leave three.
+    # grpc closes a client's descriptors slightly later, possibly after they are counted. Three servers leave three.
     until(lambda: descriptors() <= open_before, "files are closed")
     assert list(own_temp.iterdir()) == []
 
@@ -146,7 +146,7 @@ def test_one_that_failed_can_be_started_again(tmp_path: Path, monkeypatch: pytes
 
 
 def test_it_writes_again_when_the_disk_has_room_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody is there to take its alarm back, and whoever waited for a lock waited forever."""
+    """Regression: with no operator to disarm the alarm, lock waiters hung forever."""
 
     def refused(url: str) -> bool:
         try:
@@ -199,7 +199,7 @@ def test_a_program_that_forgets_to_stop_it_ends_all_the_same(tmp_path: Path) -> 
 
 
 def test_a_program_that_forgets_to_close_gives_its_locks_back_before_its_server_stops(tmp_path: Path) -> None:
-    """The server went first, so the lock was held for its TTL at the next start."""
+    """Regression: the server stopped first, so the lock stayed held for its TTL after the next start."""
     program = (
         "import coord, sys\n"
         "client = coord.connect('embedded://' + sys.argv[1])\n"

@@ -1,4 +1,4 @@
-"""A program that exits leaves nothing but its output, and its own exit handlers can still use coord."""
+"""A process cleans up when it exits, and its own exit handlers can still use coord."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ else:
 
 @pytest.mark.parametrize("where", ["main", "child"])
 def test_the_end_of_a_program_is_silent(where: str) -> None:
-    """Each ended with an error and a traceback: to the jobs the client was closed by nobody."""
+    """Regression: each job failed with a traceback because the client was closed unexpectedly."""
     environment = {**os.environ, "COORD_ENDPOINTS": "memory://"}
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, where], cwd=ROOT, env=environment, capture_output=True, text=True, timeout=60

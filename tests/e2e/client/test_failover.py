@@ -1,4 +1,4 @@
-"""Watches and sessions when the server changes under them: another member, another token, another history, none yet."""
+"""Watches and sessions across a change of member, token or history, and before the server is up."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_watch_and_a_session_survive_the_death_of_their_member() -> None:
 
 
 def _put_once(client: Client, key: str) -> int:
-    """Put, again after an unknown outcome; returns the revision of the one that counts."""
+    """Put a key, retrying after an unknown outcome. Return the revision of the last put."""
     value = f"{time.monotonic_ns()}"
     while True:
         try:
@@ -67,7 +67,7 @@ def _put_once(client: Client, key: str) -> int:
 
 
 def enable_auth(client: Client) -> None:
-    """Users root and reader; reader may use what begins with "open/"."""
+    """Create the users root and reader. reader may access the prefix "open/"."""
     permission = auth_pb2.Permission(permType=auth_pb2.Permission.READWRITE, key=b"open/", range_end=b"open0")
     raw_call(client, methods.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="root"))
     raw_call(client, methods.ROLE_ADD, rpc_pb2.AuthRoleAddRequest(name="some"))
@@ -95,7 +95,8 @@ def test_a_lost_token_is_renewed_under_watch_and_session(guarded: ServerProcess)
         session = client.session(8)
         with client.watch("open/", prefix=True) as watch:
             first = client.put("open/a", lease=session.lease).revision
-            # etcd keeps simple tokens in memory. Asked to stop, it waits 7 s for the watch: most of the session's time.
+            # etcd keeps simple tokens in memory. A graceful stop waits 7 s for the watch, which is most of the
+            # session's TTL.
             guarded.crash()
             second = client.put("open/a", lease=session.lease, timeout=SECONDS).revision
             assert [watch.next(timeout=SECONDS).revision for _ in range(2)] == [first, second]
@@ -139,7 +140,7 @@ def test_a_replaced_server_is_a_lost_history_for_watch_and_session() -> None:
 
 
 def test_a_cache_notices_a_restored_server_that_has_passed_the_old_revision() -> None:
-    """Configuration and caches showed what was stored no more, forever."""
+    """Regression: configurations and caches kept showing deleted values forever."""
     with make_server("bundled") as server, make_server("bundled") as copy:
         with coord.connect(server.start().endpoint) as admin:
             admin.put("t/route", "night")
@@ -149,7 +150,7 @@ def test_a_cache_notices_a_restored_server_that_has_passed_the_old_revision() ->
             admin.put("t/route", "day")
         with coord.connect(server.endpoint) as reader, reader.cache("t/") as cache:
             server.kill()
-            with coord.connect(copy.start().endpoint) as others:  # while the reader is away
+            with coord.connect(copy.start().endpoint) as others:  # while the reader is disconnected
                 for _ in range(9):
                     others.put("x", "x")
             copy.kill()

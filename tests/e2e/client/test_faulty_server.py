@@ -28,7 +28,7 @@ def client(server: FaultyServer) -> Iterator[coord.Client]:
 
 
 def test_an_expired_lease_loses_the_lock(server: FaultyServer, client: coord.Client) -> None:
-    held = client.lock("stock", ttl=2).acquire()  # it looks after its lease every second
+    held = client.lock("stock", ttl=2).acquire()  # it renews its lease every second
     server.expire(held.lease)
     assert held.lost.wait(20)
     with pytest.raises(coord.LockLost):
@@ -83,7 +83,7 @@ def test_lose_reply_affects_only_the_next_write(server: FaultyServer, client: co
     assert found.text == "1"
     client.put("a", "2")
     server.lose_reply()
-    with client.lock("stock") as held:  # asks again, and finds what was done
+    with client.lock("stock") as held:  # retries, and finds that it was applied
         server.lose_reply()
         with pytest.raises(OutcomeUnknown):
             held.put("a", "3")
@@ -105,9 +105,9 @@ def test_clients_log_in_again_after_drop_token() -> None:
             client.put("k", "1")
             with client.lock("stock", ttl=2) as held, client.watch("k") as events:
                 server.drop_token()
-                client.put("k", "2")  # refused, then done with a new token
+                client.put("k", "2")  # rejected, then retried with a new token
                 assert [event.item.text for event in next(iter(events)).events] == ["2"]
-                assert not held.lost.wait(4)  # two renewals long: the keeper logs in for itself
+                assert not held.lost.wait(4)  # spans two renewals: the keeper logs in by itself
                 held.put("stock/apples", "12")
         with coord.connect(server.url, timeout=10) as stranger, pytest.raises(coord.AuthenticationFailed):
             stranger.get("k")

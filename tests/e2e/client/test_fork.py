@@ -1,4 +1,4 @@
-"""Clients in forked children: each case forks a real process in the middle of its use."""
+"""Clients in forked children. Each test forks a real process while a client is in use."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def run(server: ServerProcess, program: str, *, seconds: float = 60) -> None:
 
 
 def test_fork_while_other_threads_call(forked_server: ServerProcess) -> None:
-    """The child inherits locks that threads held which it does not have."""
+    """The child inherits locks held by threads that do not exist in the child."""
     run(
         forked_server,
         """
@@ -133,7 +133,7 @@ client.close()
 
 
 def test_a_child_of_an_asyncio_program_uses_clients_of_its_own(forked_server: ServerProcess) -> None:
-    """One that the parent used belongs to the parent's event loop; one that it only made can be used."""
+    """A client that the parent has used is bound to the parent's event loop; an unused one works in the child."""
     run(
         forked_server,
         """
@@ -178,7 +178,7 @@ asyncio.run(main())
 
 
 def test_a_child_that_leaves_the_block_does_not_give_the_parents_lock_back(forked_server: ServerProcess) -> None:
-    """``sys.exit`` in a child unwinds the blocks that its parent is in: they gave the parent's lock away."""
+    """Regression: ``sys.exit`` in a child unwound the parent's `with` blocks, which released the parent's lock."""
     run(
         forked_server,
         """
@@ -207,7 +207,7 @@ with coord.connect(endpoint) as client, client.lock("mine") as held:
 
 
 def test_what_the_parent_follows_is_followed_in_the_child(forked_server: ServerProcess) -> None:
-    """Opened again when the child first looks, by many threads concurrently as well."""
+    """Views are reopened on first use in the child, even by many threads concurrently."""
     run(
         forked_server,
         """
@@ -291,7 +291,7 @@ with coord.connect(endpoint, timeout=1) as client, client.config("away-config/")
     ],
 )
 def test_default_clients_stay_on_the_server_that_was_set_in_code(forked_server: ServerProcess, choose: str) -> None:
-    """A worker that was forked locked on the local server instead, and got what its parent held."""
+    """Regression: a forked worker fell back to the local server and acquired the lock that its parent held."""
     run(
         forked_server,
         """
@@ -326,7 +326,7 @@ with coord.lock("default") as held:
 
 
 def test_children_of_a_process_that_watches(forked_server: ServerProcess) -> None:
-    """Threads of the parent wait for sockets and hold locks all the time."""
+    """The parent's threads constantly wait on sockets and hold locks."""
     run(
         forked_server,
         """
@@ -348,7 +348,7 @@ with coord.connect(endpoint) as client, client.discover("forked") as view, clien
 
 
 def test_a_childs_own_watch_outlives_what_it_inherited(forked_server: ServerProcess) -> None:
-    """What ends when the parent's watch is collected in the child must not be the child's."""
+    """Garbage-collecting the parent's watch in the child must not cancel the child's watch."""
     run(
         forked_server,
         """
@@ -372,7 +372,7 @@ client.close()
 
 @pytest.mark.parametrize("url", ["memory://", "embedded://{}"])
 def test_a_server_in_this_process_stays_in_the_parent(forked_server: ServerProcess, url: str, tmp_path: Path) -> None:
-    """Its socket can be reached from the child, but every answer to the child would be the end of the parent's."""
+    """The child can reach the socket, but each response to the child would break the parent's connection."""
     run(
         forked_server,
         f"url = {url.format(tmp_path)!r}"
@@ -417,7 +417,7 @@ with coord.connect(url) as client:
 
 
 def test_a_child_that_closes_all_descriptors_keeps_its_files_intact(forked_server: ServerProcess) -> None:
-    """As daemons do. The numbers of coord's descriptors then belong to files of the program."""
+    """Daemons do this. coord's descriptor numbers are then reused for the application's files."""
     run(
         forked_server,
         """

@@ -1,4 +1,4 @@
-"""A forked or spawned child has nothing of what its parent holds, and the parent keeps all of it."""
+"""A forked or spawned child owns none of its parent's locks, and the parent keeps them all."""
 
 from __future__ import annotations
 

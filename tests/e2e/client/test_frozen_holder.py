@@ -1,4 +1,4 @@
-"""A process that is stopped for longer than its lease lives, and wakes up believing that it holds a lock."""
+"""A process is suspended for longer than its TTL and resumes believing that it still holds a lock."""
 
 from __future__ import annotations
 

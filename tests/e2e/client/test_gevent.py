@@ -1,4 +1,4 @@
-"""Programs whose standard library was patched by gevent: all greenlets share one thread, which nothing may block."""
+"""Applications monkey-patched by gevent. All greenlets share one thread, which must never block."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Go programs on clientv3/concurrency and ours want the same lock, or to lead: they take turns, whoever serves them.
+"""Locks and elections interoperate with Go's clientv3/concurrency on every server.
 
-And what is registered with clientv3/naming is found by ours, and resolved by Go's gRPC if ours registered it.
+coord also discovers instances registered with clientv3/naming, and Go's gRPC resolves those registered by coord.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ Peer = Callable[..., Actor]
 
 @pytest.fixture(scope="session")
 def program() -> Path:
-    """The program on etcd's Go client."""
+    """The helper program that uses etcd's Go client."""
     try:
         return golang.program("gopeer")
     except golang.GoMissing as missing:

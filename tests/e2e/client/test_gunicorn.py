@@ -57,7 +57,7 @@ def ask(port: int) -> dict[str, Any]:
 
 
 def leases_of_workers(port: int, number: int) -> dict[int, int]:
-    """Lease by process id, once so many workers have answered."""
+    """Return the leases by process ID, once enough workers have responded."""
     found: dict[int, int] = {}
 
     def answered() -> bool:
@@ -86,7 +86,7 @@ def test_workers_of_a_preloaded_application_have_sessions_of_their_own(tmp_path:
             assert lock is not None
             workers = leases_of_workers(port.number, 2)
             assert len({lock.lease, *workers.values()}) == 3
-            # A worker that ends gives back what was its own, and nothing else; its successor is as good.
+            # An exiting worker releases only its own resources, and its replacement works normally.
             first, *_ = workers
             os.kill(first, signal.SIGTERM)
             until(lambda: workers[first] not in client.lease.list(), "its lease is gone")

@@ -1,7 +1,7 @@
-"""Ctrl-C between any two steps of a lock, not only where it waits: nothing may be held forever by nobody.
+"""Ctrl-C between any two steps of a lock operation must never leave the lock orphaned.
 
-Python delivers a signal when it enters a function and when it returns from a built-in one. A profiler is called at just
-these moments, and what it raises arrives as an interrupt would.
+Python delivers a signal on entering a function and on returning from a built-in. A profiler is called at exactly these
+points, and an exception that it raises behaves like an interrupt.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ STATEFUL = tuple(
         "coord/_client/network_backend",
     )
 )
-SECONDS = 15.0  # a claim that was cut off may arrive so much later
+SECONDS = 15.0  # how late an interrupted claim may arrive
 
 
 class Interrupt(KeyboardInterrupt):
-    """The test's own Ctrl-C."""
+    """A simulated Ctrl-C."""
 
 
 class Interrupter:
-    """Interrupts the step with this number; `reached` says where that was, empty if there are not so many."""
+    """Interrupts the given step. `reached` is its location, or empty if there are fewer steps."""
 
     def __init__(self, step: int) -> None:
         self._left = step
@@ -77,7 +77,7 @@ def released(lock: Lock) -> None:
     try:
         lock.release()
     except Interrupt:
-        # It may have come before anything was done, as with `threading`. Then the program still holds the lock.
+        # As with `threading`, the interrupt may arrive before any work is done. The caller then still holds the lock.
         with contextlib.suppress(coord.NotOwner):
             lock.release()
         raise
@@ -108,7 +108,7 @@ def test_an_interrupt_anywhere_leaves_no_key(
     client, other = clients
     acquired(client.lock("warm"))
     name, step = work.__name__, 0
-    locks: list[Lock] = []  # alive like those of a module
+    locks: list[Lock] = []  # kept alive like module globals
     reached: dict[str, str] = {}
     while True:
         step += 1

@@ -1,4 +1,4 @@
-"""A function that runs in a thread keeps its leadership until it has ended, however the program shuts down."""
+"""A function running in a thread keeps leadership until it returns, however the application shuts down."""
 
 import subprocess
 import sys

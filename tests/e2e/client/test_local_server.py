@@ -1,4 +1,4 @@
-"""The local server: start on demand, sharing between processes, idle stop, and errors."""
+"""The local server: on-demand startup, sharing between processes, idle shutdown and errors."""
 
 from __future__ import annotations
 
@@ -75,13 +75,13 @@ def test_twenty_processes_started_together_share_one_server(local: LocalServer) 
             assert actor.end(120) == 0, actor.text
     with coord.connect() as client:
         assert client.range("key-", prefix=True).count == 20
-        # Every put is in one history: a second server would have had a history of its own.
+        # All puts share one history; a second server would have its own.
         assert client.get("key-00") is not None
     assert len(servers_of(local)) == 1
 
 
 def servers_of(server: LocalServer) -> list[int]:
-    """Process IDs of all servers of the directory, by their command lines."""
+    """Return the process IDs of all servers for the directory, based on their command lines."""
     found = []
     for entry in Path("/proc").iterdir():
         try:
@@ -102,7 +102,7 @@ def test_starts_and_idle_stops_at_the_same_time_lose_nothing(
     rng = random.Random(7)
     lives = set()
     for number in range(24):
-        # Mostly just when the server is about to go, or going.
+        # Mostly timed to hit the server just before or during shutdown.
         time.sleep(rng.uniform(0.1, 0.5))
         with coord.connect(timeout=30) as client:
             client.put(f"key-{number:02}", "x")
@@ -119,7 +119,7 @@ def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer)
         os.kill(first, signal.SIGKILL)
         until(lambda: local.status().running and pid_of(local) != first, "another server runs")
         heard = len(holder.lines)
-        # Eleven seconds: longer than the TTL without a renewal. Half of that left a busy machine no time for a start.
+        # Eleven seconds is longer than the TTL. Half of that was too short for startup on a busy machine.
         until(lambda: len(holder.lines) > heard + 220, "the holder goes on", seconds=60)
         assert holder.running, holder.text
         with python(HOLD) as waiter:
@@ -131,7 +131,7 @@ def test_a_killed_server_is_started_again_and_locks_are_kept(local: LocalServer)
 
 @pytest.mark.filterwarnings("ignore::coord.errors.LocalServerNotice")
 def test_calls_with_short_timeouts_do_not_kill_a_starting_server(local: LocalServer) -> None:
-    """Each stopped the server that the one before had started, so it never came up."""
+    """Regression: each client stopped the server that the previous one had started, so it never came up."""
     hurried = 0
 
     def put() -> bool:
@@ -225,7 +225,7 @@ BLOCKING: dict[str, Callable[[coord.Client], object]] = {
 
 @pytest.mark.filterwarnings("ignore::coord.LocalServerNotice")
 def test_waiting_operations_fail_if_the_directory_cannot_be_created(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Programs of a system user without a home waited forever, and said nothing."""
+    """Regression: processes of a system user without a home directory hung silently."""
     monkeypatch.setenv("COORD_LOCAL", "1")
     monkeypatch.setenv("COORD_LOCAL_DIR", "/dev/null/coord")
     with coord.connect(timeout=None) as client:
@@ -270,7 +270,7 @@ def test_a_too_long_socket_path_is_refused(tmp_path: Path) -> None:
 
 
 def test_errors_of_the_operating_system_become_local_server_errors(local: LocalServer) -> None:
-    """The threads of a client that have the server started know no others, and would end for them."""
+    """The client threads that start the server do not expect other errors, and would die on them."""
     local.directory.mkdir(mode=0o700)
     (local.directory / "start.lock").mkdir()
     with pytest.raises(LocalServerError, match=r"start\.lock"):
@@ -312,7 +312,7 @@ def test_stop_works_after_a_change_of_the_host_name(local: LocalServer) -> None:
 
 
 def test_a_directory_shared_by_two_hosts_is_reported(local: LocalServer) -> None:
-    """The other machine waited a minute for a server that it could not reach, and then was shown its log."""
+    """Regression: the other machine waited a minute for an unreachable server, then printed its log."""
     local.directory.mkdir(mode=0o700)
     with python(TAKE, str(local.directory)) as elsewhere:
         elsewhere.wait_for("taken")

@@ -1,4 +1,4 @@
-"""A server that is stopped and goes on: leases whose holders could not renew in the meantime are still alive."""
+"""Leases survive a server pause during which their holders could not renew them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Programs whose main function is decorated: whatever ends them, their instance is gone before its lease is."""
+"""An application with a decorated main function deregisters before its lease expires, however it exits."""
 
 from __future__ import annotations
 

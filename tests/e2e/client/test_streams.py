@@ -139,7 +139,7 @@ def child(server: ServerProcess, namespace: bytes) -> Iterator[subprocess.Popen[
 
 
 def end(process: subprocess.Popen[str]) -> float:
-    """Have the child's program run out; returns the seconds until its process ended."""
+    """Let the child run to completion and return the seconds until it exits."""
     assert process.stdin is not None
     began = time.monotonic()
     process.stdin.write("\n")
@@ -201,7 +201,7 @@ def test_closing_does_not_wait_longer_than_the_server_takes(etcd: ServerProcess,
 
 @contextmanager
 def interrupted(after: float = 0.3) -> Iterator[None]:
-    """Ctrl-C arrives in the block and is raised out of it soon."""
+    """Ctrl-C inside the block propagates promptly."""
     timer = threading.Timer(after, os.kill, [os.getpid(), signal.SIGINT])
     began = time.monotonic()
     timer.start()
@@ -247,7 +247,7 @@ def test_a_timeout_says_what_was_wrong(etcd: ServerProcess, client: Client) -> N
 
 
 def test_a_server_whose_name_moves_is_found_by_calls_watches_and_renewals(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Watches asked the old address for half a minute."""
+    """Regression: watches kept trying the old address for half a minute."""
     look_up, place = socket.getaddrinfo, ["127.0.0.2"]
 
     def resolver(host: str, *rest: Any, **options: Any) -> Any:

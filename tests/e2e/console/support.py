@@ -1,4 +1,4 @@
-"""Runs the console and a browser, and fills a store with something to look at."""
+"""Runs the console and a browser, and fills a store with sample data."""
 
 import json
 import re

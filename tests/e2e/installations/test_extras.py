@@ -1,6 +1,6 @@
-"""Each integration works in an installation that a user would have: coord's wheel, one extra, and nothing else.
+"""Each integration works in a clean installation of coord's wheel with a single extra.
 
-The development environment has every package in its newest version, which hides missing dependencies and minimum
+The development environment has the latest version of every package, which hides missing dependencies and minimum
 versions that are too low.
 """
 

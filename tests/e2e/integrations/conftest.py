@@ -1,4 +1,4 @@
-"""A server for each test, and the table of all integrations.
+"""A server for each test, and the summary table of integrations.
 
 Each module tests one integration with the real framework, real processes and a real server, in four situations. Its
 functions are named after them: `test_works`, `test_holder_killed`, `test_server_restarted`, `test_clean_shutdown`.
@@ -30,7 +30,7 @@ SITUATIONS = {
 
 @pytest.fixture
 def server() -> Iterator[ServerProcess]:
-    """A server for this test alone, which it may kill and start again."""
+    """A private server, which the test may kill and restart."""
     with make_server("bundled") as process:
         yield process.start()
 
@@ -54,7 +54,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print integrations against situations, and below that what each cell asserts."""
+    """Print a table of integrations by situation, followed by what each cell asserts."""
     rows: dict[str, dict[str, str]] = defaultdict(dict)
     for outcome, word in (("passed", "ok"), ("skipped", "skipped"), ("failed", "FAILED"), ("error", "ERROR")):
         for report in terminalreporter.stats.get(outcome, []):

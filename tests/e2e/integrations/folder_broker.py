@@ -1,7 +1,7 @@
-"""Importing this makes kombu's broker in a folder reliable.
+"""Importing this module makes kombu's filesystem broker reliable.
 
-kombu creates the file of a message before it writes to it. A worker that reads it in between ends with a
-JSONDecodeError, and the message is lost.
+kombu creates a message's file before writing to it. A worker that reads it in between crashes with a JSONDecodeError,
+and the message is lost.
 """
 
 from __future__ import annotations

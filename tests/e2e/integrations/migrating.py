@@ -1,7 +1,7 @@
-"""The four situations for tools that migrate a database.
+"""The four situations for database migration tools.
 
-Their one migration creates a table, prints "migrating" and waits for a line. So a test decides when it ends, and it
-cannot run twice.
+The only migration creates a table, prints "migrating" and waits for a line of input. The test therefore controls when
+it finishes, and it cannot run twice.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def one_migrates(start: Start, lock: coord.Lock, server: ServerProcess, number: 
         next(each for each in replicas if each.said("migrating")).tell("go on")
         assert [each.end() for each in replicas] == [0] * number
         assert sum(each.text.count("migrating") for each in replicas) == 1
-    server.kill()  # from now on, whoever wants the lock waits in vain
+    server.kill()  # from now on, the lock cannot be acquired
     with start() as restarted:
         assert restarted.end() == 0
 

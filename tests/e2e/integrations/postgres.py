@@ -1,4 +1,4 @@
-"""A PostgreSQL server for each test module that asks for it, and an empty database for each test."""
+"""A PostgreSQL server per test module, and an empty database per test."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ import pytest
 from tests.support.servers import Port
 from tests.support.waiting import until
 
-# Options of setpriv: the server refuses to run as root.
+# Return setpriv options, because the server refuses to run as root.
 AS_POSTGRES = ["--reuid=postgres", "--regid=postgres", "--clear-groups"] if os.getuid() == 0 else []
 
 
 def find_program(program: str) -> str:
-    """Path of a program of PostgreSQL. Debian does not put the server's programs on PATH."""
+    """Return the path of a PostgreSQL binary. Debian does not put the server binaries on PATH."""
     found = shutil.which(program) or max(glob.glob(f"/usr/lib/postgresql/*/bin/{program}"), default="")
     if not found:
         missing = "no PostgreSQL: apt-get install postgresql"
@@ -43,7 +43,7 @@ def _answers(url: str) -> bool:
 def postgres() -> Iterator[str]:
     """The address of a server: ``postgres@127.0.0.1:20123``."""
     initdb, server = find_program("initdb"), find_program("postgres")
-    start = ["setpriv", *AS_POSTGRES, "--pdeathsig=QUIT"]  # it ends when this process does
+    start = ["setpriv", *AS_POSTGRES, "--pdeathsig=QUIT"]  # it exits with this process
     folder, port = tempfile.mkdtemp(prefix="coord-postgres-"), Port()
     try:
         if AS_POSTGRES:
@@ -75,7 +75,7 @@ def postgres() -> Iterator[str]:
 def database(postgres: str) -> str:
     """The URL of an empty database: ``postgresql://postgres@127.0.0.1:20123/postgres``."""
     url = f"postgresql://{postgres}/postgres"
-    with psycopg.connect(url) as connection:  # faster than another database, whose files take seconds to delete
+    with psycopg.connect(url) as connection:  # faster than a new database, whose files take seconds to delete
         connection.execute("DROP SCHEMA public CASCADE")
         connection.execute("CREATE SCHEMA public")
     return url

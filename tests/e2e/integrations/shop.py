@@ -37,15 +37,14 @@ uvicorn.run(app, port=int(sys.argv[1]))
 """
 
 Call = Callable[[str], int]
-"""Sends a request, GET or POST; returns the process id of the instance that answered."""
+"""Sends a GET or POST request and returns the process ID of the instance that responded."""
 
 
 class Shop:
-    """Three instances, and the server of coord at which they are registered.
+    """Three instances, and the coord server where they are registered.
 
     Args:
-        program: Serves on the port that it is given, and ends on SIGTERM; after SIGUSR1 it kills itself while it
-            serves a request.
+        program: Serves on the given port and exits on SIGTERM. After SIGUSR1, it kills itself during a request.
     """
 
     def __init__(self, program: str) -> None:
@@ -64,7 +63,7 @@ class Shop:
 
     @property
     def pids(self) -> set[int]:
-        """Process ids of the running instances."""
+        """Process IDs of the running instances."""
         return {process.pid for process in self._instances.values() if process.running}
 
     def kill_one(self) -> None:
@@ -74,7 +73,7 @@ class Shop:
         assert process.end() == -signal.SIGKILL
 
     def restart_all(self) -> None:
-        """Stop and start one instance after the other, as a deployment does."""
+        """Restart the instances one at a time, as in a rolling deployment."""
         for port, process in list(self._instances.items()):
             process.signal(signal.SIGTERM)
             assert process.end() in (0, -signal.SIGTERM, 128 + signal.SIGTERM), process.text
@@ -99,7 +98,7 @@ class Shop:
 
 
 class Load:
-    """Requests from several threads until the end of the block, which fails if one of them did."""
+    """Send requests from several threads for the duration of the block, and fail if any of them fails."""
 
     def __init__(self, call: Call, *methods: str) -> None:
         self._call, self._methods = call, methods
@@ -118,7 +117,7 @@ class Load:
                     self._stop.set()
 
     def reaches(self, pids: set[int]) -> None:
-        """Wait until each of these processes has answered a new request with each method."""
+        """Wait until each of these processes has served a new request with each method."""
         start, wanted = len(self._answers), {(method, pid) for method in self._methods for pid in pids}
         until(lambda: self._errors or wanted <= set(self._answers[start:]), f"{wanted} answer")
         self._check()
@@ -149,7 +148,7 @@ def works(shop: Shop, call: Call) -> None:
 
 
 def server_restarted(shop: Shop, call: Call) -> None:
-    """Requests go on while coord's server is away, and afterwards."""
+    """Requests succeed during and after an outage of the coord server."""
     with Load(call, "GET", "POST") as load:
         load.reaches(shop.pids)
         shop.server.kill()
@@ -159,7 +158,7 @@ def server_restarted(shop: Shop, call: Call) -> None:
 
 
 def clean_shutdown(shop: Shop, call: Call) -> None:
-    """No request fails, not even a POST, while the instances are restarted one after the other."""
+    """No request fails during a rolling restart, not even a POST."""
     with Load(call, "GET", "POST") as load:
         shop.restart_all()
         load.reaches(shop.pids)

@@ -1,4 +1,4 @@
-"""aiohttp with three instances of uvicorn."""
+"""aiohttp with three uvicorn instances."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`upgrade_once` with PostgreSQL and Alembic's own template of a project."""
+"""`upgrade_once` with PostgreSQL and Alembic's project template."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ upgrade_once(sys.argv[1], ttl=float(sys.argv[2]))
 
 @pytest.fixture
 def settings(database: str, tmp_path: Path) -> str:
-    """Path of the settings of a project with one migration."""
+    """The configuration file of a project with one migration."""
     path = tmp_path / "alembic.ini"
     command.init(Config(path), str(tmp_path / "migrations"))
     url = database.replace("postgresql:", "postgresql+psycopg:")
@@ -53,7 +53,7 @@ def settings(database: str, tmp_path: Path) -> str:
 
 @pytest.fixture
 def replica(endpoint: str, settings: str) -> partial[Actor]:
-    """Starts a process that migrates the database; lacks the ttl of the lock."""
+    """A command that migrates the database. The caller appends the lock's TTL."""
     words = (sys.executable, "-c", PROGRAM, settings)
     return partial(Actor, *words, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
 
@@ -74,12 +74,12 @@ def test_holder_killed(replica: partial[Actor], lock: coord.Lock) -> None:
 
 
 def test_server_restarted(replica: partial[Actor], lock: coord.Lock, server: ServerProcess) -> None:
-    """coord's server is killed and started again during a migration, and nobody else migrates."""
+    """The coord server is killed and restarted during a migration, and no other process migrates."""
     migrating.server_killed_while_migrating(partial(replica, "30"), lock, server)
 
 
 def test_clean_shutdown(endpoint: str, settings: str, client: coord.Client) -> None:
-    """After SIGTERM during a migration, no lease is left, and the next process migrates at once."""
+    """After SIGTERM during a migration, no lease is left, and the next process migrates immediately."""
     words = (sys.executable, "-m", "coord.integrations.alembic", settings)
     start = partial(Actor, *words, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
     migrating.stopped_while_migrating(start, client)

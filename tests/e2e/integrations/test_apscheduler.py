@@ -1,4 +1,4 @@
-"""APScheduler in the workers of gunicorn: each tick runs in one of them."""
+"""APScheduler in gunicorn workers: each tick runs in exactly one of them."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def workers(tmp_path: Path, endpoint: str, client: coord.Client) -> Iterator[Act
 
 
 def runs(workers: Actor) -> list[tuple[str, int]]:
-    """The time at which each run was due, and the process that made it."""
+    """Return the due time of each run and the process that executed it."""
     return [(due, int(process)) for due, process in re.findall(r"(\S+) ran in (\d+)", workers.text)]
 
 
@@ -72,7 +72,7 @@ def until_runs(workers: Actor, more: int, other_than: int = 0) -> None:
 
 
 def test_works(workers: Actor) -> None:
-    """Of three workers, one runs each tick."""
+    """Exactly one of three workers runs each tick."""
     until_runs(workers, 3)
 
 
@@ -85,14 +85,14 @@ def test_holder_killed(workers: Actor) -> None:
 
 
 def test_server_restarted(workers: Actor, server: ServerProcess) -> None:
-    """The jobs go on."""
+    """The jobs keep running."""
     until_runs(workers, 1)
     server.crash()
     until_runs(workers, 2)
 
 
 def test_clean_shutdown(workers: Actor, client: coord.Client) -> None:
-    """A leader that ends is replaced at once. When all have ended, no lease is left."""
+    """A leader that exits is replaced immediately. Once all have exited, no lease is left."""
     until_runs(workers, 1)
     leader = runs(workers)[-1][1]
     os.kill(leader, signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""Celery with the broker in a folder: beats of which one sends, and workers whose tasks are unique."""
+"""Celery with a filesystem broker: multiple beat instances, and workers with unique tasks."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ class Shop:
         self._app.send_task(f"shop.{task}", arguments)
 
     def sent(self) -> int:
-        """How many tasks wait in the broker."""
+        """Return the number of tasks waiting in the broker."""
         return len(list(self.broker.glob("*.msg")))
 
 
@@ -130,7 +130,7 @@ SENDS = "Sending due task"
 
 
 def test_works(shop: Shop, client: coord.Client) -> None:
-    """Of two beats one sends. Workers exclude a lock holder outside of them, and retry a task that was refused."""
+    """Only one of two beats sends. Workers respect a lock held elsewhere, and retry a rejected task."""
     beats = [shop.beat(), shop.beat()]
     until_compete(client, 2)
     with client.lock("stock"), client.unique("sync-alice"):
@@ -155,7 +155,7 @@ def test_suspended_beat_sends_nothing_twice(shop: Shop, client: coord.Client, wh
     if when == "checked":
         until(shop.sent, "the other beat sends the task")
     first.signal(signal.SIGCONT)
-    until_compete(client, 2)  # the first one has noticed that it does not lead any more
+    until_compete(client, 2)  # the first one has noticed that it is no longer the leader
     for each in (first, second):
         each.signal(signal.SIGTERM)
         assert each.end() == 0, each.text
@@ -167,7 +167,7 @@ def state_of(pid: int) -> str:
 
 
 def test_holder_killed(shop: Shop, client: coord.Client) -> None:
-    """Another beat replaces one that was killed. Another worker process repeats the task of one that was killed."""
+    """Another beat replaces a killed one. Another worker process reruns the task of a killed one."""
     first, second = shop.beat(PERIOD="0.3"), shop.beat(PERIOD="0.3")
     until_compete(client, 2)
     leader = until(lambda: next((each for each in (first, second) if each.said(SENDS)), None), "one beat sends")
@@ -183,7 +183,7 @@ def test_holder_killed(shop: Shop, client: coord.Client) -> None:
 
 
 def test_server_restarted(shop: Shop, server: ServerProcess) -> None:
-    """The beat goes on sending."""
+    """The beat keeps sending."""
     beat = shop.beat(PERIOD="0.3")
     beat.wait_for(SENDS)
     server.crash()
@@ -192,10 +192,10 @@ def test_server_restarted(shop: Shop, server: ServerProcess) -> None:
 
 
 def test_clean_shutdown(shop: Shop, client: coord.Client) -> None:
-    """A beat and a worker end, and no lease stays. The next beat does not repeat what was sent."""
+    """A beat and a worker exit and leave no lease. The next beat does not resend tasks."""
     first, worker = shop.beat(), shop.worker()
     worker.wait_for("stock is free")
-    worker.signal(signal.SIGTERM)  # Celery needs some seconds for that
+    worker.signal(signal.SIGTERM)  # Celery takes a few seconds to do this
     first.signal(signal.SIGTERM)
     assert first.end() == 0, first.text
     second = shop.beat()

@@ -1,4 +1,4 @@
-"""A Django project, whose settings name the server: in gunicorn, and with a command that one process runs."""
+"""A Django project that configures the server in its settings, run in gunicorn and as a leader command."""
 
 from __future__ import annotations
 
@@ -63,19 +63,19 @@ def write_project(folder: Path, url: str, *, ttl: int = 60) -> None:
 
 
 def follow(folder: Path) -> Actor:
-    """The command, which stores its process id while it leads."""
+    """Start the command, which stores its process ID while it is the leader."""
     words = ("-m", "django", "follow", "--settings=shop.settings", f"--pythonpath={folder}")
     return Actor(sys.executable, *words, environment=ONLY_SETTINGS)
 
 
 def leader(client: coord.Client) -> int:
-    """Process id that the leading command has stored last; 0 if there is none."""
+    """Return the process ID last stored by the leader, or 0."""
     item = client.get("/shop/leader")
     return 0 if item is None else int(item.text)
 
 
 def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """While another program holds the lock of a view, gunicorn answers 409, also with --preload."""
+    """gunicorn returns 409 while another process holds a view's lock, with or without --preload."""
     write_project(tmp_path, endpoint)
     with gunicorn(tmp_path, "shop.wsgi") as (_, usual), gunicorn(tmp_path, "shop.wsgi", "--preload") as (_, preloaded):
         for port in (usual, preloaded):
@@ -99,7 +99,7 @@ def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> N
 
 
 def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, server: ServerProcess) -> None:
-    """A LeaderCommand goes on leading after coord's server was killed and started again."""
+    """A LeaderCommand remains the leader after the coord server is killed and restarted."""
     write_project(tmp_path, endpoint)
     with follow(tmp_path) as command:
         until(lambda: leader(client) == command.pid, "it leads")
@@ -109,7 +109,7 @@ def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, s
 
 
 def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """After SIGTERM gunicorn and a LeaderCommand end by themselves, and leave no lease behind."""
+    """After SIGTERM, gunicorn and a LeaderCommand exit cleanly and leave no lease behind."""
     write_project(tmp_path, endpoint)
     with follow(tmp_path) as command, gunicorn(tmp_path, "shop.wsgi", "--preload") as (master, port):
         assert ask(port, "/reports/7")[0] == 200

@@ -56,7 +56,7 @@ COMMAND = "from django.core.management import call_command; call_command('migrat
 
 @pytest.fixture
 def replica(endpoint: str, database: str, tmp_path: Path) -> partial[Actor]:
-    """Starts a process of a project with two migrations; lacks what the process does."""
+    """A command for a project with two migrations. The caller appends the action."""
     for name, text in {
         "migrations/__init__.py": "",
         "migrations/0001_initial.py": MIGRATION,
@@ -85,12 +85,12 @@ def test_holder_killed(replica: partial[Actor], lock: coord.Lock) -> None:
 
 
 def test_server_restarted(replica: partial[Actor], lock: coord.Lock, server: ServerProcess) -> None:
-    """coord's server is killed and started again during a migration, and nobody else migrates."""
+    """The coord server is killed and restarted during a migration, and no other process migrates."""
     migrating.server_killed_while_migrating(partial(replica, FUNCTION.format(30)), lock, server)
 
 
 def test_clean_shutdown(replica: partial[Actor], client: coord.Client) -> None:
-    """After SIGTERM during a migration, no lease is left, and the next process migrates at once."""
+    """After SIGTERM during a migration, no lease is left, and the next process migrates immediately."""
     migrating.stopped_while_migrating(partial(replica, COMMAND), client)
 
 

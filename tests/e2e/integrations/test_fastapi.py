@@ -1,4 +1,4 @@
-"""A FastAPI application that names its server, in uvicorn, whose workers are stopped and killed."""
+"""A FastAPI application with an explicit server URL, in uvicorn workers that are stopped and killed."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def clean_up():
 
 @contextmanager
 def serving(folder: Path, client: coord.Client, url: str, *, number: int, drain: int = 0) -> Iterator[Actor]:
-    """uvicorn with the application, once all workers serve and its address is registered."""
+    """Start uvicorn, and wait until all workers are serving and the address is registered."""
     write(folder, {"shop.py": APPLICATION.format(url=url, drain=drain)})
     with closing(Port()) as port:
         words = ("uvicorn", "shop:app", f"--app-dir={folder}", f"--port={port.number}", f"--workers={number}")
@@ -56,7 +56,7 @@ def serving(folder: Path, client: coord.Client, url: str, *, number: int, drain:
 
 
 def end(uvicorn: Actor) -> None:
-    """Stop it with SIGTERM, which ends its workers as well."""
+    """Stop uvicorn and its workers with SIGTERM."""
     uvicorn.signal(signal.SIGTERM)
     assert uvicorn.end() in (0, -signal.SIGTERM), uvicorn.text
 
@@ -67,18 +67,18 @@ def port_of(client: coord.Client) -> int:
 
 
 def registered_worker(client: coord.Client) -> int:
-    """Process id of the worker that registered the address."""
+    """Return the process ID of the worker that registered the address."""
     (instance,) = client.instances("orders")
     return int(instance.metadata["pid"])
 
 
 def runners(uvicorn: Actor) -> list[int]:
-    """Process ids of the workers that ran the job, one for each run."""
+    """Return the process ID of the worker for each run of the job."""
     return [int(number) for number in re.findall(r"ran in (\d+)", uvicorn.text)]
 
 
 def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """Two workers are one instance, run a job once, see new settings, and answer 409 if a lock is held elsewhere."""
+    """Two workers register as one instance, run a job once, see new settings, and return 409 for a held lock."""
     with serving(tmp_path, client, endpoint, number=2) as uvicorn:
         port = port_of(client)
         status, answer = ask(port, "/reports/monday")
@@ -108,7 +108,7 @@ def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> N
 
 
 def test_server_restarted(tmp_path: Path, endpoint: str, client: coord.Client, server: ServerProcess) -> None:
-    """After coord's server was killed and started again, locks and jobs work, and the address is registered."""
+    """After the coord server is killed and restarted, locks and jobs work and the address is registered."""
     with serving(tmp_path, client, endpoint, number=1) as uvicorn:
         port = port_of(client)
         server.crash()
@@ -126,7 +126,7 @@ def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> 
         uvicorn.signal(signal.SIGTERM)
         until(lambda: not client.instances("orders"), "it is deregistered")
         assert ready(port) == (503, False)
-        end(uvicorn)  # a second SIGTERM does not wait for clients any longer
+        end(uvicorn)  # a second SIGTERM stops the wait for clients
         assert client.lease.list() == ()
 
 

@@ -1,4 +1,4 @@
-"""A Flask application in gunicorn, whose configuration names the server."""
+"""A Flask application in gunicorn, with the server URL in its configuration."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def write_application(folder: Path, url: str, *, ttl: int = 60) -> None:
 
 
 def test_works(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """gunicorn answers 409 while another program holds the lock, and is registered once; also with --preload."""
+    """gunicorn registers once and returns 409 while another process holds the lock, with or without --preload."""
     write_application(tmp_path, endpoint)
     with gunicorn(tmp_path, "shop:app") as (_, usual), gunicorn(tmp_path, "shop:app", "--preload") as (_, preloaded):
         for port in (usual, preloaded):
@@ -96,7 +96,7 @@ def test_holder_killed(tmp_path: Path, endpoint: str, client: coord.Client) -> N
 
 
 def test_server_restarted(tmp_path: Path, endpoint: str, server: ServerProcess) -> None:
-    """Without coord's server a request for a lock is answered with 503, and works again once the server is back."""
+    """A request that needs a lock returns 503 while the coord server is down, and succeeds once it is back."""
     write_application(tmp_path, endpoint)
     with gunicorn(tmp_path, "shop:app", "--workers=1") as (_, port):
 
@@ -111,7 +111,7 @@ def test_server_restarted(tmp_path: Path, endpoint: str, server: ServerProcess) 
 
 
 def test_clean_shutdown(tmp_path: Path, endpoint: str, client: coord.Client) -> None:
-    """After SIGTERM gunicorn ends with status 0, and its workers leave no lease behind."""
+    """After SIGTERM, gunicorn exits with status 0, and its workers leave no lease behind."""
     write_application(tmp_path, endpoint)
     with gunicorn(tmp_path, "shop:app", "--preload") as (master, port):
         assert ask(port, "/reports/monday")[0] == 200

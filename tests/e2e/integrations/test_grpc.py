@@ -52,7 +52,7 @@ with coord.serving("orders"):
 
 
 class OrdersStub:
-    """As protoc generates it."""
+    """A stub like those that protoc generates."""
 
     def __init__(self, channel: Any) -> None:
         def method(path: str) -> Any:

@@ -1,4 +1,4 @@
-"""httpx with three instances of uvicorn."""
+"""httpx with three uvicorn instances."""
 
 from __future__ import annotations
 

@@ -15,19 +15,19 @@ from tests.support.waiting import until
 
 
 class Notebook:
-    """A notebook with a kernel of its own."""
+    """A notebook with its own kernel."""
 
     def __init__(self, endpoint: str) -> None:
         self.kernel, self.cells = start_new_kernel(env={**os.environ, "COORD_ENDPOINTS": endpoint})
         self.run("import coord")
 
     def run(self, code: str) -> None:
-        """Run a cell. It must succeed."""
+        """Run a cell and assert that it succeeds."""
         reply = self.reply(self.cells.execute(code))
         assert reply["status"] == "ok", "\n".join(reply["traceback"])
 
     def reply(self, request: str) -> dict[str, Any]:
-        """The reply to a request; there may be late ones to earlier requests."""
+        """Return the reply to a request, skipping late replies to earlier ones."""
         while (message := self.cells.get_shell_msg(timeout=60))["parent_header"]["msg_id"] != request:
             pass
         content: dict[str, Any] = message["content"]
@@ -43,7 +43,7 @@ def notebook(endpoint: str) -> Iterator[Notebook]:
 
 
 def test_works(notebook: Notebook, client: coord.Client) -> None:
-    """Blocking calls and `await` work in cells, and an interrupt ends a call that waits."""
+    """Blocking calls and `await` work in cells, and an interrupt aborts a waiting call."""
     notebook.run("with coord.lock('stock') as held: held.put('apples', '12')")
     notebook.run("async with coord.aio.lock('stock') as held: await held.put('pears', '5')")
     assert [item.text for item in client.range("", prefix=True).items] == ["12", "5"]
@@ -56,7 +56,7 @@ def test_works(notebook: Notebook, client: coord.Client) -> None:
 
 
 def test_holder_killed(notebook: Notebook, client: coord.Client) -> None:
-    """A lock that a cell holds is free after its kernel was killed."""
+    """A lock held by a cell is released when its kernel is killed."""
     notebook.run("held = coord.lock('stock', ttl=2).acquire()")
     assert client.lock("stock").acquire(blocking=False) is False
     notebook.kernel.shutdown_kernel(now=True)
@@ -73,7 +73,7 @@ def test_server_restarted(notebook: Notebook, server: ServerProcess) -> None:
 
 
 def test_clean_shutdown(notebook: Notebook, client: coord.Client) -> None:
-    """Shutting the kernel down releases what its cells hold."""
+    """Shutting down the kernel releases the locks that its cells hold."""
     notebook.run("held = coord.lock('stock', ttl=600).acquire()")
     notebook.run("other = await coord.aio.lock('apples', ttl=600).acquire()")
     notebook.kernel.shutdown_kernel()

@@ -1,4 +1,4 @@
-"""The label of the leader's pod. A small HTTPS server stands for the Kubernetes API."""
+"""Labeling the leader's pod. A small HTTPS server stands in for the Kubernetes API."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ PODS = "/api/v1/namespaces/shop/pods"
 
 
 class Api(BaseHTTPRequestHandler):
-    """Answers as Kubernetes does to the requests of a service account that may list and patch pods."""
+    """Emulates Kubernetes for a service account that may list and patch pods."""
 
     labels: dict[str, dict[str, str]]
 

@@ -1,4 +1,4 @@
-"""A program whose log messages name its lock."""
+"""An application whose log messages include its lock."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_works(server: ServerProcess) -> None:
 
 
 def test_server_restarted(server: ServerProcess) -> None:
-    """A lock that was lost while the server was away is not named any more; the next one is."""
+    """A lock lost during a server outage is no longer logged, but the next one is."""
     with start(server) as program:
         program.wait_for("{'stock': 2}")
         server.kill()

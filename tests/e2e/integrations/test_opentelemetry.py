@@ -1,4 +1,4 @@
-"""A program whose spans are exported by OpenTelemetry's SDK."""
+"""An application whose spans are exported by the OpenTelemetry SDK."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def start(server: ServerProcess) -> Actor:
 
 
 def test_works(server: ServerProcess) -> None:
-    """Calls and waits for locks are spans below those of the program."""
+    """Calls and lock waits are children of the application's spans."""
     with start(server) as program:
         program.wait_for("request: child ok 0 retries")
         assert program.said("acquire lock: child ok")
@@ -52,7 +52,7 @@ def test_works(server: ServerProcess) -> None:
 
 
 def test_server_restarted(server: ServerProcess) -> None:
-    """Failed calls and attempts are recorded while the server is away, and successful calls when it is back."""
+    """Failed calls and attempts are recorded while the server is down, and successful calls once it is back."""
     with start(server) as program:
         program.wait_for("Put: child ok")
         server.kill()
@@ -64,7 +64,7 @@ def test_server_restarted(server: ServerProcess) -> None:
 
 
 def test_clean_shutdown(server: ServerProcess) -> None:
-    """After SIGTERM the program ends, and even its last call is exported, which revokes its lease."""
+    """After SIGTERM the process exits, and even its last call, the lease revocation, is exported."""
     with start(server) as program:
         program.wait_for("Put: child ok")
         program.signal(signal.SIGTERM)

@@ -20,7 +20,7 @@ from tests.e2e.support.actors import Actor
 from tests.support.servers import Port, ServerProcess
 from tests.support.waiting import until
 
-TTL = 20  # seconds; Patroni accepts no less
+TTL = 20  # seconds; Patroni's minimum
 
 
 class Node:
@@ -57,14 +57,14 @@ class Node:
         self.start()
 
     def start(self) -> None:
-        # The capability lets another user than root run a Python that is in root's home.
+        # The capability lets a non-root user run a Python installed in root's home directory.
         user = [*AS_POSTGRES, "--inh-caps=+dac_override", "--ambient-caps=+dac_override"] if AS_POSTGRES else []
         # When this process dies, Patroni gets SIGTERM: after SIGKILL it would leave PostgreSQL running.
         words = ["setpriv", *user, "--pdeathsig=TERM", sys.executable, "-m", "patroni", str(self.settings)]
         self.patroni = Actor(*words)
 
     def query(self, text: LiteralString) -> list[tuple[object, ...]]:
-        """Ask this server, whatever its role. No rows if it does not answer."""
+        """Query this server regardless of its role. Return no rows if it does not respond."""
         url = f"postgresql://postgres@{self._address}/postgres"
         try:
             with psycopg.connect(url) as connection:
@@ -119,7 +119,7 @@ def nodes(client: coord.Client, endpoint: str, tmp_path: Path) -> Iterator[tuple
 
 
 def test_works(nodes: tuple[Node, Node]) -> None:
-    """`patronictl switchover` exchanges the primary and the standby, and no data is lost."""
+    """`patronictl switchover` swaps the primary and the standby without data loss."""
     primary, standby = nodes
     patronictl = str(Path(sys.executable).with_name("patronictl"))
     with Actor(patronictl, "-c", str(primary.settings), "switchover", "--force") as switchover:
@@ -155,7 +155,7 @@ def test_server_restarted(server: ServerProcess, nodes: tuple[Node, Node]) -> No
 
 @pytest.mark.slow
 def test_clean_shutdown(nodes: tuple[Node, Node]) -> None:
-    """The primary gives its leadership back, so the standby is promoted before the lease would end."""
+    """The primary resigns, so the standby is promoted before the lease would have expired."""
     primary, standby = nodes
     primary.patroni.signal(signal.SIGTERM)
     assert primary.patroni.end() == 0

@@ -58,7 +58,7 @@ scrape_configs:
 
 @contextmanager
 def serving(program: str, server: ServerProcess) -> Iterator[tuple[Actor, str]]:
-    """A program and the address that it serves."""
+    """A process and the address that it serves."""
     with python(program, environment={"COORD_ENDPOINTS": server.endpoint}) as actor:
         actor.wait_for("serves")
         yield actor, actor.text.split()[-1]
@@ -70,7 +70,7 @@ def get(url: str) -> str:
 
 
 def found(discovery: str) -> list[str]:
-    """The addresses that Prometheus would be told."""
+    """Return the addresses that would be reported to Prometheus."""
     return [group["targets"][0] for group in json.loads(get(f"http://{discovery}/"))]
 
 
@@ -114,7 +114,7 @@ def prometheus(home: Path, discovery: str) -> Iterator[Prometheus]:
 
 @pytest.fixture(autouse=True)
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder in which all programs run."""
+    """The working directory of all processes."""
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
@@ -131,7 +131,7 @@ def test_works(server: ServerProcess, home: Path) -> None:
 
 
 def test_holder_killed(server: ServerProcess) -> None:
-    """An instance that was killed is no target any more when its lease has ended."""
+    """A killed instance is removed from the targets when its lease expires."""
     with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (actor, shop):
         assert found(discovery) == [shop]
         actor.kill()
@@ -140,7 +140,7 @@ def test_holder_killed(server: ServerProcess) -> None:
 
 
 def test_server_restarted(server: ServerProcess, client: coord.Client, home: Path) -> None:
-    """Prometheus keeps its targets while coord's server is away, and new ones are found when it is back."""
+    """Prometheus keeps its targets while the coord server is down, and discovers new ones once it is back."""
     with serving(SHOP, server) as (_, shop), serving(DISCOVERY, server) as (_, discovery):
         with prometheus(home, discovery) as monitor:
             until(lambda: len(monitor.targets()) == 2, "both targets")
@@ -155,7 +155,7 @@ def test_server_restarted(server: ServerProcess, client: coord.Client, home: Pat
 
 
 def test_clean_shutdown(server: ServerProcess, client: coord.Client) -> None:
-    """After SIGTERM an instance is no target any more, and neither its registration nor its lock is left."""
+    """After SIGTERM an instance is no longer a target, and its registration and lock are gone."""
     with serving(DISCOVERY, server) as (_, discovery), serving(SHOP, server) as (actor, shop):
         assert found(discovery) == [shop]
         actor.signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""Settings of an application that gunicorn has loaded before it forks its workers."""
+"""Settings of an application that gunicorn preloads before forking its workers."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def application(environ, start_response):
 
 
 class Web:
-    """A gunicorn with one worker, which answers with its process id and settings."""
+    """gunicorn with one worker, which responds with its process ID and settings."""
 
     def __init__(self, gunicorn: Actor, port: int) -> None:
         self.gunicorn = gunicorn
@@ -68,7 +68,7 @@ def web(endpoint: str, client: coord.Client, tmp_path: Path) -> Iterator[Web]:
     with Actor(sys.executable, *words, environment=environment) as gunicorn:
         gunicorn.wait_for("Booting worker")
         yield Web(gunicorn, port.number)
-        gunicorn.signal(signal.SIGTERM)  # killed, it would leave its worker behind
+        gunicorn.signal(signal.SIGTERM)  # killing it would orphan its worker
         gunicorn.end()
     port.close()
 
@@ -100,7 +100,7 @@ def test_holder_killed(web: Web, client: coord.Client) -> None:
 
 
 def test_server_restarted(web: Web, client: coord.Client, server: ServerProcess) -> None:
-    """Settings keep their values while the server is away, and follow changes afterwards."""
+    """Settings keep their values while the server is down, and pick up changes afterwards."""
     assert web.shows(workers=2)
     server.kill()
     assert web.shows(workers=2)
@@ -110,7 +110,7 @@ def test_server_restarted(web: Web, client: coord.Client, server: ServerProcess)
 
 
 def test_clean_shutdown(web: Web, client: coord.Client) -> None:
-    """SIGTERM ends gunicorn and its worker, although they follow the settings."""
+    """SIGTERM stops gunicorn and its worker while they are watching the settings."""
     assert web.shows(workers=2)
     web.gunicorn.signal(signal.SIGTERM)
     assert web.gunicorn.end() == 0, web.gunicorn.text

@@ -1,7 +1,7 @@
 """coord render, with HAProxy and nginx under load.
 
-Their configurations are the templates of docs/integrations/render.md. But here the proxies may not try another
-instance, so a request that is sent to an instance after it has closed its port fails.
+The configurations are the templates in docs/integrations/render.md, but with retries disabled, so any request sent to
+an instance that has closed its port fails.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ server.server_close()
 
 
 class Instance(Actor):
-    """An HTTP server that registers. It answers with its port."""
+    """An HTTP server that registers itself and responds with its port."""
 
     def __init__(self, endpoint: str, ttl: int = 20) -> None:
         super().__init__(sys.executable, "-c", INSTANCE, endpoint, str(ttl), spoken_to=True)
@@ -72,13 +72,13 @@ class Instance(Actor):
 
 
 class Kind(NamedTuple):
-    """A kind of proxy, which runs in a folder of the test.
+    """A kind of proxy, run in a test directory.
 
     Attributes:
-        start: Its command.
+        start: The command that starts it.
         check: The command that checks a configuration.
-        reload: The signal that makes it read its configuration again.
-        changes: What the tests change in the template of the page.
+        reload: The signal that reloads its configuration.
+        changes: Substitutions applied to the documented template.
     """
 
     start: str
@@ -172,7 +172,7 @@ class Proxy:
 
 
 class Visitor:
-    """A thread that sends one request after the other to a proxy, each on a new connection."""
+    """A thread that sends sequential requests to a proxy, each on a new connection."""
 
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
@@ -188,7 +188,7 @@ class Visitor:
                 self.answers.append(repr(error))
 
     def ask(self) -> str:
-        """The port of the instance that answered, or what went wrong."""
+        """The port of the instance that responded, or the error."""
         connection = http.client.HTTPConnection("127.0.0.1", self._proxy.port, timeout=20)
         try:
             connection.request("GET", "/")
@@ -212,7 +212,7 @@ def all_reach(visitors: list[Visitor], instance: Instance) -> bool:
 
 
 def stop(instance: Instance, visitors: list[Visitor]) -> None:
-    """SIGTERM; the instance closes its port once none of the visitors reaches it any more."""
+    """Send SIGTERM. The instance closes its port once no visitor reaches it."""
     instance.signal(signal.SIGTERM)
     seen = [len(each.answers) for each in visitors]
     until(
@@ -227,8 +227,8 @@ def stop(instance: Instance, visitors: list[Visitor]) -> None:
 
 
 def test_works(endpoint: str, tmp_path: Path) -> None:
-    """No request fails while instances come and go, and only configurations that were checked are loaded."""
-    with ExitStack() as servers, ExitStack() as stack:  # at the end the visitors leave first
+    """No request fails while instances start and stop, and only validated configurations are loaded."""
+    with ExitStack() as servers, ExitStack() as stack:  # the visitors are stopped first
         instances = [servers.enter_context(Instance(endpoint)) for _ in range(2)]
         ports = {each.port for each in instances}
         proxies = [stack.enter_context(Proxy(name, endpoint, tmp_path)) for name in KINDS]
@@ -248,7 +248,7 @@ def test_works(endpoint: str, tmp_path: Path) -> None:
 
 
 def test_holder_killed(endpoint: str, tmp_path: Path) -> None:
-    """An instance that was killed is removed when its lease ends, and the others get its requests."""
+    """A killed instance is removed when its lease expires, and its requests go to the others."""
     with Instance(endpoint, ttl=2) as killed, Instance(endpoint) as other:
         assert killed.port != other.port
         with Proxy("HAProxy", endpoint, tmp_path) as proxy:
@@ -260,7 +260,7 @@ def test_holder_killed(endpoint: str, tmp_path: Path) -> None:
 
 
 def test_server_restarted(server: ServerProcess, endpoint: str, tmp_path: Path) -> None:
-    """Without coord's server the proxy works as before; after its restart the configuration follows again."""
+    """The proxy keeps working while the coord server is down, and updates resume after the restart."""
     with Instance(endpoint) as first, Instance(endpoint) as second:
         assert first.port != second.port
         with Proxy("HAProxy", endpoint, tmp_path) as proxy:
@@ -274,7 +274,7 @@ def test_server_restarted(server: ServerProcess, endpoint: str, tmp_path: Path) 
 
 
 def test_clean_shutdown(endpoint: str, tmp_path: Path) -> None:
-    """After SIGTERM, `coord render` ends with exit code 0. The proxy works as before, and no temporary file is left."""
+    """After SIGTERM, `coord render` exits with code 0. The proxy keeps working, and no temporary file is left."""
     with Proxy("HAProxy", endpoint, tmp_path) as proxy, Instance(endpoint) as instance:
         until(lambda: instance.port and proxy.lists(instance), "it is added")
         proxy.render.signal(signal.SIGTERM)

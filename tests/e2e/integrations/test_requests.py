@@ -1,4 +1,4 @@
-"""requests with three instances of uvicorn."""
+"""requests with three uvicorn instances."""
 
 from __future__ import annotations
 

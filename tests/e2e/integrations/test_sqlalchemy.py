@@ -69,7 +69,7 @@ def write(engine: Engine, held: coord.Guard, name: str) -> None:
 
 
 def test_works(engine: Engine, client: coord.Client) -> None:
-    """An owner writes as often as it likes. PostgreSQL refuses it once the next owner has written."""
+    """An owner can write repeatedly. PostgreSQL rejects its writes once the next owner has written."""
     old = client.lock("stock").acquire()
     write(engine, old, "first")
     write(engine, old, "first again")
@@ -82,7 +82,7 @@ def test_works(engine: Engine, client: coord.Client) -> None:
 
 
 def test_holder_killed(engine: Engine, endpoint: str, url: str) -> None:
-    """A holder is suspended for longer than its lease. The next one writes, and the late write is refused."""
+    """A holder is suspended for longer than its TTL. The next one writes, and the late write is rejected."""
     start = partial(Actor, sys.executable, "-c", WRITER, url, environment={"COORD_ENDPOINTS": endpoint}, spoken_to=True)
     with start("first") as first:
         first.wait_for("locked")
@@ -98,7 +98,7 @@ def test_holder_killed(engine: Engine, endpoint: str, url: str) -> None:
 
 
 def test_server_restarted(engine: Engine, client: coord.Client, server: ServerProcess) -> None:
-    """After coord's server was killed and started again, the next owner's token is still larger."""
+    """After the coord server is killed and restarted, the next owner's token is still larger."""
     with client.lock("stock") as held:
         write(engine, held, "before")
     server.crash()

@@ -14,7 +14,7 @@ from tests.e2e.support.actors import Actor
 from tests.support.servers import Port
 
 ONLY_SETTINGS = {"COORD_ENDPOINTS": "", "ETCDCTL_ENDPOINTS": "", "COORD_LOCAL": "0"}
-"""An environment that names no server, so that only the settings of the application do."""
+"""An environment without a server URL, so that only the application's settings apply."""
 
 
 def write(folder: Path, files: Mapping[str, str]) -> None:
@@ -25,7 +25,7 @@ def write(folder: Path, files: Mapping[str, str]) -> None:
 
 @contextmanager
 def workers(*words: str, environment: dict[str, str] | None = None) -> Iterator[Actor]:
-    """``python -m …`` for a web server. At the end its workers are killed with it, which would live on otherwise."""
+    """Run a web server with ``python -m …``. Its workers are killed with it, so they are not orphaned."""
     with Actor(sys.executable, "-m", *words, environment={**ONLY_SETTINGS, **(environment or {})}) as master:
         try:
             yield master
@@ -53,7 +53,7 @@ def send(port: int, path: str) -> http.client.HTTPConnection:
 
 
 def ask(port: int, path: str) -> tuple[int, str]:
-    """Status and text of the response to a GET request."""
+    """Return the status and body of the response to a GET request."""
     with closing(send(port, path)) as connection:
         response = connection.getresponse()
         return response.status, response.read().decode()

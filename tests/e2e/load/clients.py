@@ -1,4 +1,4 @@
-"""Those who use a cluster while it suffers, and take down what they are told."""
+"""Clients that use a cluster under faults and record its responses."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _OPTIONS = [
 
 
 class Worker:
-    """Does something again and again in a thread, until it is stopped."""
+    """Repeats an action in a thread until it is stopped."""
 
     def __init__(self, work: Callable[[threading.Event], None]) -> None:
         self._stop = threading.Event()
@@ -44,7 +44,7 @@ class Worker:
             self._errors.append(error)
 
     def stop(self) -> None:
-        """End it; what it failed with is raised here."""
+        """Stop the thread and re-raise its error, if any."""
         self._stop.set()
         self._thread.join()
         if self._errors:
@@ -52,10 +52,10 @@ class Worker:
 
 
 class Writer:
-    """Writes several keys in one transaction, and deletes one of them in every third.
+    """Writes several keys per transaction; every third transaction deletes one of them.
 
     Attributes:
-        written: what it knows to be done.
+        written: The acknowledged transactions.
     """
 
     def __init__(self, endpoints: str, number: int) -> None:
@@ -88,19 +88,19 @@ class Writer:
             return
         for op, result in zip(asked, done.results, strict=True):
             if isinstance(op, ops.Delete) and not getattr(result, "deleted", 0):
-                del changes[op.key]  # an earlier one of unknown outcome did it
+                del changes[op.key]  # applied by an earlier attempt with an unknown outcome
         self.written.append(Written(done.header.revision, changes))
 
 
 class Watcher:
-    """Follows the range at one member, by streams that end with the member, or by its own wish; and begins again.
+    """Watches the range on one member, and resumes after the member fails or it drops the stream itself.
 
     Attributes:
-        told: what came, a list for each stream.
+        told: The responses, in one list per stream.
     """
 
     def __init__(self, name: str, target: str, seed: int, *, start: int = 1) -> None:
-        """Watch from `start` on."""
+        """Watch from revision `start`."""
         self.told: list[Told] = []
         self._name, self._target = name, target
         self._random = random.Random(seed)
@@ -111,7 +111,7 @@ class Watcher:
 
     @property
     def position(self) -> int:
-        """The last revision that came."""
+        """The last revision received."""
         return self._next - 1
 
     def stop(self) -> None:
@@ -167,7 +167,7 @@ class _Requests:
         self._ended = False
 
     def ask_progress(self) -> None:
-        """How far is the watcher?"""
+        """Request a progress notification."""
         with self._more:
             self._waiting.append(rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()))
             self._more.notify()
@@ -200,12 +200,12 @@ def _change(event: Any) -> Change:
 
 
 class Holder:
-    """Keeps a lease alive, with a key on it.
+    """Keeps a lease with an attached key alive.
 
     Attributes:
-        key: on the lease.
-        renewals: how many were acknowledged.
-        refused: it was told that the lease is gone.
+        key: The attached key.
+        renewals: Number of acknowledged renewals.
+        refused: Whether the server reported the lease as gone.
     """
 
     def __init__(self, endpoints: str, number: int, ttl: int) -> None:
@@ -216,7 +216,7 @@ class Holder:
         self._worker = Worker(self._run)
 
     def stop(self) -> None:
-        """End it, and leave the lease alone."""
+        """Stop renewing, without revoking the lease."""
         self._worker.stop()
 
     def _run(self, stop: threading.Event) -> None:
@@ -244,10 +244,10 @@ class Holder:
 
 
 class Leaver:
-    """Makes pairs of leases that nobody renews, the second later and longer.
+    """Grants pairs of leases that are never renewed. The second is granted later and has a longer TTL.
 
     Attributes:
-        pairs: key of the shorter one -> key of the longer one.
+        pairs: Maps the key of the shorter lease to the key of the longer one.
     """
 
     def __init__(self, endpoints: str, ttl: int, longer: int) -> None:

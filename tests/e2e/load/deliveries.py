@@ -1,4 +1,4 @@
-"""What watchers were told, and whether it is what a watch promises.
+"""Checks the events that watchers received against the watch guarantees.
 
 Source: etcd.io/docs, "KV API guarantees", Watch APIs: ordered, unique, reliable, atomic, resumable, bookmarkable.
 """
@@ -17,10 +17,10 @@ class Change:
 
     Attributes:
         key: whose.
-        revision: that made it.
-        value: what was put; None if the key was deleted.
-        created: the key's create revision, 0 if it was deleted.
-        version: the key's, 0 if it was deleted.
+        revision: The revision of the change.
+        value: The new value, or None for a deletion.
+        created: The key's create revision, or 0 for a deletion.
+        version: The key's version, or 0 for a deletion.
     """
 
     key: bytes
@@ -32,11 +32,11 @@ class Change:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One answer of a watch stream; one without changes says how far the watcher has come.
+    """One watch response. A response without changes is a progress notification.
 
     Attributes:
-        revision: of its header.
-        changes: in the order in which they came.
+        revision: The header revision.
+        changes: The changes, in the order received.
     """
 
     revision: int
@@ -45,12 +45,12 @@ class Answer:
 
 @dataclass(slots=True)
 class Told:
-    """What one watcher was told between its start and its end.
+    """Everything that one watcher received.
 
     Attributes:
-        watcher: whose, for people.
-        start: the revision it asked to begin with.
-        answers: in the order in which they came.
+        watcher: A name for error messages.
+        start: The requested start revision.
+        answers: The responses, in the order received.
     """
 
     watcher: str
@@ -59,12 +59,12 @@ class Told:
 
     @property
     def changes(self) -> list[Change]:
-        """All changes, as they came."""
+        """All changes, in the order received."""
         return [change for answer in self.answers for change in answer.changes]
 
 
 def faults(told: Told, history: Sequence[Change]) -> Iterator[str]:
-    """Promises that were broken to one watcher of a range whose whole `history` is known."""
+    """Report the violations seen by one watcher of a range whose full `history` is known."""
     for fault in (*_order(told), *_wholeness(told, history), *_bookmarks(told, history)):
         yield f"{told.watcher} from {told.start}: {fault}"
 
@@ -87,7 +87,7 @@ def _order(told: Told) -> Iterator[str]:
 
 
 def _wholeness(told: Told, history: Sequence[Change]) -> Iterator[str]:
-    """Nothing is missing, made up or changed between the start and the last revision that came."""
+    """Check that no event is missing, invented or altered between the start and the last revision received."""
     changes = told.changes
     last = max((change.revision for change in changes), default=told.start - 1)
     expected = [change for change in history if told.start <= change.revision <= last]
@@ -103,7 +103,7 @@ def _wholeness(told: Told, history: Sequence[Change]) -> Iterator[str]:
 
 
 def _bookmarks(told: Told, history: Sequence[Change]) -> Iterator[str]:
-    """Who is told that it is at a revision was told everything up to it."""
+    """Check that a progress notification is preceded by all events up to its revision."""
     revisions = [change.revision for change in history]
     come = told.start - 1
     for answer in told.answers:
@@ -117,11 +117,11 @@ def _bookmarks(told: Told, history: Sequence[Change]) -> Iterator[str]:
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """A transaction that its client knows to be done.
+    """An acknowledged transaction.
 
     Attributes:
-        revision: that it was told.
-        changes: what it did: keys with their values, None for a delete.
+        revision: The revision in the response.
+        changes: The keys and their values, with None for a deletion.
     """
 
     revision: int
@@ -129,7 +129,7 @@ class Written:
 
 
 def lost(written: Sequence[Written], history: Sequence[Change]) -> Iterator[str]:
-    """Acknowledged transactions that the history does not have whole."""
+    """Report acknowledged transactions that are missing from the history, or incomplete."""
     found: dict[int, dict[bytes, bytes | None]] = {}
     for change in history:
         found.setdefault(change.revision, {})[change.key] = change.value
@@ -139,11 +139,11 @@ def lost(written: Sequence[Written], history: Sequence[Change]) -> Iterator[str]
 
 
 def out_of_turn(short: Mapping[bytes, bytes], history: Sequence[Change]) -> Iterator[str]:
-    """Leases that nobody renewed and that outlived a later and longer one.
+    """Report unrenewed leases that outlived a later, longer lease.
 
-    Each key of `short` hangs on a lease, its value on one that was granted afterwards for longer. A new leader gives
-    all leases their whole time again, all at one moment: so the first must end first. How much longer the second lives
-    is the bound within which the first must have ended.
+    Each key of `short` is attached to a lease, and its value names a key on a later, longer lease. A new leader resets
+    all leases to their full TTL at the same moment, so the first must expire first. The difference in TTL bounds how
+    late the first may expire.
     """
     ends = {change.key: change.revision for change in history if change.value is None}
     for first, second in short.items():

@@ -1,4 +1,4 @@
-"""A bundled cluster whose members speak through proxies."""
+"""A bundled cluster whose members communicate through proxies."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FLAGS = ["--heartbeat-interval=100", "--election-timeout=1000"]
 
 
 class Place:
-    """Where a member may run: a server, and the proxy that others reach it by."""
+    """A slot for a member: a server, and the proxy through which its peers reach it."""
 
     def __init__(self, number: int, flags: Sequence[str]) -> None:
         self.name = f"m{number}"
@@ -30,11 +30,11 @@ class Place:
         return self.name
 
     def begin(self, cluster: str) -> None:
-        """Start for the first time, in this cluster."""
+        """Start the server for the first time, in the given cluster."""
         self.server.start(flags=[*self._flags, f"--initial-cluster={cluster}"], wait=False)
 
     def close(self) -> None:
-        """End what runs here."""
+        """Stop the server and its proxy."""
         self.server.close()
         self.proxy.stop()
 
@@ -59,7 +59,7 @@ class Fleet:
             place.server.wait_ready()
 
     def leader(self) -> Place:
-        """The place that leads, as soon as one does."""
+        """Wait for a leader and return its slot."""
         found: list[Place] = []
 
         def look() -> bool:
@@ -85,7 +85,7 @@ class Fleet:
             revision = sooner_or_later(lambda: client.put("hash/at", "x")).header.revision
             for place in self.members:
                 with Client(place.server.endpoint, timeout=60) as one:
-                    sooner_or_later(lambda: one.get("hash/at"))  # called at once: it has applied it
+                    sooner_or_later(lambda: one.get("hash/at"))  # ensures that the member has applied it
             return {client.maintenance.hash_kv(place.server.endpoint, revision=revision).hash for place in self.members}
 
     def close(self) -> None:

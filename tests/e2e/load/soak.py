@@ -1,7 +1,8 @@
-"""Three members under a modest load of locks, watches, leases and compactions, while one after the other is killed.
+"""Three members under a modest load of locks, watches, leases and compactions, while members are killed in turn.
 
 Fails if a member's memory grows, a history is not linearizable, a watcher misses an event, or a lease or lock is lost.
-A majority runs at all times, so no loss has a cause. The first member is never killed: a restart would hide a leak.
+A majority is always running, so no loss is acceptable. The first member is never killed, because a restart would hide a
+leak.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Soak:
 
     def __init__(self, members: list[ServerProcess], seed: int, kill_seconds: float) -> None:
         self.problems: list[str] = []
-        self.megabytes: list[list[float]] = []  # of each member, every second
+        self.megabytes: list[list[float]] = []  # sampled every second for each member
         self.kills = self.compactions = 0
         self.fences: list[int] = []
         self._members, self._random = members, random.Random(seed)
@@ -92,7 +93,7 @@ class Soak:
                     self.problems.append(f"a lock was lost: {error}")
 
     def finish(self) -> Iterator[str]:
-        """Stop the clients, and yield what is wrong."""
+        """Stop the clients and yield any violations."""
         with contextlib.ExitStack() as stack:
             for watcher in self._watchers:
                 stack.callback(watcher.stop)
@@ -146,7 +147,7 @@ def _megabytes(member: ServerProcess) -> float:
 
 
 def run(seconds: float, seed: int) -> list[str]:
-    """Return what went wrong."""
+    """Return the violations."""
     with running_cluster("bundled", flags=FLAGS) as members:
         leader_of(members)
         soak = Soak(members, seed, kill_seconds=min(20, seconds / 4))

@@ -51,7 +51,7 @@ class Flood(NamedTuple):
     members: int = 1
 
     def send(self, connection: socket.socket) -> None:
-        """Send them all, whatever limits the server announces."""
+        """Send all calls, ignoring the server's advertised limits."""
         encoder, size = Encoder(), frames.PAYLOAD_MAX
         with connection.makefile("wb", buffering=1 << 20) as out:
             out.write(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0))
@@ -81,7 +81,7 @@ FLOODS = {
 
 @contextmanager
 def filled_server(members: int = 1) -> Iterator[tuple[ServerProcess, coord.Client, socket.socket]]:
-    """A server with 11 MB, a good client, and the connection of a greedy one."""
+    """A server with 11 MB of data, a well-behaved client, and a greedy client's connection."""
     with running_cluster("bundled", members) as (server, *_), coord.connect(server.endpoint, timeout=60) as client:
         client.put("large", "x" * 1_400_000)
         for part in range(KEYS // 100):

@@ -1,4 +1,4 @@
-"""On three members, no request costs the leader its term, ends a lock with a TTL of 2 s, or fails another client.
+"""In a three-member cluster, no request deposes the leader, expires a lock with a 2 s TTL, or fails another client.
 
 ``--keys=300000`` is the full size; it needs an idle machine.
 """

@@ -1,6 +1,6 @@
-"""Ten thousand instances, a hundred views, a thousand come, go and change: in the end every view shows who is there.
+"""A hundred views of ten thousand instances converge after a thousand of them join, leave and change.
 
-How long that takes, and in how much memory, is what ``python -m benchmarks registry`` compares.
+``python -m benchmarks registry`` measures the time and memory that this takes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support import servers
 INSTANCES = 10_000
 WATCHERS = 100
 LEAVE, JOIN, UPDATE = 250, 250, 500
-AT_ONCE = 100  # puts in a transaction
+AT_ONCE = 100  # puts per transaction
 
 
 def made(number: int, address: str = "first") -> Instance:
@@ -28,7 +28,7 @@ def made(number: int, address: str = "first") -> Instance:
 
 
 async def put(client: Any, instances: list[Instance], lease: int) -> None:
-    """Store them as other processes of the same lease would."""
+    """Store the instances on one lease, as other processes would."""
     for at in range(0, len(instances), AT_ONCE):
         await (
             client.txn().then(*(Put(each.key, each._encode(), lease) for each in instances[at : at + AT_ONCE])).commit()
@@ -43,7 +43,7 @@ async def registered(client: Any, number: int) -> Any:
 
 
 class Told:
-    """What a view told of the changes after it was opened."""
+    """The changes that a view reported after it was opened."""
 
     def __init__(self) -> None:
         self.count = dict.fromkeys(ChangeKind, 0)

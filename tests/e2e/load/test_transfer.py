@@ -1,4 +1,4 @@
-"""The state of one member on its way to another: a link that breaks, a receiver that dies, a link that is slow."""
+"""Snapshot transfer between members with a broken link, a crashing receiver or a slow link."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ VALUE = bytes(range(256)) * 4000
 VALUES = 12
 PAYLOAD = len(VALUE) * VALUES
 RATE = PAYLOAD // 2
-"""Bytes a second, so that there is time to break it."""
+"""Bytes per second; slow enough to interrupt the transfer."""
 
 
 @pytest.fixture
 def behind() -> Iterator[tuple[Fleet, Place]]:
-    """A fleet, and a member of it that is dead and must be sent the state."""
+    """A fleet with a stopped member that needs a snapshot."""
     with fleet_of(3, "--snapshot-count=10", "--snapshot-catchup-entries=2") as fleet:
         leader = fleet.leader()
         late = next(place for place in fleet.members if place is not leader)
@@ -50,7 +50,7 @@ def test_a_transfer_that_breaks_goes_on_where_it_stopped(behind: tuple[Fleet, Pl
     late.server.wait_ready()
     told = sent[first] + sent[late.server.pid]
     print(f"sent {told / PAYLOAD:.2f} times the state, over two breaks and a death of the receiver")
-    assert 1 < told / PAYLOAD < 1.6  # from the beginning each time it would be 2.3
+    assert 1 < told / PAYLOAD < 1.6  # restarting from the beginning each time would give 2.3
     assert leader.server.log().count("resuming the transfer of the state") == 3
     assert "the snapshot transfer was interrupted" in late.server.log()
     assert len(fleet.hashes()) == 1

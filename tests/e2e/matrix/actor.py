@@ -11,11 +11,11 @@ from tests.e2e.matrix.stories import STORIES
 from tests.e2e.matrix.story import PLAYS
 from tests.e2e.support.stage import AsyncStage, Stage, play
 
-LOOK = 0.05  # seconds between two looks for a word
+LOOK = 0.05  # seconds between polls for input
 
 
 class Speaking(Stage):
-    """A stage whose roles say what happens and are told when to go on."""
+    """A stage whose roles report events and wait for instructions from the test."""
 
     def __init__(self, client: Any, name: str) -> None:
         super().__init__(client)
@@ -26,10 +26,10 @@ class Speaking(Stage):
         print(text, flush=True)
 
     async def next_command(self) -> str:
-        """The next word, looked for again and again.
+        """Poll for the next instruction.
 
-        An interrupt that comes just before a system call is noticed only after it: one in 300 that came at a
-        `readline` on a busy machine waited for a word that was never said.
+        An interrupt that arrives just before a system call is handled only after the call returns. On a busy machine,
+        one in 300 interrupts left a blocking `readline` hanging.
         """
         while not select.select([WORDS], [], [], 0)[0]:
             await self.pause(LOOK)
@@ -37,11 +37,11 @@ class Speaking(Stage):
 
 
 class AsyncActor(Speaking, AsyncStage):
-    """The same on an event loop."""
+    """The asyncio equivalent."""
 
 
 WORDS = open(sys.stdin.fileno(), "rb", buffering=0, closefd=False)  # noqa: SIM115 - open as long as the process
-"""Without a buffer, in which a word would not be seen by who looks whether there is one."""
+"""Unbuffered, because polling would not see buffered input."""
 
 
 def main(recipe: str, role: str, api: str, endpoint: str, name: str) -> None:

@@ -1,4 +1,4 @@
-"""Which recipes are played, and the table at the end."""
+"""Recipe selection and the summary table."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print recipe, api and server against the situations."""
+    """Print the results for each recipe, API and server by situation."""
     rows: dict[tuple[str, ...], dict[str, str]] = defaultdict(dict)
     for outcome, word in (("passed", "ok"), ("skipped", "skipped"), ("failed", "FAILED"), ("error", "ERROR")):
         for report in terminalreporter.stats.get(outcome, []):

@@ -1,8 +1,8 @@
-"""What a story of the matrix is made of.
+"""Building blocks for the matrix stories.
 
-A **role** is what one process does. It is written once, as a coroutine that awaits nothing but its stage: on the
-blocking api the stage's verbs return at once, so the role runs without an event loop. So `await stage.do(call)` is the
-recipe's blocking call on one api and its awaited one on the other.
+A **role** is the behavior of one process. It is written once, as a coroutine that awaits only its stage. With the
+blocking API, the stage's methods never suspend, so the role runs without an event loop. `await stage.do(call)`
+therefore works with both APIs.
 
 A **plot** is what the test does with the processes: one method for each situation.
 """
@@ -25,35 +25,35 @@ from tests.support.waiting import until
 FACES: Final = ("blocking", "asyncio")
 SITUATIONS: Final = ("holder killed", "server restarted", "cancelled")
 TTL: Final = float(os.environ.get("COORD_MATRIX_TTL", "60"))
-"""Seconds that roles ask for: so many that a server that starts again on a busy machine is in time."""
+"""The TTL that roles request, long enough to survive a server restart on a busy machine."""
 
 PLAYS: Final = "plays"
-"""What a process says first."""
+"""The first line that a process prints."""
 
 START_SECONDS: Final = 60.0
-"""Until it does: where thirty processes share two cores, Python and its imports take longer than what is tested."""
+"""Startup timeout. With thirty processes on two cores, Python's imports take longer than the test itself."""
 
 SHORT_TTL: Final = "6"
-"""Where a killed holder has to be noticed. With 3, one holder in 150 was starved for so long, on two cores where
-twenty processes wanted to run, that it lost what it held before it was killed."""
+"""The TTL for tests that kill a holder. With 3 seconds and twenty processes on two cores, one holder in 150 was starved
+long enough to lose its lease before it was killed."""
 
 
 class Stage(Protocol):
-    """What a role sees of its process."""
+    """A role's interface to its process."""
 
     client: Any
     name: str
 
     async def do(self, call: Any) -> Any:
-        """The result of a call of either api."""
+        """Return the result of a blocking or asyncio call."""
         ...
 
     def say(self, text: str) -> None:
-        """Tell the test."""
+        """Send a line to the test."""
         ...
 
     async def next_command(self) -> str:
-        """Wait for the test's next word."""
+        """Wait for the test's next instruction."""
         ...
 
 
@@ -61,7 +61,7 @@ Role = Callable[[Stage], Awaitable[None]]
 
 
 class Cast:
-    """The processes of one test, the server they use, and a client that looks."""
+    """The processes of one test, their server, and a client for inspecting it."""
 
     def __init__(
         self, recipe: str, api: str, situation: str, server: ServerProcess, name: str, stack: ExitStack
@@ -76,7 +76,7 @@ class Cast:
         self.actors: list[tuple[str, Actor]] = []
 
     def starts(self, role: str) -> Actor:
-        """A process that plays `role` by now."""
+        """Start a process and wait until it is running `role`."""
         played = (self.recipe, role, self.api, self.server.endpoint, self.name)
         words = (sys.executable, "-W", "ignore", "-m", "tests.e2e.matrix.actor", *played)
         actor = self._stack.enter_context(Actor(*words, environment=self._environment, spoken_to=True))
@@ -85,22 +85,22 @@ class Cast:
         return actor
 
     def restarts_server(self) -> None:
-        """Kill the server, or the leader of the cluster, and start it again on its data."""
+        """Kill the server, or the cluster's leader, and restart it with its data."""
         self.server.crash()
 
     def keys(self, *below: str) -> list[bytes]:
-        """The stored keys of this test; with `below` only those that begin with one of these."""
+        """Return this test's keys, optionally only those with a prefix in `below`."""
         found = [self.client.range(prefix, prefix=True, keys_only=True) for prefix in below or ("",)]
         return [item.key for each in found for item in each.items if self.name.encode() in item.key]
 
     def until_keys(self, count: int, *below: str) -> None:
-        """Wait until that many keys are there."""
+        """Wait until the given number of keys exist."""
         until(lambda: len(self.keys(*below)) == count, f"{count} keys below {below}")
 
 
 @contextmanager
 def cast(recipe: str, api: str, situation: str, server: ServerProcess, name: str) -> Iterator[Cast]:
-    """The processes end with the block."""
+    """The processes are stopped when the block exits."""
     with ExitStack() as stack:
         made = Cast(recipe, api, situation, server, name, stack)
         try:
@@ -118,26 +118,26 @@ class Story(ABC):
 
     @abstractmethod
     def holder_killed(self, cast: Cast) -> None:
-        """The process that has it is killed; somebody else goes on."""
+        """The holder is killed, and another process takes over."""
 
     @abstractmethod
     def server_restarted(self, cast: Cast) -> None:
-        """The server is killed and started again meanwhile; nobody notices but by the time it took."""
+        """The server is killed and restarted, and clients see only a delay."""
 
     @abstractmethod
     def cancelled(self, cast: Cast) -> None:
-        """Somebody who waits is interrupted; nothing of it is left."""
+        """A waiter is interrupted and leaves nothing behind."""
 
 
 class Exclusive(Story):
-    """What one has while others wait: locks, leadership.
+    """A recipe with one holder and other waiters, such as a lock or an election.
 
-    Its role says "have" once it has it and gives it back when it is told to.
+    Its role prints "have" after acquiring, and releases on request.
 
     Args:
-        have: the role.
-        waiting: how many keys are below the name while one has it and one waits.
-        rest: how many keys stay when nobody wants it any more.
+        have: The role.
+        waiting: Number of keys under the name with one holder and one waiter.
+        rest: Number of keys that remain when the recipe is idle.
     """
 
     def __init__(self, have: Role, *, waiting: int = 2, rest: int = 0) -> None:
@@ -163,13 +163,13 @@ class Exclusive(Story):
         cast.until_keys(self._rest)
 
     def holder_killed(self, cast: Cast) -> None:
-        """The one who waits has it next."""
+        """The waiter becomes the next holder."""
         first, second = self._one_has_one_waits(cast)
         first.kill()
         self._takes_turn(cast, second)
 
     def server_restarted(self, cast: Cast) -> None:
-        """Who has it keeps it, who waits gets it afterwards."""
+        """The holder is unaffected, and the waiter acquires afterwards."""
         first, second = self._one_has_one_waits(cast)
         cast.restarts_server()
         assert second.said("have") is None, "it was given to two"
@@ -177,7 +177,7 @@ class Exclusive(Story):
         self._takes_turn(cast, second)
 
     def cancelled(self, cast: Cast) -> None:
-        """Who is interrupted while it waits leaves the queue at once."""
+        """An interrupted waiter leaves the queue immediately."""
         first, second = self._one_has_one_waits(cast)
         second.signal(signal.SIGINT)
         assert second.end() != 0, second.text

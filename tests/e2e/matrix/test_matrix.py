@@ -1,4 +1,4 @@
-"""Every recipe, blocking and asyncio, on every server, whatever happens."""
+"""Every recipe, blocking and asyncio, on every server, in every situation."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The chains of tests/support/certificate_chains.py, shown to every listener and to everything that connects."""
+"""The chains in tests/support/certificate_chains.py, presented to every listener and every outgoing connection."""
 
 from __future__ import annotations
 
@@ -150,7 +150,7 @@ def test_the_last_common_name_is_the_user(server_kind: str, chains: Chains) -> N
 
 
 class Servers:
-    """A TLS server for each chain, which records whether its callers go on after the handshake."""
+    """A TLS server for each chain, which records whether its callers proceed after the handshake."""
 
     def __init__(self, chains: Chains, stack: ExitStack) -> None:
         self.urls: dict[str, str] = {}
@@ -176,7 +176,7 @@ class Servers:
                 self._called.add(name)
 
     def check(self, expected: set[str]) -> None:
-        """A caller may give up a handshake on a busy machine, so wait for its next attempt."""
+        """A caller may abandon a handshake on a busy machine, so wait for its next attempt."""
         until(lambda: self._called == set(self.urls) and self.accepted >= expected, "all are called", PATIENCE)
         assert self.accepted == expected
 

@@ -1,4 +1,4 @@
-"""A bundled cluster of real processes: a leader that dies, a member that is far behind, members that come and go."""
+"""A bundled cluster of real processes: leader failure, lagging members and membership changes."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_a_member_that_missed_a_move_elects_the_moved_one_and_fetches_its_snapsh
 
 @pytest.mark.slow
 def test_a_member_is_replaced() -> None:
-    """Added as a learner, promoted, made the leader; another one removed, which stops by itself."""
+    """A member is added as a learner, promoted and made leader. Another is removed and stops by itself."""
     with (
         running_cluster("bundled", flags=FAST) as cluster,
         Client(endpoints(cluster), timeout=20) as client,
@@ -83,7 +83,7 @@ def test_a_member_is_replaced() -> None:
         gone = cluster[0]
         with Client(gone.endpoint, timeout=20) as asked:
             number = asked.status().header.member_id
-            # Of itself: nobody sends it anything any more once it is removed, and yet it must hear that it is.
+            # A removed member receives no more messages, but must still learn of its removal and stop.
             left: tuple[ClusterMember, ...] = sooner_or_later(
                 lambda: asked.maintenance.remove_member(number), refusals=(RequestRefused,)
             )
@@ -99,7 +99,7 @@ def test_a_member_is_replaced() -> None:
 @pytest.mark.parametrize("state", ["new", "existing"])
 @pytest.mark.slow
 def test_a_new_directory_for_an_old_member_is_refused(state: str) -> None:
-    """It would vote once more, for a leader without what it had acknowledged."""
+    """It could vote a second time, for a leader that lacks the entries it had acknowledged."""
     with running_cluster("bundled", flags=FAST) as members:
         members[2].kill()
         flags = [*members[2].flags, f"--initial-cluster-state={state}"]
@@ -126,7 +126,7 @@ def test_a_joining_member_waits_for_members_that_start_later() -> None:
 
 @pytest.mark.slow
 def test_a_joining_member_retries_while_it_is_unknown() -> None:
-    """A member that just started tells of the cluster as it was when it went down."""
+    """A member that has just started reports the membership from before it went down."""
     with ServerProcess("bundled") as first, ServerProcess("bundled") as second:
         first.start(flags=[*FAST, "--name=a", f"--initial-cluster=a={first.peer_url}"])
         both = f"--initial-cluster=a={first.peer_url},b={second.peer_url}"
@@ -138,7 +138,7 @@ def test_a_joining_member_retries_while_it_is_unknown() -> None:
 
 
 def test_a_stopping_member_finishes_requests_in_flight(cluster: list[ServerProcess]) -> None:
-    """It needs the others for that: when it cut itself off first, it took five seconds and told its clients nothing."""
+    """The handover needs its peers. When it disconnected first, it took five seconds and clients were not notified."""
     leader = leader_of(cluster)
     follower = next(member for member in cluster if member is not leader)
     for member in (follower, leader):
@@ -176,7 +176,7 @@ def hang(member: ServerProcess) -> None:
 
 @pytest.mark.slow
 def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
-    """It went on sending heartbeats, and nobody could renew a lease for as long as that lasted."""
+    """Regression: the leader kept sending heartbeats, and no lease could be renewed while it hung."""
     with disks_that_may_hang() as (leader, others), Client(endpoints(others), timeout=5) as client:
         lease = client.lease.grant(60)
         hang(leader)
@@ -188,10 +188,10 @@ def test_a_leader_whose_disk_hangs_lets_another_one_lead() -> None:
 
 @pytest.mark.slow
 def test_a_watch_leaves_a_member_whose_disk_hangs() -> None:
-    """That member hears the leader and learns nothing: a watch there was silent for as long as that lasted."""
+    """Regression: the member received heartbeats but no entries, so its watches were silent while it hung."""
     with disks_that_may_hang() as (leader, followers), ExitStack() as stack:
         watches = []
-        for _ in range(12):  # some of them at each member
+        for _ in range(12):  # some on each member
             client = stack.enter_context(Client(endpoints([leader, *followers]), timeout=20))
             watches.append(stack.enter_context(client.watch("hanging")))
         hang(followers[0])
@@ -209,7 +209,7 @@ def write_until_refused(endpoint: str, written: list[int]) -> None:
 
 @contextmanager
 def first_behind_a_proxy(flags: list[str], seconds: float = 30.0) -> Iterator[tuple[list[ServerProcess], Proxy]]:
-    """Three members, and the way on which the first one is told things; ready within so many seconds."""
+    """Start three members with a proxy for the first one's inbound traffic, and wait until they are ready."""
     with ExitStack() as stack:
         members = [stack.enter_context(ServerProcess("bundled")) for _ in range(3)]
         first = members[0]
@@ -229,7 +229,7 @@ def first_behind_a_proxy(flags: list[str], seconds: float = 30.0) -> Iterator[tu
 
 @contextmanager
 def deaf_follower() -> Iterator[tuple[ServerProcess, Proxy, Client]]:
-    """A member that never leads, the way on which it is told things, and a client of the other two."""
+    """A member that never leads, the proxy for its inbound traffic, and a client of the other two."""
     with ExitStack() as stack:
         members, ear = stack.enter_context(first_behind_a_proxy(FAST))
         deaf = members[0]
@@ -241,12 +241,12 @@ def deaf_follower() -> Iterator[tuple[ServerProcess, Proxy, Client]]:
 
 @pytest.mark.slow
 def test_a_member_that_receives_nothing_does_not_raise_the_term() -> None:
-    """One-way: what the member says arrives, what it is told does not."""
+    """A one-way partition: the member can send but not receive."""
     with deaf_follower() as (deaf, ear, client):
         term = client.put("deaf", "x").header.term
         ear.set_link(Link.DOWN)
         with Client(deaf.endpoint) as cut_off, pytest.raises(CoordError):
-            cut_off.get("deaf", timeout=5)  # for ten election time-outs
+            cut_off.get("deaf", timeout=5)  # for ten election timeouts
         ear.set_link(Link.UP)
         deaf.wait_ready()
         assert client.put("deaf", "y").header.term == term
@@ -254,7 +254,7 @@ def test_a_member_that_receives_nothing_does_not_raise_the_term() -> None:
 
 @pytest.mark.slow
 def test_a_member_that_missed_its_removal_stops_when_it_sends() -> None:
-    """Its own streams to the others are older than its removal: nothing was said on them, so it stayed for ever."""
+    """Regression: its outbound streams predated its removal and were idle, so it never stopped."""
     with deaf_follower() as (deaf, ear, client):
         number = client.status(deaf.endpoint).header.member_id
         ear.set_link(Link.DOWN)
@@ -272,7 +272,7 @@ def test_a_stopping_leader_transfers_leadership() -> None:
         with Client(endpoints(others), timeout=4) as client:
             client.put("handed", "x")
             assert leader.stop() == -signal.SIGTERM
-            client.put("handed", "y")  # an election would take longer than this may
+            client.put("handed", "y")  # an election would exceed this limit
 
 
 @pytest.mark.slow
@@ -290,7 +290,7 @@ def test_a_leader_that_is_removed_hands_over_first() -> None:
         others = [member for member in members if member is not leader]
         with Client(endpoints(others), timeout=4) as client:
             client.maintenance.remove_member(client.status(leader.endpoint).header.member_id)
-            client.put("removed", "x")  # an election would take longer than this may
+            client.put("removed", "x")  # an election would exceed this limit
         until(lambda: not leader.running, "the removed member to stop", 30)
 
 

@@ -1,9 +1,8 @@
-"""What etcd's documentation says to type when a cluster is changed or repaired, and what etcdctl prints then.
+"""etcd's documented procedures for changing and repairing a cluster, and etcdctl's output for them.
 
 Source: etcd.io/docs, "Runtime reconfiguration", "How to deal with membership", "Clustering guide", "Disaster recovery"
-and "Configuration options". Names and flags are theirs; the addresses are free ones of this machine.
-The same stories are played with a real cluster, so that what is expected is what etcd does. ``pytest -s`` shows every
-command with its answer.
+and "Configuration options". Names and flags come from there; the addresses are free local ones. The same procedures run
+against real etcd, which validates the expected output. ``pytest -s`` shows every command and its output.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ PATIENCE = 30.0
 
 
 class Cluster:
-    """Servers of one kind, and the etcdctl that is used on them."""
+    """Servers of one kind, and an etcdctl to manage them."""
 
     def __init__(self, kind: str) -> None:
         self.kind = kind
@@ -37,7 +36,7 @@ class Cluster:
         self._path = etcdctl()
 
     def start(self, size: int = 3) -> None:
-        """The first start of the clustering guide."""
+        """Bootstrap a cluster as in the clustering guide."""
         names = [f"infra{number}" for number in range(size)]
         for name in names:
             self.members[name] = make_server(self.kind)
@@ -54,13 +53,13 @@ class Cluster:
             member.close()
 
     def etcdctl(self, *words: str, at: Sequence[str] = ()) -> str:
-        """What it prints when it works. Whoever runs is asked, or the members `at`."""
+        """Return the output of a successful command, sent to the running members or to those in `at`."""
         ended = self._run(words, at)
         assert ended.returncode == 0, ended.stderr
-        return ended.stdout or ended.stderr  # where 3.4 prints who is healthy
+        return ended.stdout or ended.stderr  # 3.4 prints the health status here
 
     def refused(self, *words: str, at: Sequence[str] = ()) -> str:
-        """What it says when it fails."""
+        """Return the output of a failing command."""
         ended = self._run(words, at)
         assert ended.returncode != 0, ended.stdout
         return ended.stderr
@@ -74,17 +73,17 @@ class Cluster:
 
     def table(self, *words: str, at: Sequence[str] = ()) -> dict[str, dict[str, str]]:
         """The rows of a table by their first column."""
-        shown = self.etcdctl(*words, "-w", "table", at=at).replace("|", "│")  # as releases before 3.7 draw it
+        shown = self.etcdctl(*words, "-w", "table", at=at).replace("|", "│")  # the format before 3.7
         rows = [line.strip("│").split("│") for line in shown.splitlines() if "│" in line]
         head, *rest = [[cell.strip() for cell in row] for row in rows]
         return {row[0]: dict(zip(head, row, strict=True)) for row in rest}
 
     def ids(self) -> dict[str, str]:
-        """Ids by name, of members that were started."""
+        """Return the IDs of started members by name."""
         return {row["NAME"]: number for number, row in self.table("member", "list").items()}
 
     def leader(self) -> str:
-        """Name of the leader, once there is one."""
+        """Wait for a leader and return its name."""
         return str(until(self._leader, "a leader", PATIENCE))
 
     def _leader(self) -> str:
@@ -93,13 +92,13 @@ class Cluster:
         return "".join(name for name, member in self.members.items() if {member.endpoint} == leads)
 
     def add(self, name: str, *flags: str, at: Sequence[str] = ()) -> ServerProcess:
-        """``member add``; the new server, which is to be started with the variables that it printed."""
+        """Run ``member add`` and return the new server, configured with the printed variables but not started."""
         made = make_server(self.kind)
         words = ("member", "add", name, f"--peer-urls={made.peer_url}", *flags)
-        shown = works(lambda: self.etcdctl(*words, at=at))  # etcd wants its members connected for 5 s
+        shown = works(lambda: self.etcdctl(*words, at=at))  # etcd requires members to have been connected for 5 s
         assert re.match(r"Member +[0-9a-f]+ added (as learner )?to cluster +[0-9a-f]+\n", shown)
         made.env = dict(re.findall(r'^(ETCD_\w+)="(.*)"$', shown, re.MULTILINE))
-        assert made.env.pop("ETCD_INITIAL_ADVERTISE_PEER_URLS") == made.peer_url  # given as a flag, too
+        assert made.env.pop("ETCD_INITIAL_ADVERTISE_PEER_URLS") == made.peer_url  # also passed as a flag
         assert made.env["ETCD_NAME"] == name
         assert made.env["ETCD_INITIAL_CLUSTER_STATE"] == "existing"
         assert f"{name}={made.peer_url}" in made.env["ETCD_INITIAL_CLUSTER"].split(",")
@@ -107,7 +106,7 @@ class Cluster:
         return made
 
     def agree(self) -> None:
-        """Every member works and has the same keys."""
+        """Check that every member works and has the same keys."""
         for member in self.members.values():
             assert f"{member.endpoint} is healthy" in self.etcdctl("endpoint", "health", "--cluster")
         rows = until(self._same_hash, "one hash on all members", PATIENCE)
@@ -119,7 +118,7 @@ class Cluster:
 
 
 class Writer:
-    """A client that puts one key after the other, for as long as the block lasts."""
+    """A client that keeps putting keys for the duration of the block."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.acknowledged: list[str] = []
@@ -148,7 +147,7 @@ class Writer:
                 self.acknowledged.append(f"written/{number}")
 
     def check(self) -> None:
-        """Every member has every key whose put was acknowledged."""
+        """Check that every member has every acknowledged key."""
         assert len(self.acknowledged) > 10
         for member in self._cluster.members.values():
             with Client(member.endpoint, timeout=10) as client:
@@ -167,7 +166,7 @@ def cluster(server_kind: str) -> Iterator[Cluster]:
 
 
 def works(command: Callable[[], str]) -> str:
-    """What a command prints that may fail while the cluster comes to itself."""
+    """Return the output of a command, retrying while the cluster recovers."""
     return sooner_or_later(command, "the command to work", refusals=(AssertionError,), seconds=PATIENCE)
 
 
@@ -257,9 +256,9 @@ def test_members_must_be_connected_for_a_while_before_a_change(cluster: Cluster)
 def test_one_of_three_is_left_and_three_are_made_of_it(cluster: Cluster) -> None:
     with Writer(cluster) as writer:
         until(lambda: len(writer.acknowledged) > 50, "some keys", PATIENCE)
-    writer.check()  # all have all: nothing is in the two that are lost only
+    writer.check()  # all members are caught up, so losing two loses no data
     for name in ("infra0", "infra2"):
-        cluster.members.pop(name).close()  # kill -9, and its data is gone, too
+        cluster.members.pop(name).close()  # kill -9, and delete its data
     left = cluster.members["infra1"]
     assert "Error: " in cluster.refused("put", "a", "b", "--command-timeout=2s")
     left.stop()

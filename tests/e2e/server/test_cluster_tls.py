@@ -1,4 +1,4 @@
-"""Members that show each other certificates: who is let in, who is not, and certificates that are renewed under way."""
+"""Mutual TLS between members: which peers are accepted, and certificate rotation at runtime."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_etcdctl_speaks_tls(cluster: Cluster) -> None:
 
 
 def ask(member: ServerProcess, tls: Tls | None, members: int = 3) -> bool:
-    """The peers' side of the member tells who is a member."""
+    """Return whether the member's peer port serves the member list."""
     target = member.peer_url.removeprefix("https://")
     options = [("grpc.use_local_subchannel_pool", 1)]
     made = (
@@ -139,7 +139,7 @@ def test_the_certificate_of_a_member_must_be_valid_for_its_address(tmp_path: Pat
 
 
 def shown(cluster: Cluster, member: ServerProcess) -> str:
-    """Serial number of the certificate that a new connection is shown."""
+    """Return the serial number of the certificate presented to a new connection."""
     context = ssl.create_default_context(cafile=cluster.ca)
     context.load_cert_chain(cluster.cert, cluster.key)
     with (
@@ -152,7 +152,7 @@ def shown(cluster: Cluster, member: ServerProcess) -> str:
 
 
 def test_certificates_are_renewed_without_a_restart(cluster: Cluster, tmp_path: Path) -> None:
-    """Another authority takes over while members run: first both are believed, in the end only the new one is."""
+    """The CA is rotated while members run: first both CAs are trusted, then only the new one."""
     first = cluster.members[0]
     cert = cluster.authority.home / "m0.pem"
     before, old = shown(cluster, first), cert.read_bytes()
@@ -192,7 +192,7 @@ def joiner(stack: ExitStack, first: ServerProcess, authority: Authority, name: s
 
 
 def only(common_name: str, authority: Authority, name: str) -> list[str]:
-    """Flags of a member called `name` that lets in those of one common name."""
+    """Return the flags for a member called `name` that accepts only peers with one common name."""
     cert, key = authority.issue(name)
     files = (f"--peer-cert-file={cert}", f"--peer-key-file={key}", f"--peer-trusted-ca-file={authority.ca}")
     return [*files, f"--peer-cert-allowed-cn={common_name}"]

@@ -1,4 +1,4 @@
-"""A member whose database was falsified on its disk is found out, and the cluster refuses to go on with it."""
+"""A member with a corrupted database is detected, and the cluster stops accepting requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def endpoints(members: list[ServerProcess]) -> str:
 
 
 def falsify(member: ServerProcess, key: bytes, value: bytes) -> None:
-    """Change a stored value behind the back of a member that was stopped."""
+    """Modify a value directly in a stopped member's database."""
     with lmdb.open(str(member.data_dir / "member" / "db"), max_dbs=8) as environment:
         records = environment.open_db(b"key", create=False)
         with environment.begin(write=True, db=records) as writing:
@@ -35,7 +35,7 @@ def falsify(member: ServerProcess, key: bytes, value: bytes) -> None:
 
 
 def refusal(work: Callable[[], object]) -> str:
-    """What a request is refused with; empty if it is not."""
+    """Return the error that a request is rejected with, or an empty string."""
     try:
         work()
     except RequestRefused as refused:
@@ -64,12 +64,12 @@ def test_a_falsified_member_is_found_and_the_cluster_refuses_until_it_is_replace
             bad.stop()
             falsify(bad, b"kept/7", b"false")
 
-            # Asked to look at its start, it does not even start.
+            # With the initial corruption check enabled, the member refuses to start.
             bad.start(flags=[*bad.flags, "--experimental-initial-corrupt-check"], wait=False)
             until(lambda: not bad.running, "the falsified member to refuse its start", 60)
             assert "found data inconsistency with peers" in bad.log()
 
-            # Not asked, it would serve what is false, unless the leader looks.
+            # Without the initial check, the member would serve corrupt data until the leader detects it.
             bad.start(flags=bad.flags[:-1], wait=False)
             until(lambda: "corrupt cluster" in refusal(lambda: client.put("late", "x")), "the alarm", 60)
             assert [(alarm.kind, alarm.member_id) for alarm in client.maintenance.alarms()] == [("CORRUPT", number)]

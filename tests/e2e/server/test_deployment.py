@@ -1,4 +1,4 @@
-"""The files in deploy/: their commands, variables, health checks and probes are read from them and run."""
+"""Runs the commands, variables, health checks and probes defined in deploy/."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_the_application_of_compose_survives_a_member_and_its_own_leader(host: H
 
 
 class StatefulSet:
-    """Does with kubernetes.yaml what Kubernetes would."""
+    """Runs kubernetes.yaml as Kubernetes would."""
 
     def __init__(self, host: Host) -> None:
         documents = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())

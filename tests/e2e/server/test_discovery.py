@@ -1,4 +1,4 @@
-"""Servers that find each other through a discovery service or DNS, and the v2 proxy that a surplus one becomes."""
+"""Bootstrapping through a discovery service or DNS, and the fallback of surplus servers to a v2 proxy."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_by_token_in_etcd_with_authentication(four):
 
 
 def test_those_who_registered_first_are_the_founders():
-    """Several servers can see the last free place at the same time, and all of them register."""
+    """Several servers can see the last free slot at the same time, and all of them register."""
     with running("bundled") as service, coord.connect(service.endpoint) as client:
         url = run_coord("discovery", "new", "--size=2", "--endpoints", service.endpoint)
         client.put("/_etcd/registry/t/_config/size", "2")
@@ -108,7 +108,7 @@ def test_those_who_registered_first_are_the_founders():
 
 @contextmanager
 def dns_server(name: str, records: list[str]) -> Iterator[str]:
-    """Serve the SRV records of one name; yields the address."""
+    """Serve the SRV records for one name, and yield the address."""
 
     class Handler(socketserver.DatagramRequestHandler):
         def handle(self) -> None:

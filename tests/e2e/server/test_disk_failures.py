@@ -1,4 +1,4 @@
-"""A disk that fails or fills up: nothing acknowledged is lost, and what happens is said."""
+"""When a disk fails or fills up, no acknowledged write is lost and the failure is reported."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ sys.exit(__main__.run(sys.argv[2:]))
 
 
 def refused_for_space(life: Life) -> bool:
-    """Writes are refused, and the group knows why."""
+    """Writes are rejected, and the cluster reports why."""
     return any(NO_SPACE.text in line and "alarm is set" in line for line in life.refused)
 
 

@@ -1,11 +1,11 @@
-"""kill -9 at random moments, over and over: nothing acknowledged is lost, nothing is half applied.
+"""Repeated kill -9 at random moments never loses an acknowledged write or applies one partially.
 
-The server runs in a child process under load; the kernel keeps what it told us in the pipe before it died. In the mode
-"real" the disk is the real one (a kill loses what was not handed to the kernel); in the mode "lossy" everything that
-was not synced is lost with the process, as at a power loss; "torn" lets parts of it through.
+The server runs in a child process under load and reports through a pipe, whose contents survive its death. Mode "real"
+uses the real disk, so a kill loses only data not yet passed to the kernel. Mode "lossy" loses all unsynced data, as in
+a power failure. Mode "torn" keeps parts of it.
 
-`COORD_KILLS=50 pytest tests/e2e/server/test_durability.py` kills fifty times in each mode; the default is a tenth of
-that. A failure names its seed; `COORD_SEED=…` repeats it as far as timing allows.
+`COORD_KILLS=50 pytest tests/e2e/server/test_durability.py` kills the server fifty times in each mode; the default is
+five. A failure prints its seed, and `COORD_SEED=…` reproduces it as far as timing allows.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""etcd's own command line tool against the bundled server and against real ones.
+"""etcdctl against the bundled server and etcd.
 
-The expected output is what the real servers give, which the same tests check.
+The same tests run against etcd, which validates the expected output.
 """
 
 from __future__ import annotations

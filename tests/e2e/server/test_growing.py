@@ -1,4 +1,4 @@
-"""A server that began alone becomes a cluster while it is written to, by etcdctl's commands as etcd shows them."""
+"""A single server grows into a cluster under write load, using etcd's documented etcdctl commands."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
 
 class Keeping:
-    """Puts one new key after the other, and remembers those that were acknowledged."""
+    """Keeps putting new keys and records those that were acknowledged."""
 
     def __init__(self, endpoints: str) -> None:
         self.acknowledged: list[str] = []

@@ -1,4 +1,4 @@
-"""Long leases under changes of the leader and restarts: not renewed by them, and not shortened once renewed."""
+"""Leader changes and restarts neither extend long leases nor shorten renewed ones."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ FLAGS = [
     "--lease-checkpoint-interval=1s",
 ]
 TTL = 600
-USED = 6  # seconds that a lease has run before its leader goes
+USED = 6  # age of a lease in seconds when its leader stops
 
 
 def remaining(members: list[ServerProcess], lease: int) -> float:
-    """What the leader says is left of a lease."""
+    """Return a lease's remaining TTL according to the leader."""
     with Client(leader_of(members).endpoint, timeout=20) as client:
         return client.lease.time_to_live(lease).remaining
 
@@ -52,7 +52,7 @@ def test_what_is_left_of_a_long_lease_outlives_its_leader() -> None:
             member.wait_ready()
         assert remaining(members, lease) < TTL - USED / 2, "a restart of all renewed it"
 
-        # Renewed through a member that does not lead, just behind a checkpoint: the next leader knows.
+        # A renewal through a follower just after a checkpoint is known to the next leader.
         follower = next(member for member in members if member is not leader_of(members))
         with Client(follower.endpoint, timeout=20) as asked:
             sent = time.monotonic()

@@ -62,7 +62,7 @@ def test_promtool_accepts_the_alerts_and_the_metrics(members: list[ServerProcess
     subprocess.run(["promtool", "check", "rules", ALERTS], check=True, timeout=60)
     page = fetch(members[0].target, "/metrics")[1]
     done = subprocess.run(["promtool", "check", "metrics"], input=page, text=True, timeout=60, check=False)
-    assert done.returncode in (0, 3)  # 3 is for remarks on style, which etcd's names cause
+    assert done.returncode in (0, 3)  # 3 means style warnings, which etcd's metric names cause
 
 
 def test_a_member_that_starts_without_a_quorum_responds_only_to_probes(members: list[ServerProcess]) -> None:

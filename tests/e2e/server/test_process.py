@@ -30,7 +30,7 @@ SECONDS = 30.0
 
 
 def run(*flags: str, env: dict[str, str] | None = None, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
-    """Run the server's command to its own end."""
+    """Run the server command until it exits."""
     environment = {k: v for k, v in os.environ.items() if not k.startswith("ETCD_")}
     return subprocess.run(
         [sys.executable, "-m", "coord.server", *flags],
@@ -44,7 +44,7 @@ def run(*flags: str, env: dict[str, str] | None = None, cwd: Path | None = None)
 
 
 def lines_of(text: str) -> list[dict[str, Any]]:
-    """Log lines that are JSON; output of others stands in between where a test provokes it."""
+    """Return the JSON log lines, skipping any other output that a test provokes."""
     return [json.loads(line) for line in text.splitlines() if line.startswith("{")]
 
 

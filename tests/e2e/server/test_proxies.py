@@ -1,6 +1,6 @@
 """The client behind proxies: coord's, etcd's, nginx, HAProxy and Envoy.
 
-Their settings are those of "Behind a proxy" in docs/client.md.
+The settings come from "Behind a proxy" in docs/client.md.
 """
 
 from __future__ import annotations
@@ -108,14 +108,14 @@ CONFIGURED = {
     "haproxy": (HAPROXY, ["-db", "-f", "config.yaml"]),
     "envoy": (ENVOY, ["-c", "config.yaml", "--concurrency", "1", "--disable-hot-restart", "-l", "warning"]),
 }
-"""Settings and arguments. Envoy insists on the file's ending."""
+"""Settings and arguments. Envoy requires a specific file extension."""
 
 
 def proxy_command(proxy: str, server: str, port: str, home: Path) -> list[str]:
-    """What starts a proxy in `home` that listens on one port and forwards to that of the server.
+    """Return the command for a proxy in `home` that forwards one port to the server.
 
     Raises:
-        ServerMissing: it is not installed.
+        ServerMissing: If the proxy is not installed.
     """
     addresses = [f"--endpoints=127.0.0.1:{server}", f"--listen-addr=127.0.0.1:{port}"]
     if proxy in ("gateway", "grpc-proxy"):
@@ -160,7 +160,7 @@ def proxied(proxy: str, server: ServerProcess, home: Path) -> Iterator[str]:
 
 
 async def use(stage: Stage, name: str, direct: coord.Client) -> None:
-    """Keep a lock and a registration for longer than their TTL, and follow a configuration meanwhile."""
+    """Hold a lock and a registration for longer than their TTL while watching a configuration."""
     client = stage.client
     held = await stage.do(client.lock(name, ttl=TTL).acquire())
     await stage.enter(client.register(name, "10.0.0.1:80", ttl=TTL))
@@ -190,7 +190,7 @@ def test_leases_and_watches_work_through_a_proxy(proxy: str, kind: str, tmp_path
 
 
 def test_etcds_proxy_goes_on_with_a_watch_after_a_restart_of_the_server(tmp_path: Path) -> None:
-    """A server that stopped told it that there is no leader, and it never watched again."""
+    """Regression: after a stopping server reported that there was no leader, the proxy never resumed watching."""
     with (
         make_server("bundled") as server,
         proxied("etcd", server.start(), tmp_path) as url,
@@ -205,7 +205,7 @@ def test_etcds_proxy_goes_on_with_a_watch_after_a_restart_of_the_server(tmp_path
 
 @pytest.mark.parametrize("kind", FACES)
 def test_a_write_is_not_sent_while_a_proxy_has_no_server(kind: str) -> None:
-    """It would end at once, and with an unknown outcome."""
+    """Otherwise the call would fail immediately with an unknown outcome."""
     proxy = Answering(Connection.bad_gateway)
     try:
         with any_client(kind, proxy.address) as client:

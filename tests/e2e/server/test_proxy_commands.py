@@ -33,7 +33,7 @@ connect = partial(coord.connect, timeout=PATIENCE)
 
 @contextmanager
 def proxy(kind: str, endpoints: str, *flags: str) -> Iterator[str]:
-    """The address of a running proxy, which must stop cleanly in the end."""
+    """The address of a running proxy, which must shut down cleanly afterwards."""
     with closing(Port()) as port:
         address = f"127.0.0.1:{port.number}"
         with actors.coord(kind, "start", "--endpoints", endpoints, "--listen-addr", address, *flags) as actor:
@@ -59,7 +59,7 @@ def test_watches_miss_nothing_when_their_member_freezes_or_dies(kind: str) -> No
     ):
         ctl = stack.enter_context(closing(Etcdctl(etcdctl(), address)))
         watch = stack.enter_context(stack.enter_context(connect(address)).watch("key"))
-        # Without pings of its own, only the proxy can free it from a frozen member.
+        # The client sends no pings, so only the proxy can detect a frozen member.
         printing = ctl.start("watch", "key", "--rev=1", "--keepalive-time=1h")
         versions: list[int] = []
         for failure in (signal.SIGSTOP, signal.SIGKILL):

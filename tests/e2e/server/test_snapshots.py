@@ -1,4 +1,4 @@
-"""Snapshots go from coord to etcd and back, with all revisions, leases and users.
+"""Snapshots round-trip between coord and etcd with all revisions, leases and users.
 
 SNAPSHOT_KEYS=100000 python -m pytest tests/e2e/server/test_snapshots.py -k back -s      # with more keys
 """
@@ -27,7 +27,7 @@ KEYS = int(os.environ.get("SNAPSHOT_KEYS", "5000"))
 
 
 def run(*words: object) -> str:
-    """Run a program to its end; returns what it printed."""
+    """Run a program to completion and return its output."""
     ended = subprocess.run([str(word) for word in words], capture_output=True, text=True, timeout=60, check=False)
     assert ended.returncode == 0, ended
     return ended.stdout
@@ -62,7 +62,7 @@ def fill(client: coord.Client) -> None:
 
 
 def facts(server: ServerProcess) -> tuple[object, ...]:
-    """What must be the same on every server with the same data."""
+    """Return the state that must match on every server with the same data."""
     with login(server, "root") as client:
         revision, found = client.status().header.revision, client.maintenance.hash_kv()
         leases = [client.lease.time_to_live(lease, keys=True) for lease in sorted(client.lease.list())]

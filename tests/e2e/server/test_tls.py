@@ -1,4 +1,4 @@
-"""Who may connect with TLS: versions, names, revoked certificates, and certificates that the server makes itself."""
+"""TLS access control: versions, names, revoked certificates and auto-generated certificates."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def is_served(
     version: ssl.TLSVersion | None = None,
     cipher: str = "DEFAULT",
 ) -> bool:
-    """Whether the server answers a ping that is sent with TLS."""
+    """Return whether the server responds to a ping over TLS."""
     context = ssl.create_default_context(cafile=ca)
     context.set_alpn_protocols(["h2"])
     context.set_ciphers(cipher)

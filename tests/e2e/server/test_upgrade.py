@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.process, pytest.mark.timeout(240)]
 FAST = ["--heartbeat-interval=50", "--election-timeout=500"]
 
 FIRST = "df1b683"
-"""The first commit with today's protocol between members."""
+"""The first commit with the current peer protocol."""
 
 WITH_OLD_PROTOCOL = "f37e3ac"
 
@@ -55,7 +55,7 @@ def restart(member: ServerProcess, source: Path) -> None:
 @pytest.mark.slow
 def test_new_kinds_of_entries_wait_for_the_last_member(tmp_path: Path) -> None:
     extract(FIRST, tmp_path)
-    # No commit with today's protocol has an older data version, so this one pretends to.
+    # No commit with the current protocol has an older data version, so this one fakes it.
     for file, name in (("version.py", "DATA_VERSION"), ("storage/backend.py", "FORMAT")):
         path = tmp_path / "coord/server" / file
         path.write_text(path.read_text().replace(f"\n{name} = 2\n", f"\n{name} = 1\n"))

@@ -1,4 +1,4 @@
-"""The v2 API as its users see it: compared with etcd 3.4, through python-etcd, in a cluster, with users."""
+"""The v2 API end to end: compared with etcd 3.4, through python-etcd, in a cluster, and with authentication."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ EXAMPLES = """
 /v2/keys/_message
 /v2/keys/message --head
 """
-"""Arguments of curl, in the order of the guide to etcd's v2 API."""
+"""curl arguments, in the order of etcd's v2 API guide."""
 
 UNUSUAL = f"""
 /v2/keys -XPUT
@@ -166,7 +166,7 @@ def test_python_etcd(alone):
 
 
 def campaign(server: ServerProcess, name: str, ttl: int) -> bool:
-    """One round of the classic election: create the key, or refresh it if it is ours. Returns whether we lead."""
+    """Run one round of the classic election: create the key, or refresh it if it is ours. Return whether we lead."""
     if keys(server, "PUT", "/leader", value=name, ttl=ttl, prevExist="false").status == 201:
         return True
     return keys(server, "PUT", "/leader", value=name, ttl=ttl, prevValue=name).status == 200

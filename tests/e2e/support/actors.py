@@ -1,6 +1,6 @@
-"""Command-line processes under test: started, listened to, killed by id.
+"""Starts, monitors and kills the processes under test.
 
-One that is waited for in vain is aborted, and shows where each of its threads stood.
+When a wait times out, the process is aborted and dumps the stacks of its threads.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PYTHONUNBUFFERED": "1", "PYTHONFAULTHA
 
 
 class Actor:
-    """One process; what it prints is kept with the time it came."""
+    """A process whose output is recorded with timestamps."""
 
     def __init__(self, *words: str, environment: dict[str, str] | None = None, spoken_to: bool = False) -> None:
         self.lines: list[tuple[float, str]] = []
@@ -30,7 +30,7 @@ class Actor:
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            start_new_session=True,  # without the terminal of who runs the tests
+            start_new_session=True,  # detached from the user's terminal
             env={**os.environ, **_ENVIRONMENT, **(environment or {})},
         )
         self._reader = threading.Thread(target=self._read, daemon=True)
@@ -52,11 +52,11 @@ class Actor:
         return "\n".join(line for _, line in self.lines)
 
     def said(self, text: str) -> float | None:
-        """When a line with `text` came, None if none did."""
+        """Return the time at which a line containing `text` arrived, or None."""
         return next((when for when, line in self.lines if text in line), None)
 
     def wait_for(self, text: str, seconds: float = 30.0) -> float:
-        """Wait until a line with `text` comes; returns when it came."""
+        """Wait for a line containing `text`, and return the time at which it arrived."""
         with self._news:
             self._news.wait_for(lambda: self.said(text) is not None, seconds)
         when = self.said(text)
@@ -64,7 +64,7 @@ class Actor:
         return when
 
     def tell(self, word: str) -> None:
-        """Write a line to it."""
+        """Write a line to the process's stdin."""
         assert self._process.stdin is not None
         self._process.stdin.write(word + "\n")
         self._process.stdin.flush()
@@ -77,7 +77,7 @@ class Actor:
         self._process.wait()
 
     def end(self, seconds: float = 30.0) -> int:
-        """Wait for its end; returns the exit code, negative for a signal."""
+        """Wait for the process to exit and return its exit code, which is negative for a signal."""
         try:
             code = self._process.wait(seconds)
         except subprocess.TimeoutExpired:
@@ -86,7 +86,7 @@ class Actor:
         return code
 
     def _aborted(self) -> str:
-        """All that it said, with the stacks that a Python program shows when it is aborted."""
+        """Return all output, including the stacks that Python dumps when it is aborted."""
         if self.running:
             self.signal(signal.SIGCONT)
             self.signal(signal.SIGABRT)
@@ -121,7 +121,7 @@ def python(code: str, *words: str, environment: dict[str, str] | None = None) ->
 
 
 def alive(pid: int) -> bool:
-    """True if the process exists and is no zombie."""
+    """Return whether the process exists and is not a zombie."""
     try:
         with open(f"/proc/{pid}/stat") as file:
             return file.read().rpartition(")")[2].split()[0] != "Z"

@@ -1,7 +1,7 @@
 """Containers without an engine: plain processes in Linux namespaces.
 
-Each has its own address, is process 1, has no privileges, and can only write to its volumes. Their network has no way
-out. The Python environment of the tests stands in for the image.
+Each container has its own address, runs as PID 1 without privileges, and can write only to its volumes. The network is
+isolated. The tests' Python environment stands in for the image.
 """
 
 from __future__ import annotations
@@ -52,17 +52,17 @@ class Container(Actor):
         self.enter = enter
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run a command with its network and variables."""
+        """Run a command in the container's network and environment."""
         return subprocess.run([*self.enter, *words], capture_output=True, text=True, timeout=90, check=False)
 
     def stop(self) -> int:
-        """Send SIGTERM to its first process, as engines do; returns the exit code."""
+        """Send SIGTERM to PID 1, as container engines do, and return the exit code."""
         os.kill(int(Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text()), signal.SIGTERM)
         return self.end()
 
 
 class Host(ExitStack):
-    """A network of containers, which end with it. The test is skipped where namespaces cannot be made."""
+    """A network whose containers stop with it. The test is skipped if namespaces cannot be created."""
 
     def __init__(self, home: Path) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""A member under load, to be killed. What it tells on its standard output, a line each:
+"""A member under load, which the parent kills. It writes one line per event to stdout:
 
 S <json>            once, before any load: what it recovered
 A <writer> <step>   a step was acknowledged
@@ -36,10 +36,10 @@ from tests.e2e.support.durability_model import LEASE, request, step_of
 from tests.support.faulty_files import Fault, FaultyFiles, LossyFile, LossyFiles
 
 SHORT_LEASE = 5
-"""What `--renew` keeps alive."""
+"""The lease that `--renew` keeps alive."""
 
 DEPTH = 6
-"""Steps of one writer under way at the same time."""
+"""Number of steps that each writer has in flight."""
 
 
 def tell(line: str) -> None:
@@ -47,7 +47,7 @@ def tell(line: str) -> None:
 
 
 def digest(backend: Backend) -> str:
-    """One number for everything that the log alone decides."""
+    """Return a hash of all state that is determined by the log alone."""
     total = hashlib.sha256()
     for bucket in (Bucket.KEY, Bucket.LEASE, Bucket.ALARM):
         for key, value in backend.scan(bucket):
@@ -56,7 +56,7 @@ def digest(backend: Backend) -> str:
 
 
 def recovered(state: StateMachine, backend: Backend) -> dict[str, Any]:
-    """What the parent checks."""
+    """Return the state that the parent checks."""
     everything = RangeResponse.FromString(state.range(RangeRequest(key=b"\0", range_end=b"\0")))
     attached = sorted(state.lessor.keys_of(LEASE)) if LEASE in state.lessor else []
     return {
@@ -77,7 +77,7 @@ class Writer:
         self._step = step
         self._loop = asyncio.get_running_loop()
         self._open = 0
-        self._undone: list[int] = []  # steps refused after they were taken, and so all behind them
+        self._undone: list[int] = []  # steps that were rejected after submission, along with all later ones
 
     def go(self) -> None:
         while self._open < DEPTH:
@@ -128,7 +128,7 @@ async def renew(member: Member) -> None:
 
 
 def sync_slowly() -> None:
-    """Let every sync take as long as on a slow disk, so that kills fall between a write and its sync."""
+    """Slow down every sync, so that kills fall between a write and its sync."""
     sync = LossyFile.sync
 
     def slow(self: LossyFile) -> None:
@@ -144,7 +144,7 @@ def die(error: BaseException) -> None:
 
 
 def chosen_files() -> Files:
-    """The disk that the parent asks for.
+    """Return the kind of disk that the parent requested.
 
     COORD_FILES=lossy loses unsynced data in a kill. With it, COORD_FILES_TORN is a seed for torn writes, and
     COORD_FILES_SKIP names a sync to skip. COORD_FILES_FAULT is a `Fault`.

@@ -1,8 +1,8 @@
-"""What a writer of the durability test does, step by step, and what its keys then hold.
+"""A model of the steps that a writer performs in the durability test, and of the resulting keys.
 
-A writer's steps are proposed in order, so they are applied in order: after any crash its keys must be exactly what some
-number of its first steps leave behind, and that number is at least what was acknowledged. Every step writes its own
-number somewhere, so the number can be read off the keys.
+A writer's steps are proposed, and therefore applied, in order. After any crash, its keys must match some prefix of its
+steps that includes all acknowledged ones. Every step writes its own number, so the length of the prefix can be read
+from the keys.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ KINDS = 6
 LARGE_EVERY = 29
 LARGE = 12_000
 LEASE = 77
-"""What every writer's key "single" is attached to."""
+"""The lease that every writer's "single" key is attached to."""
 
 
 def value_of(step: int) -> bytes:
-    """The value that `step` writes: its number, and now and then a lot behind it."""
+    """Return the value that `step` writes: its number, occasionally with a lot of padding."""
     text = b"%d:" % step
     return text + b"x" * LARGE if step % LARGE_EVERY == 0 else text
 
 
 def step_of(value: bytes) -> int:
-    """The step that wrote `value`, -1 if no step writes that."""
+    """Return the step that wrote `value`, or -1 if there is none."""
     head = value.partition(b":")[0]
     step = int(head) if head.isdigit() else -1
     return step if step > 0 and value == value_of(step) else -1
@@ -61,7 +61,7 @@ class Writer:
         self.keys: dict[bytes, int] = {}
 
     def advance(self, steps: int) -> None:
-        """Do the steps up to and including number `steps`."""
+        """Apply the steps up to and including number `steps`."""
         for step in range(self.steps + 1, steps + 1):
             self._do(step)
         self.steps = steps
@@ -87,11 +87,11 @@ class Writer:
 
 
 class Loss(AssertionError):
-    """The checker found that a restart lost or tore something."""
+    """A restart lost data or applied a write partially."""
 
 
 class Checker:
-    """What was acknowledged, over any number of crashes."""
+    """The steps acknowledged across any number of crashes."""
 
     def __init__(self, writers: int) -> None:
         self.writers = [Writer(number) for number in range(writers)]
@@ -99,20 +99,20 @@ class Checker:
         self.checked = 0
 
     def acknowledge(self, writer: int, step: int) -> None:
-        """The server answered this step.
+        """Record that the server acknowledged this step.
 
         Raises:
-            Loss: the steps before it were not answered.
+            Loss: If an earlier step was not acknowledged.
         """
         if step != self.acknowledged[writer] + 1:
             raise Loss(f"writer {writer}: step {step} was acknowledged after {self.acknowledged[writer]}")
         self.acknowledged[writer] = step
 
     def recovered(self, found: dict[bytes, int], attached: set[bytes]) -> None:
-        """A restarted server holds `found` (key to step), and its lease has `attached`.
+        """Check the keys `found` after a restart (key to step) and those `attached` to the lease.
 
         Raises:
-            Loss: that is not what some acknowledged and perhaps some later steps leave.
+            Loss: If they do not match the acknowledged steps plus possibly some later ones.
         """
         known = {b"w%d/" % writer.number for writer in self.writers}
         for key in found:

@@ -1,6 +1,7 @@
-"""Holds everything, and has a child meanwhile: ``python -m tests.e2e.support.forking METHOD FACE ENDPOINT NAMESPACE``.
+"""Holds every recipe and starts a child: ``python -m tests.e2e.support.forking METHOD FACE ENDPOINT NAMESPACE``.
 
-The parent says "whole" if it still has all of it afterwards. The child says by its exit status whether it had none.
+The parent prints "whole" if it still holds everything afterwards. The child's exit status reports whether it held
+nothing.
 """
 
 from __future__ import annotations
@@ -18,22 +19,22 @@ import coord
 from tests.e2e.support.holds import HOLDS, Guard
 from tests.e2e.support.stage import Stage, play
 
-SECONDS = 40  # a process that hangs shows where, and ends
-SHORT_SECONDS = 8.0  # what is not one's own is told at once, however busy the machine is
+SECONDS = 40  # a hung process dumps its stacks and exits
+SHORT_SECONDS = 8.0  # missing ownership is reported immediately, even on a busy machine
 
 held: dict[str, Guard] = {}
-"""What this process, or the one that it was forked from, holds."""
+"""The recipes held by this process or its parent."""
 
 
 def child(api: str, endpoint: str, namespace: str) -> None:
-    """Have nothing of the parent's, follow what it follows, and have something of one's own."""
+    """Check that the child owns nothing of the parent's, can use its views, and can acquire its own locks."""
     faulthandler.dump_traceback_later(SHORT_SECONDS, exit=True)
-    asyncio._set_running_loop(None)  # a child that was forked in a loop still counts as running it
+    asyncio._set_running_loop(None)  # a child forked inside a loop still counts as running it
     wrong = []
     for name, (look, leave, followed) in held.items():
         try:
             found = _done(api, look)
-            if not (followed and found) and name != "double_barrier":  # which tells nothing before it is left
+            if not (followed and found) and name != "double_barrier":  # which reports nothing until it exits
                 wrong.append(f"{name} shows {found!r}")
         except coord.CoordError as error:
             if followed and api == "blocking":
@@ -64,7 +65,7 @@ def _end(wrong: list[str]) -> None:
 
 
 def _done(api: str, call: Callable[[], Any]) -> Any:
-    """The result of a call of either api, in a process that runs no loop."""
+    """Return the result of a blocking or asyncio call, in a process with no running loop."""
     found = call()
     return asyncio.run(found) if isinstance(found, Coroutine) else found
 
@@ -95,7 +96,7 @@ def main(method: str, api: str, endpoint: str, namespace: str) -> None:
 
 
 async def _seen(stage: Stage) -> tuple[Any, ...]:
-    """The keys that go with somebody, all leases, and the threads here."""
+    """Return the leased keys, all leases, and this process's threads."""
     found = await stage.do(stage.client.range("", prefix=True))
     keys = {item.name: (item.create_revision, item.mod_revision) for item in found.items if item.lease}
     leases = set(await stage.do(stage.client.lease.list()))

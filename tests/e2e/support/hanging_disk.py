@@ -1,4 +1,4 @@
-"""A server whose disk hangs from SIGUSR1 on: whatever syncs the log does not come back."""
+"""A server whose log syncs hang forever after SIGUSR1."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Everything that a client can hold or follow, told once for both APIs; `test_forks` forks while all of it is held.
+"""Everything that a client can hold or watch, defined once for both APIs. `test_forks` forks while holding it all.
 
-A new recipe is one function here. It returns how to look whether it is still one's own, which raises if it is not, and
-how to leave it.
+Each recipe is one function here. It returns an ownership check, which raises on failure, and a release function.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from tests.e2e.support.stage import Stage
 
 
 class Guard(NamedTuple):
-    """Something that is held, or followed: then a forked child that blocks goes on with connections of its own."""
+    """A held or watched recipe. A blocking child keeps watching over its own connections after a fork."""
 
     look: Callable[[], Any]
     leave: Callable[[], Any]
@@ -26,7 +25,7 @@ HOLDS: dict[str, Hold] = {}
 
 
 def holds(hold: Hold) -> Hold:
-    """Enter it into the table, under its function's name."""
+    """Register the function under its name."""
     HOLDS[hold.__name__] = hold
     return hold
 

@@ -1,4 +1,4 @@
-"""Children that are killed, and what the parent knows of them; used by the tests beside it."""
+"""Helpers that kill child servers and track their state."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ START_SECONDS = 30.0
 
 @dataclass
 class Life:
-    """What one child told."""
+    """The output of one child."""
 
     recovered: dict[str, Any] | None = None
     acknowledged: list[tuple[int, int]] = field(default_factory=list)
@@ -64,7 +64,7 @@ class Child:
         assert self._process.stdout is not None
         for line in self._process.stdout:
             if not line.endswith(b"\n"):
-                break  # cut short by the kill
+                break  # truncated by the kill
             with self._changed:
                 self._take(line.decode().rstrip("\n"))
                 self._changed.notify_all()
@@ -90,7 +90,7 @@ class Child:
         self.life.errors = self._process.stderr.read().decode(errors="replace")
 
     def wait_until(self, condition: Callable[[Life], bool], seconds: float = START_SECONDS) -> bool:
-        """True once `condition(life)` holds; False if the child ended or the time is over before."""
+        """Wait until `condition(life)` holds. Return False if the child exits or the wait times out."""
         with self._changed:
             return self._changed.wait_for(
                 lambda: condition(self.life) or self._process.poll() is not None, seconds
@@ -114,7 +114,7 @@ class Child:
 
 
 class Replay:
-    """The state that the log alone gives, kept from kill to kill."""
+    """The state derived from the log alone, maintained across kills."""
 
     def __init__(self, wal: Path) -> None:
         self._wal = wal
@@ -123,7 +123,7 @@ class Replay:
         self._applied = 0
 
     def digest(self) -> str:
-        """Apply what the log got since the last call."""
+        """Apply the entries appended since the last call."""
         files = RealFiles()
         segments = list_segments(files, self._wal)
         if segments:
@@ -139,7 +139,7 @@ class Replay:
         try:
             self._state.apply(commands.decode(data))
         except Refused:
-            return  # refused then, refused now
+            return  # it was rejected originally too
 
 
 class Campaign:
@@ -156,10 +156,10 @@ class Campaign:
         self._replay = Replay(data / "member" / "wal") if replay else None
 
     def kill_once(self) -> None:
-        """One life: from its start to its death at a random moment.
+        """Start the member and kill it at a random moment.
 
         Raises:
-            Loss: what it recovered is wrong.
+            Loss: If the recovered state is wrong.
         """
         expected = None if self._replay is None else self._replay.digest()
         child = self.start()
@@ -170,10 +170,10 @@ class Campaign:
         self._check(child.kill(), expected, killed=True)
 
     def finish(self) -> None:
-        """A last start that ends in order, twice: the second must find what the first did.
+        """Start and stop cleanly twice. Both starts must recover the same state.
 
         Raises:
-            Loss: what it recovered is wrong.
+            Loss: If the recovered state is wrong.
         """
         for _ in range(2):
             expected = None if self._replay is None else self._replay.digest()
@@ -183,7 +183,7 @@ class Campaign:
                 raise Loss(f"it did not stop in order: {life.errors}")
 
     def start(self, *more: str, **environment: str) -> Child:
-        """A child on the directory; `environment` beside the campaign's own."""
+        """Start a child on the directory, adding `environment` to the campaign's own."""
         return Child(self._data, [*self._options, *more], {**self._environment, **environment})
 
     def _check(self, life: Life, expected: str | None, *, killed: bool) -> None:
@@ -192,10 +192,10 @@ class Campaign:
         self.check(life, expected, killed=killed)
 
     def check(self, life: Life, expected: str | None = None, *, killed: bool = True) -> None:
-        """Compare what a child recovered, then take down what it acknowledged.
+        """Check what a child recovered, then record what it acknowledged.
 
         Raises:
-            Loss: what it recovered is wrong.
+            Loss: If the recovered state is wrong.
         """
         if life.recovered is None:
             if not killed:

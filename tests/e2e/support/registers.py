@@ -1,4 +1,4 @@
-"""Clients that write and read one register and take down what they were told, and whether anything explains it."""
+"""Clients that record their reads and writes of a register, and a linearizability checker."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ class Call:
     """One call to a register.
 
     Attributes:
-        key: which register.
-        write: the value that was written, None for a read.
-        read: the value that was read; None for a write, and for a register without a value.
-        began: when it was sent.
-        ended: when it was answered; never, if it is not known whether it happened.
+        key: The register's key.
+        write: The value written, or None for a read.
+        read: The value read, or None for a write or an empty register.
+        began: When the request was sent.
+        ended: When the response arrived; infinite if the outcome is unknown.
     """
 
     key: str
@@ -34,7 +34,7 @@ class Call:
 
 
 class Recorder:
-    """One client in a thread, which writes values that nobody writes twice, and reads."""
+    """A client thread that reads, and writes unique values."""
 
     def __init__(self, endpoints: str, key: str, number: int, pause: float = 0.005) -> None:
         self.last_success = 0.0
@@ -46,7 +46,7 @@ class Recorder:
         self._thread.start()
 
     def stop(self) -> list[Call]:
-        """End it; everything it was told."""
+        """Stop the client and return its history."""
         self._stop.set()
         self._thread.join()
         return self._calls
@@ -58,7 +58,7 @@ class Recorder:
                     return
                 self._write(client, f"{self._number}-{count}")
                 self._read(client)
-                self._stop.wait(self._pause)  # a history that is not searched for ever
+                self._stop.wait(self._pause)  # keeps the history short enough to check
 
     def _write(self, client: Client, value: str) -> None:
         began = time.monotonic()
@@ -82,15 +82,15 @@ class Recorder:
 
 
 def is_linearizable(calls: Sequence[Call]) -> bool:
-    """True if the calls to one register can be put in an order that explains every answer and respects time.
+    """Return whether the calls to one register are linearizable.
 
-    The search of Wing and Gong, with Lowe's memory of what was tried: a call may come next if no other that is left
-    had ended before it began. No value may be written twice.
+    This is the Wing and Gong search with Lowe's memoization: a call may come next if no remaining call ended before it
+    began. Written values must be unique.
     """
     order = sorted(_decided(calls), key=lambda call: call.began)
     seen: set[tuple[int, frozenset[int], str | None]] = set()
     trail: list[tuple[int, frozenset[int], str | None]] = [(0, frozenset(), None)]
-    # A state is: how many of the earliest calls are done without a gap, which others are, and the register's value.
+    # A state is the length of the completed prefix, the set of other completed calls, and the register's value.
     while trail:
         done, ahead, value = trail.pop()
         while done in ahead:
@@ -111,7 +111,7 @@ def is_linearizable(calls: Sequence[Call]) -> bool:
 
 
 def _decided(calls: Sequence[Call]) -> list[Call]:
-    """The calls without those of unknown outcome that nobody saw; one that was seen had happened by then."""
+    """Drop unobserved writes of unknown outcome. An observed one had taken effect by the time it was read."""
     seen: dict[str | None, float] = {}
     for call in calls:
         if call.write is None:
@@ -121,7 +121,7 @@ def _decided(calls: Sequence[Call]) -> list[Call]:
 
 
 def _next(order: Sequence[Call], done: int, ahead: frozenset[int]) -> list[int]:
-    """Calls that may come next; `order` is by their beginnings."""
+    """Find the calls that may come next. `order` is sorted by start time."""
     found: list[int] = []
     limit = FOREVER
     for number in range(done, len(order)):

@@ -1,4 +1,4 @@
-"""A command that says when it is in and out: say.py WHO SECONDS [FILE to make when it is asked to end]."""
+"""A command that reports when it starts and finishes: say.py WHO SECONDS [FILE to create when asked to stop]."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is written once for both APIs: its calls are awaited, and on the blocking api they have returned by then."""
+"""Runs the same code on both APIs. Calls are always awaited; blocking ones have already returned by then."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ FACES = ("blocking", "asyncio")
 
 
 class Stage:
-    """The blocking api. What is entered is left at the end, the last first."""
+    """The blocking API. Entered contexts are exited at the end, in reverse order."""
 
     def __init__(self, client: Any) -> None:
         self.client = client
@@ -43,11 +43,11 @@ class Stage:
         time.sleep(seconds)  # noqa: ASYNC251 - the blocking api
 
     def function(self, *_: Any) -> None:
-        """What a recipe is given to run."""
+        """Wrap a function for a recipe to run."""
 
 
 class AsyncStage(Stage):
-    """The same on an event loop."""
+    """The asyncio equivalent."""
 
     def __init__(self, client: Any) -> None:
         super().__init__(client)
@@ -72,7 +72,7 @@ class AsyncStage(Stage):
         await asyncio.sleep(seconds)
 
     async def function(self, *_: Any) -> None:  # type: ignore[override]  # the other api's
-        """What a recipe is given to run."""
+        """Wrap a function for a recipe to run."""
 
 
 def play(
@@ -82,7 +82,7 @@ def play(
     role: Callable[[Any], Awaitable[T]],
     stages: tuple[Callable[[Any], Stage], Callable[[Any], AsyncStage]] = (Stage, AsyncStage),
 ) -> T:
-    """Run a role on one api, with a client of its own; `stages` make the stage of each api of a client."""
+    """Run a role on one API with its own client. `stages` create the stage for each API from a client."""
     blocking, on_loop = stages
     if api == "blocking":
         with coord.connect(endpoint, namespace=namespace, timeout=20) as client:

@@ -1,7 +1,6 @@
-"""All waits of one api at once, each in a process: ``python -m tests.e2e.support.waiting_child FACE ENDPOINT``.
+"""Runs every wait of one API in its own process: ``python -m tests.e2e.support.waiting_child FACE ENDPOINT``.
 
-When a process does nothing any more, it waits; then it is interrupted. For each one a line is printed: its name, its
-exit status, and what it left.
+Each process is interrupted once it is idle. One line is printed per process with its name, exit status and leftovers.
 """
 
 from __future__ import annotations
@@ -15,13 +14,13 @@ import time
 from tests.e2e.support.stage import Stage, play
 from tests.e2e.support.waits import WAITS
 
-CALM = 0.6  # seconds in which a process that waits uses no processor
-END = 15.0  # an interrupt is answered within a second or two, on a machine that has time
-CLEAN = 5.0  # a request that was cut off may reach the server after its withdrawal, which is then repeated
+CALM = 0.6  # seconds without CPU use after which a process counts as waiting
+END = 15.0  # an idle machine handles an interrupt within a second or two
+CLEAN = 5.0  # an interrupted request may reach the server after its withdrawal, which is then retried
 
 
 class Child:
-    """One process that waits."""
+    """A waiting process."""
 
     def __init__(self, api: str, endpoint: str, name: str) -> None:
         self.name = name
@@ -36,7 +35,7 @@ class Child:
         self._used, self._since = -1, time.monotonic()
 
     def calm(self) -> bool:
-        """True once it has done nothing for a while."""
+        """Return whether the process has been idle for a while."""
         with open(f"/proc/{self.pid}/stat") as file:
             fields = file.read().rpartition(")")[2].split()
         used, now = int(fields[11]) + int(fields[12]), time.monotonic()
@@ -45,7 +44,7 @@ class Child:
         return now - self._since > CALM
 
     def end(self) -> str:
-        """Its exit status and what it left, once it has ended."""
+        """Return the exit status and leftovers once the process has exited."""
         until = time.monotonic() + END
         while True:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
@@ -59,7 +58,7 @@ class Child:
 
 
 def wait(api: str, endpoint: str, name: str) -> None:
-    """Wait until interrupted; say then what is left of it in the store while its client is still open."""
+    """Wait until interrupted, then report the keys left in the store while the client is still open."""
 
     async def role(stage: Stage) -> None:
         known = set(await stage.do(stage.client.lease.list()))
@@ -77,7 +76,7 @@ def wait(api: str, endpoint: str, name: str) -> None:
 
 
 async def keys(stage: Stage, known: set[int]) -> list[str]:
-    """Those on leases that were made since."""
+    """Return the keys on newly granted leases."""
     found = await stage.do(stage.client.range("", prefix=True, keys_only=True, timeout=20))
     return [item.name for item in found.items if item.lease and item.lease not in known]
 

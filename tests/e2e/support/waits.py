@@ -1,7 +1,7 @@
-"""Every wait of every recipe, told once for both APIs; `test_ctrl_c` interrupts each of them.
+"""Every wait of every recipe, defined once for both APIs. `test_ctrl_c` interrupts each of them.
 
-A wait of a new recipe is one function here. What keeps it waiting is arranged by somebody else's blocking client
-before; both see a namespace of their own.
+Each wait is one function here. Another blocking client first sets up the state that makes it block. The two clients
+share a private namespace.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ Prepare = Callable[[coord.Client], object]
 Wait = Callable[[Stage], Awaitable[object]]
 
 WAITS: dict[str, tuple[Prepare, Wait]] = {}
-"""By name: what is arranged, which is kept as long as anybody waits, and the wait."""
+"""Maps each name to its setup, which stays in place during the wait, and the wait itself."""
 
 
 def waits(prepare: Prepare = lambda other: None) -> Callable[[Wait], Wait]:
-    """Enter a wait into the table, under its function's name."""
+    """Register a wait under its function's name."""
 
     def enter(wait: Wait) -> Wait:
         WAITS[wait.__name__] = (prepare, wait)
@@ -31,7 +31,7 @@ def waits(prepare: Prepare = lambda other: None) -> Callable[[Wait], Wait]:
 
 
 async def _all_of(stage: Stage, reported: Any) -> None:
-    """Everything that an iterator tells, for ever."""
+    """Consume an iterator forever."""
     while True:
         await stage.next(reported)
 
@@ -164,7 +164,7 @@ async def double_barrier_enter(stage: Stage) -> None:
 def _enters_and_stays(other: coord.Client) -> object:
     barrier = other.double_barrier("x", 2)
     threading.Thread(target=barrier.enter, daemon=True).start()
-    return barrier  # one that nobody has leaves
+    return barrier  # an unreferenced member leaves
 
 
 @waits(_enters_and_stays)

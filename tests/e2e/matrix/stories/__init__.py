@@ -1,4 +1,4 @@
-"""The stories, by the name of the recipe."""
+"""The stories, by recipe name."""
 
 from tests.e2e.matrix.stories import (
     barrier,

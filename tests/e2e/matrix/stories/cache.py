@@ -1,4 +1,4 @@
-"""A cache that follows what the test writes."""
+"""A cache of the keys that the test writes."""
 
 import signal
 
@@ -7,7 +7,7 @@ from tests.e2e.support.actors import Actor
 
 
 async def look(stage: Stage) -> None:
-    """Say what is there whenever told the revision that it is to be seen at."""
+    """For each revision that the test sends, wait for it and report the contents."""
     cache = stage.client.cache(stage.name, timeout=60)
     blocking = hasattr(cache, "__enter__")
     opened = cache.__enter__() if blocking else await cache.__aenter__()
@@ -21,7 +21,7 @@ async def look(stage: Stage) -> None:
 
 
 class Cache(Story):
-    """One looks, the test writes."""
+    """One process reads while the test writes."""
 
     roles = {"look": look}
 
@@ -42,7 +42,7 @@ class Cache(Story):
         assert actor.end() == 0, actor.text
 
     def holder_killed(self, cast: Cast) -> None:
-        """Nobody holds it: one that looks is killed, and the other goes on."""
+        """A cache has no holder, so one reader is killed and the other continues."""
         first, second = self._opens(cast), self._opens(cast)
         first.kill()
         self._sees(cast, second, "a", "b")
@@ -56,7 +56,7 @@ class Cache(Story):
         self._ends(actor)
 
     def cancelled(self, cast: Cast) -> None:
-        """One is interrupted while it waits for a revision that does not come."""
+        """A reader is interrupted while waiting for a revision that never arrives."""
         first, second = self._opens(cast), self._opens(cast)
         first.tell(str(10**12))
         first.signal(signal.SIGINT)

@@ -1,4 +1,4 @@
-"""A configuration that several change and one follows."""
+"""A configuration with several writers and one watcher."""
 
 import signal
 from typing import Any
@@ -10,12 +10,12 @@ COUNTS = 15
 
 
 def up(now: dict[str, Any]) -> dict[str, Any]:
-    """Two fields that nobody may ever see apart."""
+    """Two fields that must always change together."""
     return {"count": now.get("count", 0) + 1, "twin": now.get("twin", 0) + 1}
 
 
 async def count(stage: Stage) -> None:
-    """Count up, and go on when told."""
+    """Increment the count, and continue on request."""
     config = stage.client.config(stage.name)
     for number in range(COUNTS):
         await stage.do(config.update(up))
@@ -26,7 +26,7 @@ async def count(stage: Stage) -> None:
 
 
 async def look(stage: Stage) -> None:
-    """Tell what is shown, until interrupted."""
+    """Report each state until interrupted."""
     changes = stage.client.config(stage.name).changes()
     while True:
         change = await stage.do(changes.__anext__() if hasattr(changes, "__anext__") else next(changes))
@@ -35,7 +35,7 @@ async def look(stage: Stage) -> None:
 
 
 class Config(Story):
-    """Two count, one looks."""
+    """Two processes increment while one watches."""
 
     roles = {"count": count, "look": look}
 
@@ -49,7 +49,7 @@ class Config(Story):
         return first, second, looks
 
     def _adds_up(self, cast: Cast, looks: Actor, least: int, most: int) -> None:
-        """What is stored is what was counted, and the history and who looks agree."""
+        """Check that the stored value, the history and the watcher all match the number of increments."""
         config = cast.client.config(cast.name)
         with config as seen:
             total = seen.current["count"]

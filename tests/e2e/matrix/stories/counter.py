@@ -1,4 +1,4 @@
-"""Processes that add to one number."""
+"""Processes that increment one counter."""
 
 import signal
 

@@ -1,10 +1,10 @@
-"""The election, of which one leads."""
+"""An election with one leader."""
 
 from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
 
 async def have(stage: Stage) -> None:
-    """Lead, say so, and resign when told."""
+    """Become the leader, report it, and resign on request."""
     election = stage.client.election(stage.name, ttl=TTL)
     leader = await stage.do(election.campaign("candidate"))
     await stage.do(leader.proclaim("leader"))

@@ -9,7 +9,7 @@ from tests.support.waiting import until
 
 
 async def work(stage: Stage) -> None:
-    """Take part until it is told to go."""
+    """Participate until told to stop."""
 
     def ran() -> None:
         stage.say("ran")
@@ -27,7 +27,7 @@ async def work(stage: Stage) -> None:
 
 
 class Every(Story):
-    """One runs it, one waits to lead."""
+    """One process runs the job while another stands by."""
 
     roles = {"work": work}
 
@@ -56,7 +56,7 @@ class Every(Story):
         assert len(cast.keys()) == 5
 
     def holder_killed(self, cast: Cast) -> None:
-        """The other one runs it when the lease is over."""
+        """The other process takes over when the lease expires."""
         first, second = self._one_runs_one_waits(cast)
         first.kill()
         second.wait_for("ran")

@@ -1,10 +1,10 @@
-"""Two names as one lock."""
+"""A lock on two names."""
 
 from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
 
 async def have(stage: Stage) -> None:
-    """Take both, and give them back when told."""
+    """Acquire both names, and release them on request."""
     held = await stage.do(stage.client.locks(f"{stage.name}/b", f"{stage.name}/a", ttl=TTL).acquire())
     stage.say("have")
     await stage.next_command()

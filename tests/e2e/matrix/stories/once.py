@@ -8,7 +8,7 @@ from tests.e2e.support.actors import Actor
 
 
 async def migrate(stage: Stage) -> None:
-    """Run it when told, unless it is done."""
+    """Run the job on request, unless it is already done."""
     try:
         attempt = await stage.do(stage.client.once(stage.name, ttl=TTL).begin())
     except AlreadyDone as done:
@@ -23,7 +23,7 @@ async def migrate(stage: Stage) -> None:
 
 
 class Once(Story):
-    """One runs it, one waits to see it done."""
+    """One process runs the job while another waits for it."""
 
     roles = {"migrate": migrate}
 
@@ -31,7 +31,7 @@ class Once(Story):
         first = cast.starts("migrate")
         first.wait_for("have")
         second = cast.starts("migrate")
-        cast.until_keys(3)  # what is recorded, and two places
+        cast.until_keys(3)  # the record and two queue entries
         assert second.said("have") is None
         return first, second
 
@@ -46,7 +46,7 @@ class Once(Story):
         assert actor.end() == 0, actor.text
 
     def holder_killed(self, cast: Cast) -> None:
-        """The one that waits runs it again."""
+        """The waiting process reruns the job."""
         first, second = self._one_runs_one_waits(cast)
         first.kill()
         second.wait_for("have")

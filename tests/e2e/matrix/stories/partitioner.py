@@ -11,7 +11,7 @@ SHARDS = 4
 
 
 async def member(stage: Stage) -> None:
-    """Say what it owns whenever told to, and leave when told nothing."""
+    """Report the owned shards on request, and leave on an empty line."""
     part = stage.client.partitioner(stage.name, SHARDS, ttl=TTL, timeout=60)
     blocking = hasattr(part, "__enter__")
     opened: Any = part.__enter__() if blocking else await part.__aenter__()
@@ -24,7 +24,7 @@ async def member(stage: Stage) -> None:
 
 
 class Partitioner(Story):
-    """The test waits for keys of owners."""
+    """The test waits for the owners' keys."""
 
     roles = {"member": member}
 
@@ -50,7 +50,7 @@ class Partitioner(Story):
         cast.until_keys(0, f"coord/partitions/{cast.name}/")
 
     def holder_killed(self, cast: Cast) -> None:
-        """One member is killed: the other has all when its lease is over."""
+        """One member is killed, and the other takes over all shards when its lease expires."""
         first, second = self._joins(cast), self._joins(cast)
         self._until_parts(cast, 2, 2)
         first.kill()
@@ -59,7 +59,7 @@ class Partitioner(Story):
         self._rest(cast)
 
     def server_restarted(self, cast: Cast) -> None:
-        """Who owns something owns it still, and who comes gets its part."""
+        """Existing members keep their shards, and a new member gets its share."""
         first = self._joins(cast)
         self._until_parts(cast, 4)
         cast.restarts_server()
@@ -73,7 +73,7 @@ class Partitioner(Story):
         self._rest(cast)
 
     def cancelled(self, cast: Cast) -> None:
-        """One member is interrupted, and the other has all at once."""
+        """One member is interrupted, and the other takes over all shards immediately."""
         first, second = self._joins(cast), self._joins(cast)
         self._until_parts(cast, 2, 2)
         first.signal(signal.SIGINT)

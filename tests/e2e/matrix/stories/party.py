@@ -1,4 +1,4 @@
-"""Taking part, and watching who does."""
+"""Joining and monitoring a party."""
 
 import signal
 
@@ -7,17 +7,17 @@ from tests.e2e.support.actors import Actor
 
 
 async def join(stage: Stage) -> None:
-    """Take part, and leave when told."""
+    """Join, and leave on request."""
     me = await stage.do(stage.client.party(stage.name).join({"role": "x"}, ttl=TTL, id="a").open())
     try:
-        stage.say("joined")  # the interrupt may come from here on
+        stage.say("joined")  # the interrupt may arrive after this point
         await stage.next_command()
     finally:
         await stage.do(me.close())
 
 
 async def watch(stage: Stage) -> None:
-    """Tell what happens, until interrupted."""
+    """Report events until interrupted."""
     events = stage.client.monitor(stage.name).changes()
     stage.say("watching")
     while True:
@@ -26,7 +26,7 @@ async def watch(stage: Stage) -> None:
 
 
 class Party(Story):
-    """One takes part, one watches."""
+    """One process joins while another watches."""
 
     roles = {"join": join, "watch": watch}
 

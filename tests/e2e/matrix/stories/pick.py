@@ -9,7 +9,7 @@ from tests.support.waiting import until
 
 
 async def serve(stage: Stage) -> None:
-    """Register, and take it out when told."""
+    """Register, and deregister on request."""
     registration = await stage.do(stage.client.register(stage.name, f"here:{os.getpid()}", ttl=TTL).open())
     stage.say("serves")
     await stage.next_command()
@@ -17,7 +17,7 @@ async def serve(stage: Stage) -> None:
 
 
 async def call(stage: Stage) -> None:
-    """Pick one whenever told, however long that takes."""
+    """Pick an instance on request, with no timeout."""
     view = stage.client.discover(stage.name)
     await stage.do(view.__aenter__() if hasattr(view, "__aenter__") else view.__enter__())
     stage.say("looks")
@@ -30,7 +30,7 @@ async def call(stage: Stage) -> None:
 
 
 class Pick(Story):
-    """Two serve, one calls."""
+    """Two servers and one caller."""
 
     roles = {"serve": serve, "call": call}
 
@@ -43,7 +43,7 @@ class Pick(Story):
         return first, second, calls
 
     def _picked(self, calls: Actor, times: int = 4) -> set[int]:
-        """The processes of the next picks; each in turn."""
+        """Check that the next picks rotate through the processes."""
         begun = calls.text.count("asks ")
         for number in range(begun + 1, begun + times + 1):
             calls.tell("go")

@@ -1,4 +1,4 @@
-"""Reporting how far one is, and following it."""
+"""Reporting and watching progress."""
 
 import signal
 
@@ -7,11 +7,11 @@ from tests.e2e.support.actors import Actor
 
 
 async def work(stage: Stage) -> None:
-    """Begin a part, report a half of it, and the end when told."""
+    """Start a part, report it half done, and finish on request."""
     part = await stage.do(stage.client.progress(stage.name, total=4, part="a", ttl=TTL).begin())
     try:
         part.report(2, "half")
-        stage.say("begun")  # the interrupt may come from here on
+        stage.say("begun")  # the interrupt may arrive after this point
         await stage.next_command()
         await stage.do(part.finish())
     except BaseException as error:
@@ -20,7 +20,7 @@ async def work(stage: Stage) -> None:
 
 
 async def follow(stage: Stage) -> None:
-    """Tell every status until it is over."""
+    """Report every status until the job finishes."""
     statuses = stage.client.progress(stage.name).changes()
     stage.say("following")
     while True:
@@ -32,7 +32,7 @@ async def follow(stage: Stage) -> None:
 
 
 class Progress(Story):
-    """One works, one follows."""
+    """One process works while another watches."""
 
     roles = {"work": work, "follow": follow}
 

@@ -1,4 +1,4 @@
-"""Processes that share a rate."""
+"""Processes that share a rate limit."""
 
 import signal
 from typing import Any
@@ -14,7 +14,7 @@ def limit(client: Any, name: str) -> Any:
 
 
 async def use(stage: Stage) -> None:
-    """Take a token whenever told to, or wait for one."""
+    """Acquire a token on request, waiting if necessary."""
     calls = limit(stage.client, stage.name)
     stage.say("ready")
     word = await stage.next_command()

@@ -7,7 +7,7 @@ from tests.e2e.support.actors import Actor
 
 
 async def serve(stage: Stage) -> None:
-    """Register, and take it out when told."""
+    """Register, and deregister on request."""
     registration = await stage.do(stage.client.register(stage.name, "10.0.0.1:80", ttl=TTL).open())
     stage.say("registered")
     await stage.next_command()
@@ -15,7 +15,7 @@ async def serve(stage: Stage) -> None:
 
 
 async def look(stage: Stage) -> None:
-    """Tell who comes and goes, until interrupted."""
+    """Report added and removed instances until interrupted."""
     changes = stage.client.discover(stage.name).changes()
     stage.say("looking")
     while True:
@@ -24,7 +24,7 @@ async def look(stage: Stage) -> None:
 
 
 class Registry(Story):
-    """One serves, one looks."""
+    """One process registers while another watches."""
 
     roles = {"serve": serve, "look": look}
 

@@ -1,10 +1,10 @@
-"""The re-entrant lock, taken twice."""
+"""The reentrant lock, acquired twice."""
 
 from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
 
 async def have(stage: Stage) -> None:
-    """Take it twice, and give both back when told."""
+    """Acquire the lock twice, and release it fully on request."""
     lock = stage.client.rlock(stage.name, ttl=TTL)
     outer = await stage.do(lock.acquire())
     inner = await stage.do(lock.acquire())

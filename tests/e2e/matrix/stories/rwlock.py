@@ -1,10 +1,10 @@
-"""The read/write lock, of which the writers' side excludes."""
+"""The read/write lock, acquired for writing."""
 
 from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
 
 async def have(stage: Stage) -> None:
-    """Take it for writing, and give it back when told."""
+    """Acquire the write lock, and release it on request."""
     held = await stage.do(stage.client.rwlock(stage.name, ttl=TTL).write().acquire())
     stage.say("have")
     await stage.next_command()

@@ -1,10 +1,10 @@
-"""The semaphore, with one permit; the number of permits stays stored."""
+"""A semaphore with one permit. The permit count remains stored."""
 
 from tests.e2e.matrix.story import TTL, Exclusive, Stage
 
 
 async def have(stage: Stage) -> None:
-    """Take the permit, and give it back when told."""
+    """Acquire the permit, and release it on request."""
     held = await stage.do(stage.client.semaphore(stage.name, 1, ttl=TTL).acquire())
     stage.say("have")
     await stage.next_command()

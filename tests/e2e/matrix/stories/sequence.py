@@ -1,4 +1,4 @@
-"""Processes that take ids from one sequence."""
+"""Processes that take IDs from one sequence."""
 
 import signal
 
@@ -7,7 +7,7 @@ from tests.e2e.support.actors import Actor
 
 
 async def number(stage: Stage) -> None:
-    """Take ids, one at a time, whenever told to."""
+    """Take one ID per request."""
     ids = stage.client.sequence(stage.name)
     stage.say(f"got {await stage.do(ids.next())}")
     while await stage.next_command() == "more":
@@ -15,7 +15,7 @@ async def number(stage: Stage) -> None:
 
 
 class Sequence(Story):
-    """Two processes take ids alternately."""
+    """Two processes take IDs alternately."""
 
     roles = {"number": number}
 
@@ -37,7 +37,7 @@ class Sequence(Story):
         assert len(cast.keys()) == 1
 
     def holder_killed(self, cast: Cast) -> None:
-        """The ids of a killed process are not issued again."""
+        """The IDs of a killed process are not issued again."""
         first, second = self._two(cast)
         first.kill()
         self._gets(second, 3)

@@ -1,4 +1,4 @@
-"""Processes that add to one number, each time exactly once."""
+"""Processes that increment one key, exactly once per call."""
 
 import inspect
 import signal
@@ -14,7 +14,7 @@ def one_more(found: Any) -> str:
 
 
 async def add(stage: Stage) -> None:
-    """Add one whenever told to; told to hang, stay in the middle of a transaction."""
+    """Increment on request, or hang in the middle of a transaction if told to."""
     while word := await stage.next_command():
 
         def blocking(txn: Any, word: str = word) -> str:

@@ -7,7 +7,7 @@ from tests.e2e.support.actors import Actor
 
 
 async def publish(stage: Stage) -> None:
-    """Publish one message, and another one when told."""
+    """Publish one message, and another on request."""
     topic = stage.client.topic(stage.name)
     await stage.do(topic.publish("first"))
     stage.say("published")
