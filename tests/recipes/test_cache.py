@@ -135,7 +135,7 @@ def test_the_memory_limit() -> None:
         catch_up(cache)
         assert cache._mirror.size == 405
         place.server.put(b"app/b", b"x" * 500)
-        with pytest.raises(CacheFull, match="1210 bytes, more than 1000") as caught:
+        with pytest.raises(CacheFull, match="1210 bytes, which exceeds the limit of 1000") as caught:
             catch_up(cache)
         assert (caught.value.max_bytes, caught.value.keys) == (1000, 2)
     with pytest.raises(CacheFull):
