@@ -1,6 +1,6 @@
-"""One server: a member of a cluster, its handler tables, and the addresses on which it serves clients and members.
+"""One server: a member of a cluster, its handler tables, and the addresses on which it serves clients and peers.
 
-This module only starts and stops the parts in the right order.
+This module only starts and stops the components in the right order.
 """
 
 from __future__ import annotations
@@ -73,18 +73,18 @@ _IDLE_CHECK_MAX_S = 5.0
 
 
 class StartError(CoordError):
-    """The server could not start; the message says why."""
+    """The server failed to start."""
 
 
 class Server:
-    """One server. Must be created, started and stopped on the loop that it runs on.
+    """A server. Must be created, started and stopped on the same event loop.
 
     Attributes:
-        config: its configuration.
-        health: its health service.
-        failure: the error that ended it, otherwise None.
-        started: it serves clients, or has done so.
-        idle_since: instant of `time.monotonic` since which it has had no connections and leases; None if it has any.
+        config: The configuration.
+        health: The health service.
+        failure: The error that stopped the server, or None.
+        started: Whether the server has started serving clients.
+        idle_since: The `time.monotonic` time since which it has had no connections or leases; None if it has any.
     """
 
     def __init__(
@@ -96,15 +96,15 @@ class Server:
         on_idle: Callable[[Server], bool] | None = None,
         customize_table: Callable[[Table], None] | None = None,
     ) -> None:
-        """Prepare the server; nothing is opened before `start`.
+        """Create the server. Nothing is opened until `start` is called.
 
         Args:
-            config: Its configuration.
+            config: The configuration.
             environment: Replaces the real clocks, disk and connections.
             memory: Keep all data in memory.
-            on_idle: Called when the server has been idle for ``config.idle_stop_s``. It stops if this returns True;
-                otherwise it asks again at the next check. Without this function an idle server always stops.
-            customize_table: May change the handler table for clients before it is served.
+            on_idle: Called when the server has been idle for ``config.idle_stop_s``. The server stops if this returns
+                True; otherwise it is called again at the next check. By default, an idle server always stops.
+            customize_table: May modify the client handler table before it is served.
         """
         self.config = config
         self.health = Health()
@@ -133,12 +133,12 @@ class Server:
 
     @property
     def urls(self) -> Sequence[str]:
-        """URLs for clients, with the actual ports."""
+        """The client URLs, with the ports actually bound."""
         return [str(url) for url in self._urls]
 
     @property
     def member(self) -> Member:
-        """The member of the cluster that this server runs.
+        """The cluster member that this server runs.
 
         Raises:
             StartError: The server was not started.
@@ -159,11 +159,11 @@ class Server:
 
     @property
     def calls(self) -> int:
-        """Number of calls since the start; a stream counts once."""
+        """Number of calls since startup; a stream counts once."""
         return 0 if self._table is None else sum(row.metrics.started for row in self._table)
 
     def is_idle(self) -> bool:
-        """Whether there are no client connections and no leases now."""
+        """Whether there are currently no client connections or leases."""
         return not self.connections and not self.leases
 
     async def start(self) -> None:
@@ -172,8 +172,8 @@ class Server:
         Raises:
             StartError: An address is in use, or the data directory cannot be used.
             CertificateError: A certificate or key file cannot be used.
-            ConfigError: The keys for tokens cannot be used.
-            DiscoveryError: Discovery failed, or the cluster is complete without this server.
+            ConfigError: The token keys cannot be used.
+            DiscoveryError: Discovery failed, or the cluster is already full.
         """
         config = self.config
         _log.info(
@@ -252,7 +252,7 @@ class Server:
         )
 
         def switch_auth() -> None:
-            # Without authentication the table need not ask anybody, so calls cost nothing extra.
+            # With authentication disabled, the table has no authorizer, so calls have no extra overhead.
             table.authorizer = authenticator if users.enabled else None
 
         users.on_switch.append(switch_auth)
@@ -315,7 +315,7 @@ class Server:
         self._prober = asyncio.create_task(probe_peers(member.replica, network), name="prober")
 
     def _refuse_calls(self) -> None:
-        """Refuse all calls in a way that tells clients to send them to another member."""
+        """Reject all calls with a status that makes clients fail over to another member."""
         if self._table is not None:
             self._table.serving = False
 
@@ -354,7 +354,7 @@ class Server:
             timer.start()
 
     def _check_leader(self) -> None:
-        """End streams that require a leader if there was none at three checks in a row.
+        """Cancel streams that require a leader after three consecutive checks without one.
 
         Source: etcd server/etcdserver/api/v3rpc/interceptor.go monitorLeader.
         """
@@ -366,7 +366,7 @@ class Server:
 
     def _check_idle(self) -> None:
         before, self._calls_before = self._calls_before, self.calls
-        # Calls are counted because shell commands connect only for a moment, between two checks.
+        # Calls are counted because shell commands may connect and disconnect between two checks.
         if self._calls_before != before or not self.is_idle():
             self.idle_since = None
         elif self.idle_since is None:
@@ -376,7 +376,7 @@ class Server:
             self.request_stop()
 
     def request_stop(self) -> None:
-        """Make `wait_stopping` return, whose caller then calls `stop`."""
+        """Wake up `wait_stopping`, whose caller then calls `stop`."""
         self._stopping.set()
 
     async def wait_stopping(self) -> None:
@@ -384,7 +384,7 @@ class Server:
         await self._stopping.wait()
 
     def fail(self, error: BaseException) -> None:
-        """Refuse all calls and request a stop, because the server cannot continue after `error`."""
+        """Reject all calls and request a stop, because the server cannot continue after `error`."""
         if self.failure is None:
             self.failure = error
             _log.critical("the server failed", error=str(error))
@@ -396,7 +396,7 @@ class Server:
             self.fail(error)
 
     async def stop(self) -> None:
-        """Stop in order: refuse new calls, end streams, finish proposals, flush the data, close the directory."""
+        """Shut down in order: reject new calls, end streams, finish proposals, flush the data, close the directory."""
         self.request_stop()
         self.health.set_serving(False)
         for timer in self._timers:
@@ -406,14 +406,15 @@ class Server:
         if table is not None:
             table.serving = False
             table.end_streams(statuses.STOPPED)
-        self._serving_clients.set()  # requests that wait for the start are refused now
+        self._serving_clients.set()  # requests waiting for startup are now rejected
         try:
             if self._prober is not None:
                 self._prober.cancel()
                 await asyncio.wait((self._prober,))
             if member is not None:
                 await member.network.resign(self.config.election_timeout_ms / 1000)
-                # A removed member does not wait: it had time before, and the others ignore its proposals.
+                # A removed member does not wait: it has already had a grace period, and the others ignore its
+                # proposals.
                 await member.drain(0 if member.network.removed.done else STOP_GRACE_S)
             if self._backups is not None:
                 await self._backups.stop()

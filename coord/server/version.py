@@ -6,8 +6,8 @@ ETCD_VERSION = "3.7.4"
 STORAGE_VERSION = "3.7.0"
 
 DATA_VERSION = 2
-"""The newest kinds of log entries and stored state that this server knows. 2 added users, roles and the v2 API.
+"""The newest log entry and storage format that this server supports. Version 2 added users, roles and the v2 API.
 
-Raise it for anything that an older server would misread, and list that in `commands.KIND_VERSIONS` and
+Increment it for any change that an older server would misread, and record the change in `commands.KIND_VERSIONS` and
 `backend.BUCKET_FORMATS`.
 """

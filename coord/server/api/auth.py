@@ -77,7 +77,7 @@ class Authenticator:
             raise Refused(statuses.USER_EMPTY)
 
     def identify(self, ctx: Context) -> Identity:
-        """Return who calls. Streams ask this for every request, because a token may have expired since the last one.
+        """Return the caller. Streams call this for every request, because the token may have expired.
 
         Raises:
             Refused: If the token is invalid.

@@ -173,7 +173,7 @@ class ConcurrencyApi:
         async def serve(ctx: Context, stream: CallStream) -> None:
             request = await stream.receive()
             try:
-                ctx.identity = await self._identify(ctx)  # not by the table, since the code of its errors is lost, too
+                ctx.identity = await self._identify(ctx)  # not in the table: these errors lose their code too
                 await stream.send(await handle(ctx, request))
             except Refused as refused:
                 # In etcd, these services are clients of the other services and lose the status codes of their errors.

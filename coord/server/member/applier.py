@@ -27,7 +27,7 @@ class EntryApplier:
         pending: Container[int],
         on_members_changed: Iterable[Callable[[], None]] = (),
     ) -> None:
-        """`pending` contains the ids of requests that wait for a result. Others need not read for their answer."""
+        """`pending` holds the IDs of requests awaiting a result. Other entries skip building a response."""
         self._on_members_changed = on_members_changed
         self._state = state
         self._consensus = consensus

@@ -29,7 +29,7 @@ FOUNDING_SECONDS: Final = 2.0
 """How long a founding member waits for its peers to respond. Usually they are not running yet."""
 
 JOIN_SECONDS: Final = 30.0
-"""How long a joining member retries if nobody answers: after a power failure all members may be starting at once."""
+"""How long a joining member retries if no peer responds. After a power outage, all may still be starting."""
 
 SETTLE_SECONDS: Final = 10.0
 """How long it retries after the first response: a member that has just started may not know the latest members yet."""

@@ -37,7 +37,7 @@ LOG_RETENTION_SECONDS: Final = 300.0
 """How long the log is kept for a member that has received a snapshot. Loading a large snapshot is slow."""
 
 _HEARTBEATS_BEFORE_STOP: Final = 10
-"""Heartbeat intervals that a removed member keeps running, so that others can still learn of the removal from it."""
+"""Heartbeat intervals for which a removed member keeps running, so that its peers can learn of the removal."""
 
 _FAILOVER_ROUNDS: Final = 3
 """Number of early campaigns per follower. The first may reach peers before they notice that the leader has died."""

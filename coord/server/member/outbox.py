@@ -15,7 +15,7 @@ from coord.server.raft.messages import Kind, Message
 DELAY_SECONDS: Final = 0.002
 
 ACTIVE_SECONDS: Final = 1.0
-"""For so long after a follower has forwarded a request, it gets each commit index immediately: its clients wait."""
+"""For this long after forwarding a request, a follower gets each commit index immediately, for its waiting clients."""
 
 
 class Outbox:

@@ -247,13 +247,13 @@ class ForwardedProposals:
             self.size += sum([len(entry.data) for entry in message.entries]) or 1
 
     def submit(self) -> None:
-        """Propose what is queued. What Raft does not accept yet stays queued; its sender would repeat it much later."""
+        """Propose the queued messages. Any that Raft rejects stay queued, since a resend would take longer."""
         waiting, self._waiting, self.size = self._waiting, [], 0
         for message in waiting:
             self._propose(message)
 
     def _propose(self, message: Message) -> None:
-        """Propose what is new in a `PROP` message. Ignore it if this member does not lead the message's term."""
+        """Propose the new entries of a `PROP` message, if this member is the leader of the message's term."""
         consensus = self._consensus
         if consensus.leader != self._member_id or message.term != consensus.term:
             return

@@ -37,7 +37,7 @@ class VersionGuard:
         self._stored = stored
 
     def check(self, body: dict[str, Any]) -> Pending[None] | None:
-        """None if the command may be proposed; otherwise a pending that is done when it may, or fails with `Refused`.
+        """Return None if the command may be proposed, or a `Pending` that completes when it may or raises `Refused`.
 
         Raises:
             Refused: If a member is too old.

@@ -44,9 +44,9 @@ class PeerEvents:
 
     Attributes:
         dropped: Called with each message that cannot be sent.
-        disconnected: called with the id of a member when a connection to it breaks.
-        removed: called when another member says that this one was removed from the cluster.
-        refused: called with the id of a member each time that nothing listens at its address.
+        disconnected: Called with a member's ID when a connection to it breaks.
+        removed: Called when a peer reports that this member was removed from the cluster.
+        refused: Called with a member's ID each time a connection to it is refused.
     """
 
     dropped: Callable[[Message], None]
@@ -56,10 +56,10 @@ class PeerEvents:
 
 
 class Peers:
-    """The other members, as this one reaches them. Must be used on the loop.
+    """This member's connections to its peers. Must be used on the loop.
 
     Attributes:
-        own_urls: the addresses of this member, which `set_members` tells the others.
+        own_urls: This member's addresses, which `set_members` advertises to its peers.
     """
 
     def __init__(self, identity: MemberIdentity, dialer: Dialer, events: PeerEvents) -> None:
@@ -89,12 +89,12 @@ class Peers:
                 self._peers[member] = Peer(member, urls, self._dialer, metadata, self._events)
 
     def connected(self, member: int, seconds: float = 0) -> bool:
-        """Whether there has been a connection to the member for so many seconds."""
+        """Return whether the member has been connected for the given number of seconds."""
         peer = self._peers.get(member)
         return peer is not None and peer.connected(seconds)
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Send the messages, each to its recipient. Those that cannot be sent are dropped."""
+        """Send each message to its recipient, dropping any that cannot be sent."""
         batches: dict[OutgoingConnection, list[Message]] = {}
         for message in messages:
             peer = self._peers.get(message.to)
@@ -106,20 +106,20 @@ class Peers:
                     self._events.dropped(message)
 
     async def call(self, member: int, method: Method, request: Any, timeout: float) -> Any:
-        """Call a method of another member.
+        """Call a method on another member.
 
         Raises:
-            Refused: The member refused the call, or did not answer in time.
+            Refused: The member rejected the call or did not respond in time.
         """
         peer = self._peer(member)
         with as_refusal():
             return await call_unary(peer.channel(peer.urgent), method, request, timeout, peer.metadata)
 
     async def fetch_state(self, member: int, request: StateRequest) -> AsyncIterator[StateResponse]:
-        """Fetch the state of another member in parts.
+        """Fetch another member's state in chunks.
 
         Raises:
-            Refused: The member refused the call, or the connection broke.
+            Refused: The member rejected the call, or the connection broke.
         """
         peer = self._peer(member)
         start = peer.channel(peer.bulk).unary_stream(
@@ -145,7 +145,7 @@ class Peers:
 
 
 REACHABLE_SECONDS: Final = 1.0
-"""A member counts as reachable again when a connection has lasted so long. A flapping one must not fill the log."""
+"""How long a connection must last before a member is reachable again. Keeps flapping from flooding the log."""
 
 _MAX_REASONS: Final = 8
 
@@ -156,11 +156,11 @@ class Peer:
     """The connections to one member.
 
     Attributes:
-        member: its id.
-        urls: its peer URLs, which are tried in turn.
-        metadata: sent with each call, and at the start of each connection.
-        urgent: the connection for heartbeats, votes and responses.
-        bulk: the connection for entries.
+        member: The member's ID.
+        urls: Its peer URLs, tried in turn.
+        metadata: Sent with each call, and at the start of each connection.
+        urgent: The connection for heartbeats, votes and responses.
+        bulk: The connection for entries.
     """
 
     def __init__(
@@ -177,9 +177,9 @@ class Peer:
         self._dialer = dialer
         self.metadata = metadata
         self._events = events
-        self._logged: set[str] = set()  # the reasons why it is unreachable; empty if it is not
+        self._logged: set[str] = set()  # why it is unreachable; empty if reachable
         self._reachable_timer: asyncio.TimerHandle | None = None
-        self._channels: dict[OutgoingConnection, Any] = {}  # of gRPC, to the URLs that these connections found
+        self._channels: dict[OutgoingConnection, Any] = {}  # gRPC channels to the URLs these connections found
         self._closing: set[asyncio.Task[None]] = set()
         self.urgent, self.bulk = (
             OutgoingConnection(urls, path, dialer.certificates, lambda: self.metadata, self._opened, self._broken)
@@ -187,7 +187,7 @@ class Peer:
         )
 
     def connected(self, seconds: float = 0) -> bool:
-        """Whether the connection for urgent messages has been open for so many seconds."""
+        """Return whether the urgent connection has been open for the given number of seconds."""
         since = self.urgent.connected_at
         return since is not None and asyncio.get_running_loop().time() - since >= seconds
 
@@ -203,7 +203,7 @@ class Peer:
         if old is not None:
             if connection.connected_at is None or not is_failing(old):
                 return old
-            # The member is back, maybe at another of its URLs. The old channel would fail calls until its next attempt.
+            # The member is back, possibly at a different URL. The old channel would fail calls until its next attempt.
             task = asyncio.ensure_future(old.close())
             self._closing.add(task)
             task.add_done_callback(self._closing.discard)
@@ -233,4 +233,4 @@ class Peer:
             self._events.removed()
         if reason not in self._logged and len(self._logged) < _MAX_REASONS:
             self._logged.add(reason)
-            _log.warning("a member cannot be reached", member=f"{self.member:x}", urls=self.urls, error=reason)
+            _log.warning("a member is unreachable", member=f"{self.member:x}", urls=self.urls, error=reason)

@@ -21,7 +21,7 @@ _SERVICE: Final = "/coord.peer.Peer"
 URGENT_PATH, BULK_PATH = "/raft/urgent", "/raft/bulk"
 
 OLD_MESSAGES: Final = Method(f"{_SERVICE}/Messages", peer_pb2.MembersRequest, None, CallKind.BIDI)
-"""How protocol version 1 sent Raft messages. It is served only to tell such members why they are refused."""
+"""The Raft message RPC of protocol version 1. Served only to tell such members why they are rejected."""
 LEASE_RENEW: Final = Method(f"{_SERVICE}/RenewLeases", peer_pb2.RenewRequest, peer_pb2.RenewResponse, CallKind.UNARY)
 LEASE_TIME_TO_LIVE: Final = Method(
     f"{_SERVICE}/LeaseTimeToLive", rpc_pb2.LeaseTimeToLiveRequest, rpc_pb2.LeaseTimeToLiveResponse, CallKind.UNARY
@@ -34,10 +34,10 @@ PROMOTE: Final = Method(
 )
 
 PROTOCOL_VERSION: Final = "2"
-"""Members with different versions refuse each other."""
+"""Members with different versions reject each other."""
 
 REMOVED: Final = Status(statuses.FAILED_PRECONDITION, "the member was removed from the cluster")
-"""Returned to a removed member, which may not know it yet and then stops."""
+"""Returned to a removed member, which may not know of its removal yet. It stops on receiving this."""
 
 CLUSTER_KEY, SENDER_KEY, _RECIPIENT_KEY, VERSION_KEY = (
     "coord-cluster-id",
@@ -52,7 +52,7 @@ _MAX_URLS: Final = 8
 
 
 def handshake(sender: MemberIdentity, recipient: int) -> tuple[tuple[str, str], ...]:
-    """Return the metadata with which a member identifies itself and names the member that it expects to reach."""
+    """Return the metadata that identifies the calling member and the member it expects to reach."""
     return (
         (CLUSTER_KEY, f"{sender.cluster_id:x}"),
         (SENDER_KEY, f"{sender.member_id:x}"),
@@ -63,12 +63,12 @@ def handshake(sender: MemberIdentity, recipient: int) -> tuple[tuple[str, str], 
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
-    """What a sender says about itself in the metadata of a call.
+    """A sender's self-description, from the call metadata.
 
     Attributes:
-        member: its id.
-        version: its `DATA_VERSION`.
-        urls: its peer URLs; see `coord.server.peers.senders`.
+        member: The sender's ID.
+        version: Its `DATA_VERSION`.
+        urls: Its peer URLs; see `coord.server.peers.senders`.
     """
 
     member: int
@@ -77,10 +77,10 @@ class Introduction:
 
     @classmethod
     def parse(cls, metadata: Mapping[str, str | bytes]) -> Introduction:
-        """Read the metadata.
+        """Parse the metadata.
 
         Raises:
-            Refused: The id or the version is not a number.
+            Refused: The ID or the version is not a number.
         """
         urls = []
         for word in str(metadata.get(URLS_KEY, "")).split()[:_MAX_URLS]:

@@ -1,9 +1,9 @@
-"""What this member knows about those who send it Raft messages, and how it replies if the membership cannot tell.
+"""Tracks the senders of Raft messages, and routes replies when the membership has no working address.
 
-A member that was down while another one joined or moved has no address for it, or an outdated one. If that one is the
-leader, it sends no entries before it gets a response. So senders name their own addresses. These are not trusted: they
-get only responses and requests for a snapshot, only while the membership's address does not work, and only as long as
-the sender stays connected.
+A member that was down while another joined or moved has a missing or stale address for it. If the other member is the
+leader, it sends no entries until it gets a response. Senders therefore advertise their own addresses. These are
+untrusted: they receive only responses and snapshot requests, only while the membership's address is unreachable, and
+only as long as the sender stays connected.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from coord.server.raft.messages import RESPONSES, Message
 from coord.server.state.members import Members
 
 MAX_RETURN_ROUTES: Final = 8
-"""Senders that are dialed at their own addresses at the same time. The oldest one gives way."""
+"""Maximum number of senders dialed at their advertised addresses at a time. The oldest is evicted."""
 
 
 def _ignore(*_: object) -> None:
@@ -27,11 +27,11 @@ def _ignore(*_: object) -> None:
 
 
 IGNORED_EVENTS: Final = PeerEvents(_ignore, _ignore, _ignore, _ignore)
-"""For return routes. Above all, whoever answers at a supplied address cannot tell this member that it was removed."""
+"""For return routes. In particular, a server at an advertised address cannot declare this member removed."""
 
 
 class Senders:
-    """The senders whose streams have passed the checks of certificate and cluster id. Must be used on the loop."""
+    """The senders whose streams passed the certificate and cluster ID checks. Must be used on the loop."""
 
     def __init__(self, members: Members, peers: Peers, return_routes: Peers) -> None:
         """`peers` connects to the addresses in the membership, `return_routes` to those that senders supply."""
@@ -63,20 +63,20 @@ class Senders:
         return member in self._streams
 
     def version(self, member: int) -> int | None:
-        """The data version of a member; None if it has not connected since this member started."""
+        """Return a member's data version, or None if it has not connected since this member started."""
         return self._versions.get(member)
 
     def reply(self, message: Message) -> None:
-        """Send a response to the recipient's own address too, if the membership has no working one."""
+        """Send a response to the recipient's advertised address too, if the membership has no working one."""
         if message.kind in RESPONSES and self._update_route(message.to):
             self._return_routes.send((message,))
 
     def route_to(self, member: int) -> Peers:
-        """The connections over which a sender can be asked for its snapshot."""
+        """Return the connections over which a sender's snapshot can be requested."""
         return self._return_routes if self._update_route(member) else self._peers
 
     def members_changed(self) -> None:
-        """Close the routes to removed members, and to addresses that the membership has by now."""
+        """Close the routes to removed members, and to addresses that are now in the membership."""
         for member in list(self._routes):
             self._update_route(member)
 
@@ -85,7 +85,7 @@ class Senders:
         await self._return_routes.stop()
 
     def _update_route(self, member: int) -> bool:
-        """Open or close the return route to a sender. Returns whether it has one."""
+        """Open or close the return route to a sender. Return whether it has one."""
         needed = member in self._streams and not self._peers.connected(member, REACHABLE_SECONDS)
         if needed or member in self._routes:
             self._set_route(member, self._supplied_urls(member) if needed else [])
@@ -95,7 +95,7 @@ class Senders:
         if self._members.is_removed(member):
             return []
         known = self._members.get(member)
-        # A sender must not make a cluster that uses TLS connect without it.
+        # A sender must not be able to downgrade a TLS cluster to plaintext.
         schemes = {url.partition(":")[0] for each in self._members.list() for url in each.peerURLs}
         return [
             url

@@ -1,6 +1,6 @@
 """The cache for serializable reads.
 
-A write through the proxy removes the responses that it may have changed. The proxy does not see other writes, expired
+A write through the proxy invalidates the responses that it may affect. The proxy does not see other writes, expired
 leases or revoked permissions, so every response also expires after a short time.
 """
 
@@ -48,9 +48,10 @@ class ReadCache:
     async def read(
         self, caller: Hashable, request: rpc_pb2.RangeRequest, fetch: Callable[[], Awaitable[bytes]]
     ) -> bytes:
-        """Return the response that this caller got a moment ago, or else that of `fetch`."""
+        """Return this caller's cached response, or call `fetch` on a miss."""
         self._expire()
-        # The entry exists before the response. If a write removes it meanwhile, the outdated response is not kept.
+        # The entry is created before the response arrives. If a write invalidates it in between, the stale response is
+        # not cached.
         new = _Entry(*_interval(request), self._clock() + self._ttl_s)
         entry = self._entries.setdefault((caller, request.SerializeToString()), new)
         if entry.response is not None:
@@ -61,7 +62,7 @@ class ReadCache:
         return response
 
     def invalidate(self, method: Method, request: Any) -> None:
-        """Remove the responses that a call may have changed."""
+        """Invalidate the responses that a call may have affected."""
         self._expire()
         if method in _UNKNOWN_EFFECT:
             self._entries.clear()
@@ -82,6 +83,6 @@ class ReadCache:
 
 
 def _interval(request: Any) -> tuple[bytes, bytes | None]:
-    """Return the first key of a request and the end of its range, None if it has no end."""
+    """Return the start and end of a request's key range. The end is None if the range is unbounded."""
     end = getattr(request, "range_end", b"") or request.key + b"\0"
     return request.key, None if end == EVERYTHING else end

@@ -1,7 +1,7 @@
 """The gRPC proxy: serves etcd's v3 API by calling a member.
 
-Watches go through `watches`, serializable reads through `cache`. All other calls are just forwarded. The proxy knows
-no users: it passes the client's token on, and only clients with the same token share anything.
+Watches go through `watches`, serializable reads through `cache`. All other calls are forwarded unchanged. The proxy
+does no authentication itself: it forwards the client's token, and only clients with the same token share anything.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _WITHOUT_NAMESPACE = ("/etcdserverpb.Auth/", "/etcdserverpb.Cluster/", "/etcdser
 
 
 class GrpcProxy:
-    """One gRPC proxy. Must be created, started and stopped on the loop that it runs on."""
+    """A gRPC proxy. Must be created, started and stopped on the same event loop."""
 
     def __init__(
         self,
@@ -50,13 +50,13 @@ class GrpcProxy:
         request_bytes_max: int,
         advertised: Url | None,
     ) -> None:
-        """Prepare the proxy.
+        """Create the proxy.
 
         Args:
-            members: Where calls go.
+            members: The upstream members.
             certificates: TLS for clients.
             namespace: Prefix for all keys.
-            cache_ttl_s: How long the response to a serializable read is used.
+            cache_ttl_s: How long the response to a serializable read is cached.
             request_bytes_max: Maximum size of a request.
             advertised: Replaces the client URLs in member lists.
         """
@@ -67,7 +67,7 @@ class GrpcProxy:
         self._cache = ReadCache(cache_ttl_s)
         self._watches = Watches(partial(self._open_stream, methods.WATCH))
         self._health = Health()
-        # The members log slow calls. Here every wait for a lock would be one.
+        # The members log slow calls. Here, every wait for a lock would count as slow.
         self._table = Table([*map(self._row, METHODS.values()), *self._health.rows()], slow_seconds=math.inf)
         pages: dict[str, PageMaker] = {"/health": self._cluster_health, "/proxy/health": self._own_health}
         self._server = GrpcServer(
@@ -81,7 +81,7 @@ class GrpcProxy:
         """Serve clients.
 
         Raises:
-            ListenError: The address cannot be listened on.
+            ListenError: The address cannot be bound.
             CertificateError: A certificate or key file cannot be used.
         """
         url = self._server.listen(url, self._certificates)
@@ -100,7 +100,7 @@ class GrpcProxy:
         if method is methods.WATCH:
             return Row(method, self._watch)
         if method.kind is Kind.UNARY:
-            # Cancellable, or a client that gave up waiting for a lock would still get it.
+            # Must be cancellable, or a client that gave up waiting for a lock would still acquire it.
             return Row(method, lambda ctx, request: pending_for(self._unary(method, ctx, request), cancellable=True))
         return Row(method, partial(self._stream, method))
 
@@ -115,7 +115,7 @@ class GrpcProxy:
         try:
             return await forward()
         finally:
-            self._cache.invalidate(method, request)  # a write that failed may have happened too
+            self._cache.invalidate(method, request)  # a failed write may still have been applied
 
     async def _forward(self, method: Method, ctx: Context, request: Any) -> bytes:
         response = await self._members.call(method, request, _caller(ctx), ctx.remaining)
@@ -154,7 +154,7 @@ class GrpcProxy:
 
 
 def _caller(ctx: Context) -> Metadata:
-    """Return all that a member learns about the client.
+    """Return the client metadata to forward to a member.
 
     Raises:
         Refused: The client is this proxy.

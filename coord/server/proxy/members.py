@@ -1,7 +1,7 @@
-"""The members behind a proxy: their health, and calls to them.
+"""The members behind a proxy: health checks and upstream calls.
 
-A member is healthy if it answers a linearizable read. An open port proves too little: a frozen member and one that is
-cut off from its cluster still accept connections.
+A member is healthy if it can serve a linearizable read. An open port is not enough: frozen and partitioned members
+still accept connections.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 MEMBER_LOST = Status(statuses.UNAVAILABLE, "grpc-proxy: the connection to the member was lost")
 
 VIA_KEY = "coord-via"
-"""Metadata that lists the proxies which a call has passed. It reveals loops through NAT and through other proxies."""
+"""Metadata listing the proxies that a call has passed through. Detects loops through NAT or other proxies."""
 
 _OWN_NAME = secrets.token_hex(8)
 _LOOP = Status(statuses.UNAVAILABLE, "grpc-proxy: the endpoint leads back to the proxy")
@@ -40,14 +40,14 @@ _TIMEOUT_S = 2.0
 _POLL_S = 0.05
 
 _FAILURES_MAX = 2
-"""After an election one member knows the leader before another. One failed check must not end connections."""
+"""After an election, members learn of the leader at different times. One failed check must not drop connections."""
 
 _STREAMS_PER_CHANNEL = 1000
-"""grpcio queues calls beyond a member's --max-concurrent-streams, so too many watches would stall their channel."""
+"""grpcio queues calls beyond a member's --max-concurrent-streams, so too many watches would stall a channel."""
 
 _LOGIN_NEEDED = (statuses.USER_EMPTY, statuses.PERMISSION_DENIED_STATUS)
 
-# No keepalive pings: servers disconnect clients that ping often, and the checks find dead members.
+# No keepalive pings: servers disconnect clients that ping often, and the health checks detect dead members.
 _CHANNEL_OPTIONS = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.max_receive_message_length", -1),
@@ -61,7 +61,7 @@ def refuse_loop(via: str | bytes) -> None:
     """Check the `VIA_KEY` of an incoming call.
 
     Raises:
-        Refused: The call has passed this proxy before.
+        Refused: The call has already passed through this proxy.
     """
     if _OWN_NAME in str(via):
         raise Refused(_LOOP)
@@ -77,11 +77,11 @@ class Member:
     """One member.
 
     Attributes:
-        url: its address for clients.
-        healthy: the result of the last check; None before the first one.
-        failures: how many checks in a row it failed while another member was healthy.
-        channel: the gRPC channel to it.
-        connections: the tasks that forward TCP connections to it.
+        url: The member's client URL.
+        healthy: The result of the last check, or None before the first.
+        failures: Consecutive checks that it failed while another member was healthy.
+        channel: The gRPC channel to the member.
+        connections: The tasks that forward TCP connections to it.
     """
 
     def __init__(self, url: Url, dialer: Dialer) -> None:
@@ -91,7 +91,7 @@ class Member:
         self.channel = dialer.open(str(url))
         self.connections: set[asyncio.Task[Any]] = set()
         self._dialer = dialer
-        self._loops = False  # the last check came back to this proxy
+        self._loops = False  # the last check looped back to this proxy
         self._streams: dict[Any, set[object]] = {self.channel: set()}  # by channel
 
     @property
@@ -121,7 +121,7 @@ class Member:
     async def check(self) -> None:
         """Update `healthy`."""
         if is_failing(self.channel):
-            await self._reopen()  # with the present address of its name
+            await self._reopen()  # to resolve its host name again
         problem = ""
         try:
             read = rpc_pb2.RangeRequest(key=b"health", count_only=True)
@@ -135,13 +135,13 @@ class Member:
         self.healthy, self._loops = not problem, problem == _LOOP.text
 
     async def disconnect(self) -> None:
-        """End its connections and calls, so that their clients move to another member."""
+        """Close the member's connections and calls, so that their clients fail over."""
         for connection in self.connections:
             connection.cancel()
         await self._reopen()
 
     async def close(self) -> None:
-        """Close its channels."""
+        """Close the member's channels."""
         await asyncio.gather(*(channel.close() for channel in self._streams))
 
     async def _reopen(self) -> None:
@@ -151,10 +151,10 @@ class Member:
 
 
 class Members:
-    """All members that a proxy knows."""
+    """All members known to a proxy."""
 
     def __init__(self, urls: Sequence[Url], certificates: Certificates, own: Url) -> None:
-        """Prepare the channels. `own` is the address that the proxy listens on.
+        """Create the channels. `own` is the address that the proxy listens on.
 
         Raises:
             CertificateError: A certificate or key file cannot be used.
@@ -174,11 +174,11 @@ class Members:
         return any(member.healthy for member in self)
 
     async def is_proxy(self, url: Url) -> bool:
-        """Whether `url` is now an address of the proxy itself."""
+        """Return whether `url` currently resolves to the proxy itself."""
         return await addresses.reaches(url, self._own)
 
     async def check(self) -> None:
-        """Check all members. Disconnect those that keep failing, unless no other one is better."""
+        """Check all members. Disconnect those that keep failing, unless no other member is healthier."""
         await asyncio.gather(*(member.check() for member in self))
         for member in tuple(self):
             member.failures = member.failures + 1 if self.healthy and not member.healthy else 0
@@ -186,7 +186,7 @@ class Members:
                 await member.disconnect()
 
     async def sync(self) -> None:
-        """Follow the member list of the cluster. The given endpoints stay: the listed ones may be out of reach."""
+        """Sync with the cluster's member list. The configured endpoints are kept: listed ones may be unreachable."""
         try:
             found = await self.call(methods.MEMBER_LIST, rpc_pb2.MemberListRequest(), (), _TIMEOUT_S)
             listed = {parse_url(url) for each in found.members if not each.isLearner for url in each.clientURLs}
@@ -206,7 +206,7 @@ class Members:
         await asyncio.gather(*(member.close() for member in self))
 
     async def call(self, method: Method, request: Any, metadata: Metadata, timeout: float | None) -> Any:
-        """Make a unary call. It is never repeated, because a write may have happened.
+        """Make a unary call. It is never retried, because a write may have been applied.
 
         Raises:
             Refused: The call failed.
@@ -235,7 +235,7 @@ class Members:
                 sender.result()
 
     async def _choose(self, refusal: Status) -> Member:
-        """Return the same member as long as it works, so that serializable reads do not go back in time."""
+        """Stick to one member while it is healthy, so that serializable reads do not go back in time."""
         for _ in range(round(_TIMEOUT_S / _POLL_S)):
             self._members.sort(key=lambda member: (not member.connected, not member.healthy))
             if self._members[0].connected:
@@ -246,7 +246,7 @@ class Members:
 
 async def _send_requests(call: Any, receive: Callable[[], Awaitable[Any]]) -> None:
     try:
-        # These errors say that the call has ended. Its reader reports why.
+        # These errors mean that the call has ended. Its reader reports why.
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
             while (request := await receive()) is not None:
                 await call.write(request)
@@ -258,13 +258,13 @@ async def _send_requests(call: Any, receive: Callable[[], Awaitable[Any]]) -> No
 
 @contextlib.contextmanager
 def _as_refusal() -> Iterator[None]:
-    """Turn the errors of grpcio into the status for the client."""
+    """Convert grpcio errors to the status returned to the client."""
     try:
         with as_refusal(MEMBER_LOST):
             yield
     except Refused as refused:
         status = refused.status
-        # Clients only reconnect after UNAVAILABLE, but grpcio also has these names for a broken connection.
+        # Clients only reconnect after UNAVAILABLE, but grpcio also uses these messages for a broken connection.
         if status.code == statuses.CANCELLED or status.text.startswith(("Stream removed", "Internal error from")):
             raise Refused(MEMBER_LOST) from refused
         raise

@@ -1,6 +1,6 @@
 """Namespaces: adds a prefix to the keys in requests, and removes it from responses.
 
-All messages about keys, watches, leases, locks and elections use the same field names, so two functions serve them all.
+All KV, watch, lease, lock and election messages use the same field names, so two functions cover them all.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def add_prefix(prefix: bytes, request: Any) -> None:
     for part in parts(request):
         if getattr(part, "range_end", b""):
             part.key, part.range_end = namespaced(prefix, part.key, part.range_end)
-        elif getattr(part, "key", b""):  # an empty key stays empty, so that the member refuses it
+        elif getattr(part, "key", b""):  # an empty key stays empty, so that the member rejects it
             part.key = prefix + part.key
         if hasattr(part, "name"):
             part.name = prefix + part.name
@@ -34,7 +34,7 @@ def remove_prefix(prefix: bytes, response: Any) -> None:
         for field in ("key", "name"):
             if hasattr(part, field):
                 setattr(part, field, getattr(part, field).removeprefix(prefix))
-        if hasattr(part, "keys"):  # a lease may also have keys of other namespaces
+        if hasattr(part, "keys"):  # a lease may also have keys in other namespaces
             part.keys[:] = [key.removeprefix(prefix) for key in part.keys if key.startswith(prefix)]
 
 

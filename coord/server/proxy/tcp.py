@@ -1,4 +1,4 @@
-"""The gateway: forwards TCP connections to healthy members. It does not read them, so TLS passes through."""
+"""The gateway: forwards TCP connections to healthy members. It does not inspect the traffic, so TLS passes through."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _CONNECT_S = 2.0
 
 
 class TcpGateway:
-    """Gives each new connection to the healthy member that has the fewest."""
+    """Routes each new connection to the healthy member with the fewest connections."""
 
     def __init__(self, members: Members) -> None:
         self._members = members
@@ -29,11 +29,11 @@ class TcpGateway:
         """Accept connections.
 
         Raises:
-            ListenError: The address cannot be listened on.
+            ListenError: The address cannot be bound.
         """
         url, sockets = listeners.listen(url)
         for each in sockets:
-            # Connections inherit these options. Keepalive ends those of clients that have vanished.
+            # Connections inherit these options. Keepalive closes connections to vanished clients.
             each.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             if not url.is_unix:
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -57,7 +57,7 @@ class TcpGateway:
     async def _serve(self, reader: StreamReader, writer: StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        # Unhealthy members are the last resort: they may still answer serializable reads, and say what is wrong.
+        # Unhealthy members are the last resort: they may still serve serializable reads and return useful errors.
         for member in sorted(self._members, key=lambda member: (not member.healthy, len(member.connections))):
             member.connections.add(task)
             try:
@@ -69,7 +69,7 @@ class TcpGateway:
 
 
 async def _forward(from_client: StreamReader, to_client: StreamWriter, member: Member) -> bool:
-    """Forward a connection until it ends. Returns False if the member does not accept it."""
+    """Forward a connection until it closes. Return False if the member does not accept it."""
     url = member.url
     try:
         async with asyncio.timeout(_CONNECT_S):

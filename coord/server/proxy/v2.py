@@ -1,8 +1,8 @@
-"""``--proxy``: a server without data that forwards requests of the v2 API to the members of a cluster.
+"""``--proxy``: a stateless server that forwards v2 API requests to the members of a cluster.
 
-`Cluster` follows the membership and the health of the members. `Proxy` forwards each request to one of them.
+`Cluster` tracks membership and member health. `Proxy` forwards each request to one of them.
 
-Source: etcd 3.4 proxy/httpproxy. etcd repeats every request that fails, so a write can happen twice. This proxy repeats
+Source: etcd 3.4 proxy/httpproxy. etcd retries every failed request, so a write can be applied twice. This proxy retries
 a write only if it could not connect.
 """
 
@@ -44,20 +44,20 @@ _log = logger(__name__)
 
 _CHECK_SECONDS: Final = 2.0
 _STARTING_SECONDS: Final = 1.0
-"""The time between member lists while a member has not published its client URLs yet."""
+"""The member list refresh interval while a member has not published its client URLs yet."""
 _STOP_SECONDS: Final = 1.0
 
 _PATHS: Final = ("/v2/", "/version", "/health")
 _VIA: Final = (b"via", f"1.1 coord-{secrets.token_hex(8)}".encode())
-"""Marks the requests of this process. If a member advertises localhost, they may come back to it."""
+"""Marks this process's requests, which may loop back if a member advertises localhost."""
 
 _HOP_HEADERS: Final = (b"connection", b"keep-alive", b"transfer-encoding", b"upgrade", b"expect", b"proxy-", b"date")
 _ACCESS_HEADERS: Final = (b"host", b"origin", b"access-control-")
-"""The proxy decides by its own settings which web pages may use it."""
+"""The proxy applies its own CORS settings."""
 
 
 async def run_proxy(config: ServerConfig, on_ready: Callable[[], None]) -> None:
-    """Find the cluster, and forward requests to it until this is cancelled.
+    """Find the cluster, and forward requests to it until cancelled.
 
     Raises:
         CoordError: Discovery failed, or a certificate cannot be used.
@@ -82,12 +82,12 @@ async def run_proxy(config: ServerConfig, on_ready: Callable[[], None]) -> None:
 
 
 class Cluster:
-    """The members, as a proxy knows them.
+    """The proxy's view of the cluster's members.
 
     Attributes:
         endpoints: The client URLs of the voters, in the order in which to try them. The first one gets all requests
             until it fails, so that clients read their own writes.
-        relays: The requests whose responses are being passed on, and the endpoint of each.
+        relays: The requests whose responses are being relayed, and the endpoint of each.
     """
 
     def __init__(self, config: ServerConfig, http: httpx2.AsyncHTTPTransport) -> None:
@@ -104,12 +104,12 @@ class Cluster:
         """Wait until the client URL of a member is known.
 
         Raises:
-            CoordError: Discovery failed, or the file of this proxy is damaged.
+            CoordError: Discovery failed, or the proxy's state file is corrupt.
         """
         config = self._config
         if config.proxy_file.exists():  # all founders may have been replaced by now
             self._id, self._peer_urls = _load(config.proxy_file)
-            _log.info("this server is a proxy; delete its file to find a cluster anew", path=str(config.proxy_file))
+            _log.info("this server is a proxy; delete its file to find a cluster again", path=str(config.proxy_file))
         elif config.discovery.enabled:
             self._peer_urls = [url for urls in await find_founders(config) for url in urls]
         else:
@@ -117,7 +117,7 @@ class Cluster:
         await keep_trying(self._refresh)
 
     async def follow_members(self) -> None:
-        """Ask for the members again and again."""
+        """Refresh the member list periodically."""
         while True:
             interval = self._config.proxy_refresh_interval_ms / 1000
             await asyncio.sleep(interval if self._all_started else min(interval, _STARTING_SECONDS))
@@ -142,7 +142,7 @@ class Cluster:
 
     async def _ask_members(self) -> MembersResponse:
         problems = []
-        # In random order, because a member that is cut off from the others keeps answering with an old list.
+        # In random order, because a partitioned member keeps returning a stale list.
         for url in random.sample(self._peer_urls, len(self._peer_urls)):
             try:
                 found: MembersResponse = await self._dialer.call(url, MEMBERS, MembersRequest(), _CHECK_SECONDS)
@@ -155,7 +155,7 @@ class Cluster:
         raise NotYet("; ".join(sorted(problems)))
 
     async def follow_health(self) -> None:
-        """Check the members again and again. One that hangs or has no leader still accepts connections."""
+        """Health-check the members periodically. A hung or leaderless member still accepts connections."""
         while True:
             await asyncio.gather(*map(self._check, self.endpoints))
             await asyncio.sleep(self._config.proxy_failure_wait_ms / 1000)
@@ -173,10 +173,10 @@ class Cluster:
                 return
             self.failed(url, response.text.strip())
         for exchange in [exchange for exchange, endpoint in self.relays.items() if endpoint == url]:
-            exchange.transport.abort()  # watchers would wait there while the other members go on
+            exchange.transport.abort()  # watchers would hang there while the other members make progress
 
     def failed(self, url: str, reason: str) -> None:
-        """Try a member last from now on."""
+        """Move a member to the end of the list."""
         if url in self.endpoints:
             _log.warning("a member is unhealthy", endpoint=url, reason=reason)
             self.endpoints = [*(other for other in self.endpoints if other != url), url]
@@ -210,7 +210,7 @@ class Proxy:
         self._access = Access.of(config)
 
     async def handle(self, exchange: Exchange) -> None:
-        """Answer a request."""
+        """Handle a request."""
         if await self._access.refuse(exchange):
             return
         if not exchange.path.startswith(_PATHS):
@@ -236,7 +236,7 @@ class Proxy:
                 self._cluster.relays.pop(exchange, None)
 
     async def _forward(self, exchange: Exchange, body: bytes) -> tuple[httpx2.Response, str]:
-        """Return the response of the first member that answers, and its endpoint."""
+        """Return the response of the first member that responds, and its endpoint."""
         config, endpoints, headers = self._config, self._cluster.endpoints, [*_forwarded(exchange.headers), _VIA]
         options = {
             "target": exchange.target.encode(),
@@ -245,7 +245,7 @@ class Proxy:
         for url in endpoints:
             request = httpx2.Request(exchange.method, url, headers=headers, content=body, extensions=options)
             try:
-                # This limits only the time until the headers, which a watcher gets at once.
+                # This only limits the wait for the headers, which a watcher receives immediately.
                 async with asyncio.timeout(config.request_timeout_s + _CHECK_SECONDS):
                     response = await self._http.handle_async_request(request)
                 if response.status_code != HTTPStatus.LOOP_DETECTED or url == endpoints[-1]:
@@ -261,7 +261,7 @@ class Proxy:
 
 
 async def _relay(response: httpx2.Response, exchange: Exchange) -> None:
-    """Pass a response on as it arrives. If it breaks off, so does the response to the client."""
+    """Relay a response as it arrives. If it is interrupted, abort the response to the client too."""
     headers = [(name.decode(), value.decode("latin-1")) for name, value in _forwarded(response.headers.raw)]
     try:
         await exchange.start(response.status_code, headers)
@@ -269,7 +269,7 @@ async def _relay(response: httpx2.Response, exchange: Exchange) -> None:
             await exchange.send(part)
         await exchange.end()
     except httpx2.TransportError as error:
-        _log.info("the response of a member broke off", error=repr(error))
+        _log.info("a member's response was interrupted", error=repr(error))
     finally:
         await response.aclose()
 

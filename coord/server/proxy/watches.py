@@ -1,12 +1,12 @@
-"""Merges identical watches, so that a member sends each event once.
+"""Coalesces identical watches, so that a member sends each event once.
 
-Every watcher starts with a watch of its own at a member: its *feed*. So the member checks its range and its permission,
-and sends its history. When a feed has reached the present, it merges with the feed of the same caller and options.
-The one that is further behind stays, so no event is lost. Each watcher skips the revisions that it has, so none is
-repeated.
+Every watcher starts with its own upstream watch, called its *feed*, so that the member validates the range, checks
+permissions and replays history. Once a feed has caught up, it merges with any feed that has the same caller and
+options. The one that is further behind is kept, so no event is lost. Each watcher skips revisions that it has already
+seen, so no event is duplicated.
 
-If a feed breaks, the streams of its watchers end, and their clients resume as after any lost connection. The proxy does
-not resume for them: they could not notice that the cluster was restored from a backup meanwhile.
+If a feed breaks, its watchers' streams are closed, and their clients resume as they would after any lost connection.
+The proxy does not resume on their behalf, because clients could then miss that the cluster was restored from a backup.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ OpenStream = Callable[[Callable[[], Awaitable[Any]], Metadata], AsyncGenerator[W
 """Opens a watch stream to a member; see `coord.server.proxy.members.Members.stream`."""
 
 QUEUE_BYTES = 16 * 1024 * 1024
-"""The stream of a client ends if more than this waits for it. A feed cannot wait, because it serves others too."""
+"""A client's stream is closed if its backlog exceeds this. A feed is shared, so it cannot wait for one client."""
 
 TOO_SLOW = Status(statuses.UNAVAILABLE, "grpc-proxy: the client reads its watches too slowly")
 
@@ -38,8 +38,8 @@ class Watches:
     """The Watch service of a proxy.
 
     Attributes:
-        open_stream: opens the stream of a feed.
-        shared: the feeds that have reached the present, by caller and options.
+        open_stream: Opens a feed's stream.
+        shared: The feeds that have caught up, by caller and options.
     """
 
     def __init__(self, open_stream: OpenStream) -> None:
@@ -47,7 +47,7 @@ class Watches:
         self.shared: dict[Hashable, _Feed] = {}
 
     async def serve(self, stream: CallStream, caller: Metadata) -> None:
-        """Serve the stream of one client until it disconnects.
+        """Serve one client's stream until it disconnects.
 
         Raises:
             Refused: A feed broke, the client is too slow, or a request cannot be decoded.
@@ -60,12 +60,12 @@ class _Watcher:
     session: _Session
     id: int
     feed: _Feed
-    first_revision: int  # it has earlier events already, or does not want them
+    first_revision: int  # it already has the earlier events, or does not want them
     wants_progress: bool = False
 
 
 class _Session:
-    """The stream of one client: a task reads requests, and `run` sends the queued responses."""
+    """One client's stream: a task reads requests, and `run` sends the queued responses."""
 
     def __init__(self, watches: Watches, stream: CallStream, caller: Metadata) -> None:
         self._watches = watches
@@ -97,7 +97,7 @@ class _Session:
             self._queue.put_nowait((watch_id, response))
 
     def fail(self, error: Exception) -> None:
-        """End the stream after the responses that are queued."""
+        """Close the stream once the queued responses are sent."""
         self._queue.put_nowait(error)
         self._close()
 
@@ -126,7 +126,7 @@ class _Session:
 
     async def _create(self, request: WatchCreateRequest) -> None:
         watch_id, request.watch_id = request.watch_id, 0
-        request.key = request.key or b"\0"  # as members read it; an empty key would get no namespace
+        request.key = request.key or b"\0"  # as members interpret it; an empty key would not be prefixed
         feed = _Feed(self._watches, request, self._caller)
         response = await feed.create()
         if watch_id and watch_id in self._watchers and not response.canceled:
@@ -148,7 +148,7 @@ class _Session:
 
 
 class _Feed:
-    """One watch at a member, on a stream of its own. It has yet to deliver all events from `next_revision` on."""
+    """One upstream watch, on its own stream. Events from `next_revision` onward are still to be delivered."""
 
     def __init__(self, watches: Watches, request: WatchCreateRequest, caller: Metadata) -> None:
         self._requests: asyncio.Queue[WatchRequest] = asyncio.Queue()
@@ -176,7 +176,7 @@ class _Feed:
         if not self._watchers:
             if self._shared.get(self._name) is self:
                 del self._shared[self._name]
-            # Not at once: a task that is cancelled before its first step would not close the stream.
+            # Deferred, because a task that is cancelled before its first step would not close the stream.
             asyncio.get_running_loop().call_soon(self._task.cancel)
 
     def request_progress(self) -> None:
@@ -205,7 +205,7 @@ class _Feed:
         other = self._shared.setdefault(self._name, self)
         if other is self:
             return
-        # The start revision decides a tie, because members report no progress before it.
+        # The start revision breaks ties, because members report no progress before it.
         stays, ends = sorted((other, self), key=lambda feed: (feed.next_revision, feed._start_revision))
         self._shared[self._name] = stays
         for watcher in tuple(ends._watchers):
@@ -222,7 +222,7 @@ class _Feed:
         elif not response.events:
             self._deliver_progress(response)
         else:
-            fragments = [response]  # collected, so that feeds never merge in the middle of a revision
+            fragments = [response]  # buffered, so that feeds never merge in the middle of a revision
             while fragments[-1].fragment:
                 fragments.append(await self._receive())
             self._deliver_events(fragments)

@@ -1,7 +1,8 @@
 """A server inside this process, for ``memory://`` and ``embedded://PATH``.
 
-It runs on its own loop in a thread. Clients connect to it like to any other server, through a Unix socket in a private
-directory, so code that works here also works with a real cluster. After `stop` only the data directory is left.
+It runs its own event loop in a background thread. Clients connect to it as they would to any other server, through a
+Unix socket in a private directory, so code that works here also works with a real cluster. After `stop`, only the data
+directory remains.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ _STOP_SECONDS = 30.0
 
 
 class EmbeddedServer:
-    """A server in this process; a context manager. Thread-safe.
+    """An in-process server, usable as a context manager. Thread-safe.
 
-    A forked child cannot use the server of its parent, because threads do not survive a fork.
+    A forked child cannot use its parent's server, because threads do not survive a fork.
     """
 
     def __init__(
@@ -41,12 +42,12 @@ class EmbeddedServer:
         customize_table: Callable[[Table], None] | None = None,
         **settings: Any,
     ) -> None:
-        """Prepare a server; `start` starts it.
+        """Create a server. Call `start` to run it.
 
         Args:
             path: Data directory, created if it does not exist. None keeps all data in memory.
-            customize_table: May change the handler table for clients; for tests.
-            settings: Further fields of `ServerConfig`.
+            customize_table: Test hook that may modify the client handler table.
+            settings: Additional fields of `ServerConfig`.
 
         Raises:
             UsageError: A setting is invalid.
@@ -62,7 +63,7 @@ class EmbeddedServer:
 
     @property
     def url(self) -> str:
-        """URL for clients.
+        """The client URL.
 
         Raises:
             LocalServerError: The server is not running.
@@ -89,7 +90,7 @@ class EmbeddedServer:
         return self._run.loop
 
     def start(self) -> str:
-        """Start the server unless it is running; returns the URL for clients when it is ready.
+        """Start the server if it is not running, and return the client URL once it is ready.
 
         Raises:
             LocalServerError: The server could not start.
@@ -98,7 +99,7 @@ class EmbeddedServer:
         self._check_process()
         with self._lock:
             if self._run is not None and not self._run.alive:
-                self._run.stop()  # the server failed: its thread has ended, but its socket directory is left
+                self._run.stop()  # the server failed: its thread has exited, but its socket directory remains
                 self._run = None
             if self._run is None:
                 home = local_sockets.temporary_directory("coord-")
@@ -120,7 +121,7 @@ class EmbeddedServer:
             return self._run.url
 
     def stop(self) -> None:
-        """Stop the server and wait until it has ended. Does nothing if it is not running, or in a forked child."""
+        """Stop the server and wait for it to exit. Does nothing if it is not running, or in a forked child."""
         if os.getpid() != self._pid:
             return
         with self._lock:
@@ -144,8 +145,8 @@ class EmbeddedServer:
             "advertise_client_urls": (url,),
             "name": "embedded",
             "unattended": True,
-            # The cluster id is derived from the token. It must differ for each server, so that clients notice when they
-            # reach another one.
+            # The cluster ID is derived from the token. It must differ for each server, so that clients notice when they
+            # reach a different one.
             "initial_cluster_token": self._token,
             **self._settings,
         }
@@ -153,7 +154,7 @@ class EmbeddedServer:
 
     def _check_process(self) -> None:
         if os.getpid() != self._pid:
-            raise ForkedError("the embedded server stayed in the parent process; create a new one in the child")
+            raise ForkedError("the embedded server belongs to the parent process; create a new one in the child")
 
 
 _servers: weakref.WeakSet[EmbeddedServer] = weakref.WeakSet()
@@ -210,7 +211,7 @@ class _Run:
         """Stop the server, join the thread, and remove the socket directory.
 
         Raises:
-            LocalServerError: The thread did not end.
+            LocalServerError: The thread did not exit.
         """
         if os.getpid() != self._pid:
             return

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 GC_CHECK_SECONDS = 1.0
 GC_MAX_INTERVAL = 3600.0
-"""A server that is never idle still collects this often, in seconds. Otherwise cyclic garbage would grow forever."""
+"""Maximum seconds between collections on a server that is never idle, so that cyclic garbage stays bounded."""
 
 # Collecting 20,000 young objects takes less than a millisecond. The third number prevents automatic full collections.
 _THRESHOLDS = (20_000, 50, 1_000_000)
@@ -15,8 +15,8 @@ _THRESHOLDS = (20_000, 50, 1_000_000)
 class IdleGarbageCollector:
     """Runs full garbage collections while the server is idle.
 
-    A full collection visits every tracked object and blocks the server meanwhile: a tenth of a second for each few
-    hundred thousand keys. Young objects are collected as usual.
+    A full collection visits every tracked object and blocks the server for about 100 ms per few hundred thousand keys.
+    Young objects are collected as usual.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class IdleGarbageCollector:
         self._last = now()
 
     def check(self) -> None:
-        """Collect if there was no call since the last check. Call this every `GC_CHECK_SECONDS`."""
+        """Collect if there have been no calls since the last check. Call this every `GC_CHECK_SECONDS`."""
         calls, now = self._calls(), self._now()
         idle, self._last_calls = calls == self._last_calls, calls
         if (idle and self._counts()[2]) or now - self._last > GC_MAX_INTERVAL:
@@ -45,7 +45,7 @@ class IdleGarbageCollector:
 
 
 def freeze_startup_objects() -> None:
-    """Exclude the objects made by the start from later collections; leave full ones to `IdleGarbageCollector`."""
+    """Exclude startup objects from later collections, and leave full collections to `IdleGarbageCollector`."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(*_THRESHOLDS)

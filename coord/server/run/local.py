@@ -1,9 +1,8 @@
-"""The local server that all processes of a user share: ``python -m coord.server.run.local DIRECTORY``.
+"""The local server shared by all of a user's processes: ``python -m coord.server.run.local DIRECTORY``.
 
-`coord._client.local_server` starts it and documents the protocol between them.
-The server holds a lock on ``data.lock`` until it exits,
-so there is only one for each directory. It stops after `COORD_LOCAL_IDLE` seconds without connections and leases (300
-by default, 0 for never).
+`coord._client.local_server` starts it and documents the protocol between them. The server holds a lock on ``data.lock``
+until it exits, so there is only one per directory. It stops after `COORD_LOCAL_IDLE` seconds without connections or
+leases (300 by default, 0 for never).
 """
 
 from __future__ import annotations
@@ -25,21 +24,21 @@ from coord.server.server import Server
 IDLE_SECONDS = 300.0
 SOCKET = "server.sock"
 
-_PEER_URL = "http://localhost:2380"  # not listened on; the member id is derived from it
+_PEER_URL = "http://localhost:2380"  # never bound; the member ID is derived from it
 
 
 class LocalServerFiles:
-    """The files with which a local server and the processes that start it coordinate."""
+    """The files used for coordination between a local server and the processes that start it."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self.socket = directory / SOCKET
 
     def acquire(self) -> bool:
-        """Become the local server of the directory; returns False if there already is one.
+        """Become the directory's local server. Return False if there already is one.
 
-        The process id is written now and not when the server is ready: the file may still contain the id of an earlier
-        server, which may belong to another program by now. Whoever stops a starting server would end that program.
+        Write the PID now rather than when the server is ready. The file may still hold an earlier server's PID, which
+        may have been reused, and stopping a starting server would then kill an unrelated process.
         """
         if try_lock(self._directory / "data.lock") is None:
             return False
@@ -55,15 +54,15 @@ class LocalServerFiles:
         return True
 
     def release_if_idle(self, server: Server) -> bool:
-        """Remove the socket of an idle server, unless a client is about to connect; returns whether it may stop.
+        """Remove an idle server's socket unless a client is about to connect. Return whether the server may stop.
 
-        The lock on ``start.lock`` is then held until the process ends. A process that wants to start a server waits for
-        it, and finds ``data.lock`` free afterwards.
+        The lock on ``start.lock`` is then held until the process exits. A process that wants to start a server waits
+        for it, and finds ``data.lock`` free afterwards.
         """
         handle = try_lock(self._directory / "start.lock")
         if handle is None:
             return False
-        # A client may have connected since the last idle check, and not have sent a request yet.
+        # A client may have connected since the last idle check without having sent a request yet.
         if server.connections or server.leases:
             unlock(handle)
             return False
@@ -72,7 +71,7 @@ class LocalServerFiles:
 
 
 def idle_seconds() -> float:
-    """Seconds without connections and leases after which the server stops; 0 for never.
+    """Return how many seconds the server may be idle before it stops; 0 for never.
 
     Raises:
         SystemExit: `COORD_LOCAL_IDLE` is not a number.
@@ -81,11 +80,11 @@ def idle_seconds() -> float:
     try:
         return max(0.0, float(value))
     except ValueError:
-        raise SystemExit(f"COORD_LOCAL_IDLE must be a number of seconds, not {value!r}") from None
+        raise SystemExit(f"COORD_LOCAL_IDLE must be a number of seconds, got {value!r}") from None
 
 
 def main(argv: Sequence[str]) -> int:
-    """Serve the directory named on the command line; returns the exit code."""
+    """Serve the directory given on the command line, and return the exit code."""
     directory = Path(argv[0])
     files = LocalServerFiles(directory)
     if not files.acquire():

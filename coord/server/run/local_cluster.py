@@ -1,6 +1,6 @@
 """A cluster on one machine, for evaluation and tests. Each member is a process.
 
-It survives the crash of a member, but not that of the machine. In production each member has its own machine.
+It survives a member crash, but not a machine failure. In production, run each member on its own machine.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ class MemberProcess:
 
     Attributes:
         name: m0, m1, …
-        client_url: its URL for clients.
-        peer_url: its URL for other members.
-        directory: its data directory.
-        process: its process, None before the first start.
+        client_url: The member's client URL.
+        peer_url: Its peer URL.
+        directory: Its data directory.
+        process: Its process, or None before the first start.
     """
 
     name: str
@@ -46,31 +46,31 @@ class MemberProcess:
 
     @property
     def running(self) -> bool:
-        """Whether its process is running."""
+        """Whether the member's process is running."""
         return self.process is not None and self.process.poll() is None
 
     @property
     def log(self) -> Path:
-        """The file with its output."""
+        """The member's log file."""
         return self.directory.with_suffix(".log")
 
 
 class LocalCluster:
-    """Members that are started and stopped together; a context manager.
+    """A group of members that start and stop together, usable as a context manager.
 
-    Their processes end with this one. The data stays in the directory and is used by the next start.
+    The member processes exit with this process. The data stays in the directory and is reused on the next start.
     """
 
     def __init__(
         self, directory: str | os.PathLike[str], size: int = 3, *, port: int | None = None, flags: Sequence[str] = ()
     ) -> None:
-        """Prepare the cluster; `start` starts it.
+        """Create the cluster. Call `start` to run it.
 
         Args:
             directory: Directory for the data of all members, created if needed.
             size: Number of members, 1 to 9. An even number tolerates no more failures than the odd one below it.
-            port: Client port of the first member. Each further member uses a port that is ten higher, and the next port
-                for other members. None uses Unix sockets in the directory, or free ports on Windows.
+            port: Client port of the first member. Each subsequent member adds ten, and each peer port is the client
+                port plus one. None uses Unix sockets in the directory, or free ports on Windows.
             flags: Additional server flags for all members.
 
         Raises:
@@ -93,14 +93,14 @@ class LocalCluster:
 
     @property
     def url(self) -> str:
-        """URL for clients, with the addresses of all members."""
+        """The client URL, listing all members."""
         return ",".join(member.client_url for member in self.members)
 
     def start(self, seconds: float = 60.0) -> None:
-        """Start the members that are not running, and wait until all serve clients.
+        """Start the members that are not running, and wait until all are serving clients.
 
         Raises:
-            Unavailable: A member ended, or was not ready in time. The message has the end of its log.
+            Unavailable: A member exited or was not ready in time. The message includes the tail of its log.
             OSError: The directory cannot be created.
         """
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -110,7 +110,7 @@ class LocalCluster:
             _wait_ready(member, ready, deadline)
 
     def _spawn(self, member: MemberProcess) -> Future[bytes]:
-        """Start one member; returns a future for its message that it serves clients, which is empty if it exits."""
+        """Start one member, and return a future for its readiness message, which is empty if it exits."""
         pipe, member_end = os.pipe()
         ready: Future[bytes] = Future()
         threading.Thread(target=_read_message, args=(pipe, ready), name="coord-local-member", daemon=True).start()
@@ -124,10 +124,10 @@ class LocalCluster:
             f"--listen-peer-urls={member.peer_url}",
             f"--initial-advertise-peer-urls={member.peer_url}",
             f"--initial-cluster={cluster}",
-            "--ready-fd=0",  # Windows passes on only the standard descriptors
+            "--ready-fd=0",  # on Windows, children inherit only the standard descriptors
             *self._flags,
         ]
-        # If this process is a systemd service, the notifications of one member would change the state of the service.
+        # If this process is a systemd service, a member's notifications would change the state of the service.
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         try:
             with open(member.log, "ab") as log:
@@ -139,7 +139,7 @@ class LocalCluster:
         return ready
 
     def signal(self, member: MemberProcess, number: int) -> None:
-        """Send a signal to a running member: SIGKILL simulates a crash, SIGSTOP and SIGCONT a machine that hangs.
+        """Send a signal to a running member: SIGKILL simulates a crash, SIGSTOP and SIGCONT a hung machine.
 
         Windows has only SIGTERM, which kills the member.
         """
@@ -149,7 +149,7 @@ class LocalCluster:
                 member.process.wait(STOP_SECONDS)
 
     def stop(self) -> None:
-        """Stop all members. Those that do not stop in time are killed."""
+        """Stop all members, killing any that do not stop in time."""
         processes = [member.process for member in self.members if member.process is not None]
         for process in processes:
             if process.poll() is None:
@@ -195,7 +195,7 @@ def _wait_ready(member: MemberProcess, ready: Future[bytes], deadline: float) ->
 
 
 def _log_end(member: MemberProcess) -> str:
-    """Return the last warnings of its log, since a temporary directory may be deleted before anybody can read it."""
+    """Return the last warnings in a member's log, since a temporary directory may be deleted before it is read."""
     lines = member.log.read_text("utf-8", "replace").splitlines()
     warnings = [line for line in lines if '"level":"info"' not in line]
     return "\n".join((f"end of its log {member.log}:", *warnings[-5:]))

@@ -1,6 +1,6 @@
-"""Runs a server as a process of its own: logging, signals, resource limits and systemd notifications.
+"""Runs a server as a standalone process: logging, signals, resource limits and systemd notifications.
 
-Only for processes that do nothing else, because these settings affect the whole process.
+Only for dedicated processes, because these settings are process-wide.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from coord.server.server import Server, StartError
 _log = logs.logger(__name__)
 
 _SWITCH_SECONDS = 0.0002
-"""Python's thread switch interval. Under load the loop and the thread that writes the log wait this long for each
-other: with the default of 5 ms a put took 10 ms on a disk that needed 0.3 ms."""
+"""Python's thread switch interval. Under load, the loop and the log writer thread wait this long for each other: with
+the default of 5 ms a put took 10 ms on a disk that needed 0.3 ms."""
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _NAMES = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}
 
 
 def serve(config: ServerConfig, *, on_idle: Callable[[Server], bool] | None = None) -> int:
-    """Run a server until it receives a signal, is idle for too long, or fails; returns the exit code.
+    """Run a server until it is signalled, stays idle too long, or fails. Return the exit code.
 
-    After a signal this does not return: the process ends by the same signal, as etcd does.
+    Does not return after a signal: like etcd, the process re-raises the signal.
 
     Args:
         config: A validated configuration.
@@ -68,7 +68,7 @@ async def _serve(config: ServerConfig, on_idle: Callable[[Server], bool] | None)
     """Run a server or a proxy.
 
     Returns:
-        The exit code, and the signal that ended the server if there was one.
+        The exit code, and the signal that stopped the server if there was one.
     """
     for warning in config.warnings:
         _log.warning(warning)
@@ -83,7 +83,7 @@ async def _serve(config: ServerConfig, on_idle: Callable[[Server], bool] | None)
 
 def _handle_signals(received: list[signal.Signals], stopping: asyncio.Event) -> None:
     def on_signal(number: signal.Signals) -> None:
-        # A second signal ends the process at once. Nothing is lost: acknowledged writes are on disk.
+        # A second signal terminates the process immediately. Nothing is lost: acknowledged writes are on disk.
         for one in _SIGNALS:
             event_loops.reset_signal_handler(one)
         received.append(number)
@@ -95,13 +95,13 @@ def _handle_signals(received: list[signal.Signals], stopping: asyncio.Event) -> 
 
 
 async def _run_server(server: Server, stopping: asyncio.Event) -> int:
-    """Start the server, wait until it should stop, and stop it; returns the exit code."""
+    """Start the server, wait until it should stop, and stop it. Return the exit code."""
     ending = asyncio.ensure_future(_first(stopping.wait(), server.wait_stopping()))
     collector = Periodic(
         asyncio.get_running_loop(), GC_CHECK_SECONDS, IdleGarbageCollector(lambda: server.calls).check, server.fail
     )
     try:
-        # A signal must also end a start that is still waiting for a leader.
+        # A signal must also interrupt startup while it is still waiting for a leader.
         await _first(server.start(), asyncio.shield(ending))
         if server.started:
             freeze_startup_objects()
@@ -122,14 +122,14 @@ async def _run_server(server: Server, stopping: asyncio.Event) -> int:
     try:
         await server.stop()
     except (CoordError, OSError) as error:
-        # Nothing is lost: acknowledged writes are in the log, which the next start reads.
+        # Nothing is lost: acknowledged writes are in the log, which is replayed at the next startup.
         _log.fatal("failed to stop cleanly", error=str(error))
         return 1
     return 1 if server.failure is not None else 0
 
 
 async def _run_proxy(config: ServerConfig, stopping: asyncio.Event) -> int:
-    """Forward requests of the v2 API until the process should stop; returns the exit code."""
+    """Forward v2 API requests until the process should stop, and return the exit code."""
     try:
         require_package("httpx2", "the v2 proxy")
         from coord.server.proxy.v2 import run_proxy
@@ -142,10 +142,10 @@ async def _run_proxy(config: ServerConfig, stopping: asyncio.Event) -> int:
 
 
 async def _first(*works: Awaitable[Any]) -> None:
-    """Wait until one of them has ended, and cancel the others.
+    """Wait for the first task to finish, and cancel the others.
 
     Raises:
-        Exception: The error of the one that ended.
+        Exception: The error raised by the task that finished.
     """
     tasks = [asyncio.ensure_future(work) for work in works]
     try:
@@ -164,19 +164,19 @@ def _notify_ready(config: ServerConfig) -> None:
 
 
 def _notify_ready_fd(fd: int) -> None:
-    """Tell the process that started this one that clients are served (--ready-fd)."""
+    """Notify the parent process that the server is ready for clients (--ready-fd)."""
     if fd < 0:
         return
     try:
         os.write(fd, b"ready\n")
         os.close(fd)
     except OSError as error:
-        # That process may have ended.
-        _log.warning("cannot write to the file descriptor of --ready-fd", fd=fd, error=str(error))
+        # The parent may have exited.
+        _log.warning("cannot write to the --ready-fd file descriptor", fd=fd, error=str(error))
 
 
 def notify_systemd(state: str) -> None:
-    """Report the state to systemd, for services with ``Type=notify``. Does nothing if systemd does not ask for it."""
+    """Report the state to systemd, for services with ``Type=notify``. Does nothing otherwise."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return

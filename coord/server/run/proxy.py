@@ -1,4 +1,4 @@
-"""The command lines of ``coord gateway start`` and ``coord grpc-proxy start``, with the flag names of etcd.
+"""The command lines of ``coord gateway start`` and ``coord grpc-proxy start``, with etcd's flag names.
 
 Exit codes: 0 after a signal, 1 for a failed start, 2 for invalid flags.
 """
@@ -29,26 +29,26 @@ from coord.server.transport.certificates import CertificateError, Certificates
 
 _log = logs.logger(__name__)
 
-# Name, kind of value, default, help.
+# Name, type, default, help.
 _COMMON_FLAGS = (
-    ("endpoints", "LIST", "127.0.0.1:2379", "client addresses of the members, separated by commas"),
-    ("listen-addr", "ADDRESS", "127.0.0.1:23790", "address for clients"),
-    ("retry-delay", "DURATION", "1s", "pause between health checks"),
-    ("endpoints-auto-sync-interval", "DURATION", "0", "how often to read the member list; 0 for never"),
-    ("cacert", "FILE", "", "CA certificates that verify the members"),
-    ("cert", "FILE", "", "certificate that is shown to the members"),
-    ("key", "FILE", "", "private key of --cert"),
+    ("endpoints", "LIST", "127.0.0.1:2379", "comma-separated client addresses of the members"),
+    ("listen-addr", "ADDRESS", "127.0.0.1:23790", "address to listen on for clients"),
+    ("retry-delay", "DURATION", "1s", "interval between health checks"),
+    ("endpoints-auto-sync-interval", "DURATION", "0", "how often to refresh the member list; 0 for never"),
+    ("cacert", "FILE", "", "CA certificates used to verify the members"),
+    ("cert", "FILE", "", "client certificate presented to the members"),
+    ("key", "FILE", "", "private key for --cert"),
 )
 _GRPC_FLAGS = (
     ("namespace", "TEXT", "", "prefix for all keys"),
     ("cache-ttl", "DURATION", "1s", "how long serializable reads are cached; 0 for no cache"),
-    ("advertise-client-url", "ADDRESS", "", "address that replaces those of the members in member lists"),
+    ("advertise-client-url", "ADDRESS", "", "address that replaces the members' addresses in member lists"),
     ("max-send-bytes", "NUMBER", str(ServerConfig().max_request_bytes), "the members' --max-request-bytes"),
-    ("cert-file", "FILE", "", "certificate that is shown to clients; turns TLS on"),
-    ("key-file", "FILE", "", "private key of --cert-file"),
+    ("cert-file", "FILE", "", "server certificate presented to clients; enables TLS"),
+    ("key-file", "FILE", "", "private key for --cert-file"),
     ("trusted-ca-file", "FILE", "", "require client certificates, and verify them with these CA certificates"),
     ("client-crl-file", "FILE", "", "list of revoked client certificates"),
-    ("listen-cipher-suites", "LIST", "", "cipher suites for clients, separated by commas"),
+    ("listen-cipher-suites", "LIST", "", "comma-separated cipher suites for clients"),
     ("tls-min-version", "VERSION", "TLS1.2", "TLS1.2 or TLS1.3"),
     ("tls-max-version", "VERSION", "", "TLS1.2 or TLS1.3"),
 )
@@ -61,7 +61,7 @@ _DESCRIPTIONS = {
 
 
 def run(command: str, words: Sequence[str]) -> int:
-    """Run "gateway" or "grpc-proxy" until a signal arrives; returns the exit code."""
+    """Run "gateway" or "grpc-proxy" until a signal arrives, and return the exit code."""
     flags = _parse(command, words)
     handlers = logs.configure("debug" if flags.debug else "info", "json", ("default",))
     raise_file_limit()
@@ -89,7 +89,7 @@ def _parse(command: str, words: Sequence[str]) -> argparse.Namespace:
     if not flags.endpoints:
         parser.error("--endpoints is empty")
     if flags.retry_delay <= 0:
-        parser.error("--retry-delay must be more than 0")
+        parser.error("--retry-delay must be greater than 0")
     return flags
 
 
@@ -101,11 +101,11 @@ def _duration(text: str) -> float:
     try:
         return parse_duration(text)
     except ValueError as error:
-        raise argparse.ArgumentTypeError(f"{error}; examples are 500ms and 1m") from error
+        raise argparse.ArgumentTypeError(f"{error}; for example, 500ms or 1m") from error
 
 
 def _url(text: str, *, secure: bool) -> Url:
-    """Parse an address. `secure` decides about TLS if it has no scheme."""
+    """Parse an address. If it has no scheme, `secure` determines whether to use TLS."""
     return parse_url(text if "://" in text else f"{'https' if secure else 'http'}://{text}")
 
 
@@ -129,7 +129,7 @@ async def _serve(command: str, flags: argparse.Namespace) -> None:
 
 
 async def _maintain(members: Members, flags: argparse.Namespace, stopping: asyncio.Event) -> None:
-    """Check the members and follow their list until the proxy stops."""
+    """Health-check the members and refresh the member list until the proxy stops."""
     lock = asyncio.Lock()  # a check must not use a member that was just removed
 
     async def repeat(work: Callable[[], Awaitable[None]], pause_s: float) -> None:
@@ -176,7 +176,7 @@ def _grpc_proxy(members: Members, flags: argparse.Namespace, url: Url) -> GrpcPr
         namespace=os.fsencode(flags.namespace),
         cache_ttl_s=flags.cache_ttl,
         request_bytes_max=flags.max_send_bytes,
-        # A client that follows the member list must not leave its namespace.
+        # A client that syncs its endpoints from the member list must not escape its namespace.
         advertised=advertised or (url if flags.namespace else None),
     )
 
@@ -185,7 +185,7 @@ def _refuse_common_name(path: str) -> None:
     try:
         from cryptography import x509
     except ImportError as error:
-        raise CertificateError("--cert needs the package cryptography, which is not installed") from error
+        raise CertificateError("--cert requires the cryptography package, which is not installed") from error
     subject = x509.load_pem_x509_certificate(Path(path).read_bytes()).subject
     if any(name.value for name in subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)):
         raise CertificateError(f"{path}: cert has non empty Common Name; every client could act as that user")

@@ -1,1 +1,1 @@
-"""What the rest of the server runs on: the scheduler, timers, worker threads, pending results, logs and metrics."""
+"""The server's runtime: the scheduler, timers, worker threads, pending results, logging and metrics."""

@@ -1,7 +1,7 @@
 """Assertions that `python -O` cannot strip.
 
-Bad input raises an exception of `coord.errors`. A broken invariant is a defect of coord and ends the server, because it
-could return wrong answers afterwards.
+Bad input raises an exception from `coord.errors`. A broken invariant is a bug in coord and stops the server, which
+could otherwise return wrong results.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ def invariant(condition: object, what: str, **facts: object) -> None:
     """Check that `condition` is true.
 
     Raises:
-        InvariantBroken: It is not; the message has `what` and the facts.
+        InvariantBroken: The condition is false. The message includes `what` and the given values.
     """
     if not condition:
         detail = ", ".join(f"{name}={value!r}" for name, value in facts.items())

@@ -1,8 +1,8 @@
-"""Logging of the server, in the format of zap (level, ts, caller, msg), which tools that monitor etcd can read.
+"""Server logging in zap's format (level, ts, caller, msg), which etcd monitoring tools can parse.
 
 Server code logs through `logger`, which passes structured events to the standard library's logger ``coord.server`` and
-configures nothing. A program that embeds a server decides what happens to its log lines; by default they are dropped. A
-server process calls `configure` once.
+configures nothing. An application that embeds a server decides what happens to its log lines; by default they are
+dropped. A server process calls `configure` once.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _LEVELS = {
 _CALLSITE = structlog.processors.CallsiteParameterAdder(
     {structlog.processors.CallsiteParameter.PATHNAME, structlog.processors.CallsiteParameter.LINENO}
 )
-_STDERR = ("default", "systemd/journal")  # the journal reads the standard error of a service
+_STDERR = ("default", "systemd/journal")  # journald captures a service's stderr
 _NOT_FIELDS = ("event", "exception", "pathname", "lineno")
 _LEVEL_NAMES = {"warning": "warn", "critical": "fatal"}
 
@@ -38,7 +38,7 @@ logging.getLogger(ROOT).addHandler(logging.NullHandler())
 
 
 class _Event(dict[str, Any]):
-    """An event whose text is readable in programs that embed a server and format log lines themselves."""
+    """An event that renders readably in applications that embed a server and format their own logs."""
 
     def __str__(self) -> str:
         fields = {name: value for name, value in self.items() if name not in _NOT_FIELDS}
@@ -53,7 +53,7 @@ class _Event(dict[str, Any]):
 def logger(name: str = ROOT) -> Any:
     """Return a structured logger: ``logger(__name__).info("ready to serve client requests", address=…)``.
 
-    It ignores structlog's global configuration, which belongs to the program.
+    It ignores structlog's global configuration, which belongs to the application.
     """
     return structlog.wrap_logger(
         logging.getLogger(name),
@@ -70,7 +70,7 @@ def logger(name: str = ROOT) -> Any:
 
 
 def configure(level: str, style: str, outputs: Sequence[str]) -> list[logging.Handler]:
-    """Write log lines to `outputs` in `style` ("json" or "console"); returns the handlers for `release`.
+    """Write log lines to `outputs` in `style` ("json" or "console"), and return the handlers for `release`.
 
     Raises:
         OSError: An output file cannot be opened.

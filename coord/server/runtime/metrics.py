@@ -15,7 +15,7 @@ _COUNTS = tuple(float(2**n) for n in range(15))
 
 
 class Histogram:
-    """Counts values in fixed buckets. `bounds` are the upper bounds; one more bucket holds all larger values."""
+    """Counts values in fixed buckets. `bounds` are the upper bounds; an overflow bucket holds all larger values."""
 
     __slots__ = ("bounds", "count", "counts", "total")
 
@@ -26,13 +26,13 @@ class Histogram:
         self.total = 0.0
 
     def observe(self, value: float) -> None:
-        """Add one value."""
+        """Record one value."""
         self.counts[bisect_left(self.bounds, value)] += 1
         self.count += 1
         self.total += value
 
     def quantile(self, share: float) -> float:
-        """Upper bound of the bucket that holds the `share` quantile; infinite for the last bucket."""
+        """Return the upper bound of the bucket that holds the `share` quantile; infinity for the last bucket."""
         left = share * self.count
         for bound, count in zip(self.bounds, self.counts, strict=False):
             left -= count
@@ -53,8 +53,8 @@ class Appends:
     """The append messages that this member has sent to one follower.
 
     Attributes:
-        sent: Number of all messages.
-        lost: Number of those that could not be delivered.
+        sent: Total number of messages.
+        lost: Number of messages that could not be delivered.
         round_trips: Seconds until the next response, for a sample of recent messages.
     """
 
@@ -69,12 +69,12 @@ class Appends:
         self._waiting_since = self._waiting_since or now
 
     def on_loss(self) -> None:
-        """Count a lost message. The time until the follower is back is no round trip."""
+        """Count a lost message. The follower's downtime is not recorded as a round trip."""
         self.lost += 1
         self._waiting_since = 0.0
 
     def on_response(self, now: float) -> None:
-        """End the round trip that is being measured."""
+        """Finish the current round-trip measurement."""
         if self._waiting_since:
             self.round_trips.append(now - self._waiting_since)
             self._waiting_since = 0.0
@@ -101,5 +101,5 @@ class Metrics:
 
 
 def process_numbers() -> dict[str, float]:
-    """Return what this process uses, by the names of Prometheus' client libraries."""
+    """Return this process's resource usage, named as in the Prometheus client libraries."""
     return {"cpu_seconds_total": time.process_time(), **resource_usage(), "start_time_seconds": _START_TIME}

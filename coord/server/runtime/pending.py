@@ -1,6 +1,6 @@
-"""A lightweight future for results of the replica.
+"""A lightweight future for the replica's results.
 
-An asyncio future schedules one loop callback for each listener. At 50,000 answers a second, this costs more than
+An asyncio future schedules one loop callback for each listener. At 50,000 responses per second, this costs more than
 applying the entries. A `Pending` calls its listeners directly, so the replica completes a batch in one loop callback.
 """
 
@@ -31,16 +31,16 @@ class Pending(Generic[T]):
         """The result.
 
         Raises:
-            InvariantBroken: If it is not there yet.
+            InvariantBroken: If the result is not ready.
             Exception: The error that was delivered instead.
         """
-        invariant(self.done, "result() was called before the result was there")
+        invariant(self.done, "result() was called before the result was ready")
         if self.error is not None:
             raise self.error
         return self._value  # type: ignore[return-value]  # set together with `done`
 
     def on_done(self, listener: Callable[[Pending[T]], None]) -> None:
-        """Call `listener` with this object when it is done, or at once if it is done already."""
+        """Call `listener` with this object when it is done, or immediately if it is already done."""
         if self.done:
             listener(self)
         elif self._listeners is None:
@@ -49,13 +49,13 @@ class Pending(Generic[T]):
             self._listeners.append(listener)
 
     def resolve(self, value: T) -> None:
-        """Deliver the result. Ignored if there is one already: a timeout may come first."""
+        """Set the result. Ignored if already done, since a timeout may have fired first."""
         if not self.done:
             self._value = value
             self._finish()
 
     def fail(self, error: BaseException) -> None:
-        """Deliver an exception. Ignored if there is a result already."""
+        """Set an exception. Ignored if already done."""
         if not self.done:
             self.error = error
             self._finish()
@@ -67,7 +67,7 @@ class Pending(Generic[T]):
             listener(self)
 
     def map(self, change: Callable[[T], U]) -> Pending[U]:
-        """Return a pending for `change(result)`. It fails if this one fails or `change` raises an exception."""
+        """Return a `Pending` for `change(result)`. It fails if this one fails or `change` raises an exception."""
         changed: Pending[U] = Pending()
 
         def deliver(pending: Pending[T]) -> None:
@@ -85,7 +85,7 @@ class Pending(Generic[T]):
         return changed
 
     def cancel(self) -> None:
-        """Stop the work if possible, because nobody waits for the result any more. Proposals go on."""
+        """Cancel the work if possible, because the result is no longer needed. Proposals are not cancelled."""
 
     async def wait(self) -> T:
         """Return the result. The work stops if the caller is cancelled."""
@@ -103,7 +103,7 @@ class Pending(Generic[T]):
 
 
 class Chained(Pending[Any]):
-    """The result of work that starts when other work is done. Cancelling it cancels the second part only."""
+    """The result of work that starts when other work is done. Cancelling it cancels only the second part."""
 
     __slots__ = ("_second", "_start")
 
@@ -114,7 +114,7 @@ class Chained(Pending[Any]):
         first.on_done(self._first_done)
 
     def cancel(self) -> None:
-        """Stop the work; nobody waits for the result."""
+        """Cancel the work, because the result is no longer needed."""
         if isinstance(self._second, Pending):
             self._second.cancel()
         self.fail(asyncio.CancelledError())
@@ -167,13 +167,13 @@ class _TaskResult(Pending[Any]):
 
 
 def pending_for(work: Coroutine[Any, Any, Any], *, cancellable: bool = False) -> Pending[Any]:
-    """Run a coroutine as a task and return a pending for its result. For calls that wait for other members.
+    """Run a coroutine as a task and return a `Pending` for its result. For calls that wait for other members.
 
-    The task goes on when the client gives up, unless it is `cancellable`.
+    The task keeps running if the client cancels, unless it is `cancellable`.
     """
     return _TaskResult(work, cancellable)
 
 
 def after(first: Pending[Any] | None, start: Callable[[], Any]) -> Any:
-    """Call `start` when `first` is done and return a pending for its result; call it at once if `first` is None."""
+    """Call `start` once `first` is done, or immediately if it is None, and return a `Pending` for the result."""
     return start() if first is None else Chained(first, start)

@@ -1,6 +1,6 @@
-"""The scheduler: shares one budget of work per turn of the event loop among everything that may take long.
+"""The scheduler: shares a fixed work budget per event loop iteration among all long-running work.
 
-Raft's messages and ticks and lease renewals are not scheduled. They run in their own callbacks, so they wait for at
+Raft messages, Raft ticks and lease renewals bypass the scheduler. They run in their own callbacks, so they wait for at
 most one budget plus one step.
 """
 
@@ -22,7 +22,7 @@ TURN_BUDGET: Final = 2 * STEP
 _WAIT_SECONDS: Final = 0.01
 
 APPLY: Final = "apply"
-"""The lane that applies committed entries. It gets every second step, however many other lanes there are."""
+"""The lane that applies committed entries. It gets every other step, however many other lanes there are."""
 
 
 class Job(Pending[T]):
@@ -47,14 +47,14 @@ class Job(Pending[T]):
 
 
 class Scheduler:
-    """Runs jobs step by step. Lanes take turns; the jobs of one lane run one after the other.
+    """Runs jobs step by step. Lanes are served round-robin; jobs within a lane run sequentially.
 
-    The budget is refilled in the turn after it ran out, so small requests cause no additional callback.
+    The budget is refilled in the iteration after it runs out, so small requests cause no additional callback.
 
     Attributes:
-        budget: Units of work per turn of the loop; see `coord.server.runtime.steps`.
-        exhausted: True if work must wait for the next turn.
-        spent: Units of all work so far.
+        budget: Units of work per loop iteration; see `coord.server.runtime.steps`.
+        exhausted: True if work must wait for the next iteration.
+        spent: Total units of work so far.
         largest_step: Units of the largest step so far.
     """
 
@@ -81,7 +81,7 @@ class Scheduler:
             self._loop.call_soon(self._refill)
 
     def start(self, steps: Steps[T], lane: object = None) -> Job[T]:
-        """Queue a job, by default in a lane of its own."""
+        """Queue a job, by default in its own lane."""
         job = Job(steps)
         if self._stopped:
             job.abort(Refused(STOPPED))
@@ -117,7 +117,7 @@ class Scheduler:
         return self.start(steps, lane)
 
     def stop(self) -> None:
-        """Fail all jobs, now and later, with STOPPED."""
+        """Fail all current and future jobs with STOPPED."""
         self._stopped = True
         self.abort(Refused(STOPPED))
 

@@ -1,4 +1,4 @@
-"""Work that may take long is a generator, which yields the units of work that it did since the last yield.
+"""Long-running work is written as a generator that yields the units of work done since its last yield.
 
 A unit is about 2 µs: reading one key, or copying `UNIT_BYTES`. Work is counted instead of timed, so that the state
 machine needs no clock and a simulation on virtual time can detect a step that is too long.
@@ -15,16 +15,16 @@ T = TypeVar("T")
 Steps: TypeAlias = Generator[int, None, T]
 
 STEP: Final = 1000
-"""The units after which a generator should yield."""
+"""The number of units after which a generator should yield."""
 
 UNIT_BYTES: Final = 2048
 
 WAIT: Final = -1
-"""Yielded by work that cannot continue yet. It is resumed a little later."""
+"""Yielded by work that cannot continue yet. It is resumed shortly afterwards."""
 
 
 def finish(steps: Steps[T]) -> T:
-    """Run all steps without a break and return the result. For startup and tools."""
+    """Run all steps without yielding and return the result. For startup and tools."""
     while True:
         try:
             next(steps)
@@ -34,7 +34,7 @@ def finish(steps: Steps[T]) -> T:
 
 
 def sorted_steps(items: list[bytes]) -> Steps[Iterator[bytes]]:
-    """Sort `items` in runs. The returned iterator merges them, at one unit for each item."""
+    """Sort `items` in runs. The returned iterator merges them, at one unit per item."""
     runs = []
     for at in range(0, len(items), 4 * STEP):
         runs.append(sorted(items[at : at + 4 * STEP]))

@@ -7,7 +7,7 @@ from collections.abc import Callable
 class Periodic:
     """Calls `work` every `seconds` until stopped, without a task. The interval starts when the last call ends.
 
-    An exception ends the repetition and is passed to `fail`: it is a defect of the server.
+    An exception indicates a server bug: it stops the timer and is passed to `fail`.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Worker threads that wait for the disk, so that the event loop does not."""
+"""Worker threads for blocking disk I/O, which must stay off the event loop."""
 
 import asyncio
 import threading
@@ -15,11 +15,11 @@ class WorkerThread:
     """Runs jobs in order on its own thread and reports each result on the loop.
 
     A job should be one long C call (`writev` and `fdatasync`, an LMDB commit). A Python loop would compete with the
-    event loop for the interpreter lock.
+    event loop for the GIL.
 
-    Both threads are woken through a `Wakeup`. Writing to it releases the interpreter lock, so the other thread gets it
-    at once. uvloop's `call_soon_threadsafe` and the lock of a queue keep it while they wake the other thread, which
-    made a hand-over take three times as long.
+    Both threads are woken through a `Wakeup`. Writing to it releases the GIL, so the other thread acquires it
+    immediately. uvloop's `call_soon_threadsafe` and queue locks hold the GIL while waking the other thread, which makes
+    a handoff three times slower.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str) -> None:
@@ -29,7 +29,7 @@ class WorkerThread:
         self._jobs_event = Wakeup(blocking=True)
         self._results_event = Wakeup()
         loop.add_reader(self._results_event.fileno(), self._report)
-        # A daemon thread: a server that ends after a fatal error must not wait for a disk that does not respond.
+        # A daemon thread: a server exiting after a fatal error must not wait for an unresponsive disk.
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
@@ -58,7 +58,7 @@ class WorkerThread:
         return await future
 
     def stop(self) -> None:
-        """Wait until the queued jobs are done and the thread has ended. Their results are reported afterwards."""
+        """Wait until the queued jobs are done and the thread has exited. Their results are reported afterwards."""
         self._jobs.append(None)
         self._jobs_event.post()
         self._thread.join()
@@ -92,14 +92,14 @@ class WorkerThread:
                 done, result, failure = self._results.popleft()
                 done(result, failure)
         finally:
-            if self._results:  # a `done` raised an exception: report the other results in the next turn
+            if self._results:  # a `done` callback raised: report the remaining results in the next iteration
                 self._results_event.post()
 
 
 async def run_in_thread(work: Callable[..., Any], *arguments: Any) -> Any:
     """Run ``work(*arguments)`` in a thread; for disk work that is too rare for a `WorkerThread`.
 
-    A cancellation takes effect only when the work has ended, because the caller then closes what it works on.
+    Cancellation is deferred until the work finishes, because the caller then closes the resources that it uses.
     """
     task = asyncio.ensure_future(asyncio.to_thread(work, *arguments))
     try:

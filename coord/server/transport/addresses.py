@@ -1,4 +1,4 @@
-"""Outgoing connections: name lookup, connecting, and whether an address leads to a listener of this process."""
+"""Outgoing connections: name lookup, connecting, and detecting addresses that loop back to this process."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 _CHUNK_BYTES = 64 * 1024
 
 _THREADS = ThreadPoolExecutor(16, "coord-resolve")
-"""Not the threads of the loop, where a slow DNS server would delay disk work."""
+"""Separate from the loop's executor, where a slow DNS server would delay disk I/O."""
 
 _lookups: dict[str, Future[list[str]]] = {}
-"""The latest lookup of each host. Callers share it while it runs, so retries for one slow name use one thread."""
+"""The latest lookup of each host. Concurrent callers share it, so retries for one slow name use one thread."""
 
 
 async def _resolve(url: Url) -> list[str]:
-    """Return the IP addresses of the host; none if it is unknown."""
+    """Return the host's IP addresses; empty if it cannot be resolved."""
     if url.host_is_ip:
         return [url.host]
     if url.host not in _lookups or _lookups[url.host].done():
@@ -42,7 +42,7 @@ def _look_up(host: str) -> list[str]:
 
 
 async def connect(url: Url, **tls: Any) -> Streams:
-    """Connect to any address of `url`. `tls` has the arguments of `asyncio.open_connection` for TLS.
+    """Connect to any address of `url`. `tls` holds the TLS arguments for `asyncio.open_connection`.
 
     Raises:
         OSError: No address accepts the connection.
@@ -62,7 +62,7 @@ async def connect(url: Url, **tls: Any) -> Streams:
 
 
 async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Copy data until the end of the stream.
+    """Copy data until EOF.
 
     Raises:
         OSError: One of the connections broke.
@@ -73,7 +73,7 @@ async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> No
 
 
 async def reaches(url: Url, listening: Url) -> bool:
-    """Whether a connection to `url` may arrive at the address `listening` of this machine, however they are spelled."""
+    """Return whether a connection to `url` may reach the local address `listening`, however each is spelled."""
     if url.is_unix or listening.is_unix:
         return _socket_file(url) == _socket_file(listening)
     if url.port != listening.port:

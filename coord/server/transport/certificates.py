@@ -18,11 +18,11 @@ from coord.server.runtime.logs import logger
 _log = logger(__name__)
 
 _LOOKUPS = ThreadPoolExecutor(4, "coord-dns")
-"""In the threads of the loop, a slow DNS server delayed snapshots by seconds."""
+"""Separate from the loop's executor, where a slow DNS server would delay snapshots by seconds."""
 
 
 def certificate_names(transport: Any) -> Mapping[str, Sequence[bytes]]:
-    """Common name of the client's certificate, in gRPC's form; empty without a certificate."""
+    """Return the common name of the client certificate, in gRPC's format; empty without a certificate."""
     name = _common_name(transport.get_extra_info("peercert") or {})
     return {"x509_common_name": [name.encode()]} if name else {}
 
@@ -45,7 +45,7 @@ class Certificates:
     """TLS settings for listeners and for connections to other servers."""
 
     def __init__(self, security: Security, limits: TlsLimits | None = None) -> None:
-        """`limits` apply to connections that are accepted."""
+        """`limits` apply to incoming connections."""
         self._security = security
         self._limits = limits or TlsLimits()
         self._server = PemFiles(security.cert_file, security.key_file, security.trusted_ca_file, self._new_server)
@@ -54,27 +54,27 @@ class Certificates:
         self._clients = {protocol: PemFiles(cert, key, ca, self._new_client) for protocol in ("h2", "http/1.1")}
 
     def server_context(self) -> ssl.SSLContext:
-        """Return the context for the next connection that is accepted.
+        """Return the context for the next incoming connection.
 
         Raises:
-            CertificateError: A file cannot be used, and no earlier version could.
+            CertificateError: A file is unusable and has never been loaded successfully.
         """
-        # A resumed session has no chain to compare with the revocation list, and a new context resumes none.
+        # A resumed session has no chain to check against the revocation list, and a new context cannot resume sessions.
         return self._server.latest(reuse=not self._security.crl_file)
 
     def client_context(self, protocol: str = "h2") -> ssl.SSLContext:
         """Return the context for the next connection to another server.
 
         Raises:
-            CertificateError: A file cannot be used, and no earlier version could.
+            CertificateError: A file is unusable and has never been loaded successfully.
         """
         return self._clients[protocol].latest()
 
     def dial_options(self, url: Url, protocol: str) -> dict[str, Any]:
-        """Return the arguments of `asyncio.open_connection` for TLS with an application protocol.
+        """Return the TLS arguments for `asyncio.open_connection`, with an ALPN protocol.
 
         Raises:
-            CertificateError: A file cannot be used, and no earlier version could.
+            CertificateError: A file is unusable and has never been loaded successfully.
         """
         context = self.client_context(protocol)
         context.set_alpn_protocols([protocol])
@@ -82,7 +82,7 @@ class Certificates:
         return {"ssl": context, "server_hostname": self._security.server_name or url.host or "localhost"}
 
     def rejection(self, transport: Any) -> str:
-        """Return why a client may not connect, although its certificate is valid. Empty if it may.
+        """Return why a client with a valid certificate must be rejected, or an empty string to accept it.
 
         Source: etcd client/pkg/transport/listener.go baseConfig, listener_tls.go checkCRL.
         """
@@ -103,8 +103,8 @@ class Certificates:
     def _new_server(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.verify_mode = ssl.CERT_REQUIRED if self._security.verifies_clients else ssl.CERT_NONE
-        # The first one that the client offers counts. gRPC clients offer only h2. curl and browsers offer both and have
-        # to get HTTP/1.1, because HTTP/2 is served for gRPC alone.
+        # The first of these that the client offers is selected. gRPC clients offer only h2. curl and browsers offer
+        # both and must get HTTP/1.1, because HTTP/2 is served only for gRPC.
         context.set_alpn_protocols(["http/1.1", "h2"])
         _limit(context, self._limits)
         return context
@@ -120,7 +120,7 @@ class Certificates:
 
 
 def matches_host(names: Sequence[str], host: str) -> bool:
-    """Whether a certificate with these names is valid for `host`. A wildcard stands for the first label."""
+    """Return whether a certificate with these names is valid for `host`. A wildcard matches the first label."""
     host = host.lower()
     _, dot, domain = host.partition(".")
     known = {name.lower() for name in names}
@@ -151,19 +151,19 @@ async def address_mismatch(transport: Any) -> str:
 
 
 def parse_ip(text: str) -> IPv4Address | IPv6Address:
-    """Parse an address without its zone. A socket for IPv4 and IPv6 reports 10.0.0.1 as ``::ffff:10.0.0.1``."""
+    """Parse an address without its zone. A dual-stack socket reports 10.0.0.1 as ``::ffff:10.0.0.1``."""
     address = ip_address(text.partition("%")[0])
     return getattr(address, "ipv4_mapped", None) or address
 
 
 def _has_name(address: IPv4Address | IPv6Address, names: Sequence[str]) -> bool:
-    """Whether a reverse or a forward lookup connects the address with one of the names. Blocks.
+    """Return whether a reverse or forward lookup matches the address to one of the names. Blocking.
 
-    As in etcd, a wildcard stands for any number of labels here.
+    As in etcd, a wildcard matches any number of labels here.
     """
     exact = [name.lower() for name in names if not name.startswith("*.")]
     suffixes = tuple(name[1:].lower() for name in names if name.startswith("*."))
-    with contextlib.suppress(OSError):  # the address has no name
+    with contextlib.suppress(OSError):  # no reverse DNS record
         first, aliases, _ = socket.gethostbyaddr(str(address))
         if any(name in exact or name.endswith(suffixes) for name in map(str.lower, (first, *aliases))):
             return True
@@ -175,27 +175,28 @@ def _has_name(address: IPv4Address | IPv6Address, names: Sequence[str]) -> bool:
 
 
 def _revocation(path: str, tls: Any) -> str:
-    """Return which certificate in the chain of a connection is revoked; empty if none. The list is read each time.
+    """Describe the revoked certificate in a connection's chain; empty if none. The CRL is reread each time.
 
     Raises:
-        CertificateError: The file cannot be used, or the package `cryptography` is missing.
+        CertificateError: The file cannot be used, or the `cryptography` package is missing.
     """
     try:
         from cryptography import x509
 
         revoked = x509.load_der_x509_crl(_read(path))
     except ImportError as error:
-        raise CertificateError("revocation lists need the package cryptography, which is not installed") from error
+        raise CertificateError("revocation lists require the cryptography package, which is not installed") from error
     except ValueError as error:
         raise CertificateError(f"{path}: no revocation list in DER format") from error
-    connection = tls._sslobj  # the chains are public only from Python 3.13
+    connection = tls._sslobj  # the chain API is public only since Python 3.13
     presented, verified = (
         [x509.load_pem_x509_certificate(each.public_bytes().encode()) for each in chain or ()]
         for chain in (connection.get_unverified_chain(), connection.get_verified_chain())
     )
     if not verified:
         return "a resumed TLS session cannot be checked against the revocation list"
-    # etcd checks only what the client presents, so leaving out a revoked CA that is in the CA file gets past it.
+    # etcd checks only what the client presents, so a client can bypass it by omitting a revoked CA that is in the CA
+    # file.
     omitted = [each for each in verified if each.issuer == revoked.issuer != each.subject]
     for each in presented + omitted:
         if revoked.get_revoked_certificate_by_serial_number(each.serial_number) is not None:
@@ -204,10 +205,10 @@ def _revocation(path: str, tls: Any) -> str:
 
 
 class PemFiles:
-    """A TLS context that follows the files of a certificate, its key and the trusted authorities."""
+    """A TLS context that is reloaded when its certificate, key or CA file changes."""
 
     def __init__(self, cert: str, key: str, ca: str, new_context: Callable[[], ssl.SSLContext]) -> None:
-        """An empty path stands for no file. `new_context` returns a context to load the files into."""
+        """An empty path means no file. `new_context` returns a context to load the files into."""
         self._cert, self._key, self._ca = cert, key, ca
         self._new_context = new_context
         self._context: ssl.SSLContext | None = None
@@ -215,10 +216,10 @@ class PemFiles:
         self._logged = ""  # the last warning
 
     def latest(self, *, reuse: bool = True) -> ssl.SSLContext:
-        """Return a context with the last usable contents of the files. `reuse` keeps it while they do not change.
+        """Return a context with the last usable file contents. With `reuse`, it is cached until the files change.
 
         Raises:
-            CertificateError: They have never been usable.
+            CertificateError: The files have never been usable.
         """
         try:
             contents = self._contents()
@@ -291,5 +292,5 @@ def _reason(error: OSError, unparsable: str) -> str:
 
 
 def _no_password() -> str:
-    """Without this function OpenSSL would ask for the password of an encrypted key on the terminal."""
+    """Without this callback, OpenSSL would prompt on the terminal for the password of an encrypted key."""
     return ""

@@ -1,6 +1,6 @@
 """The JSON gateway: etcd's methods as POST requests with JSON messages.
 
-`Gateway` finds the method of a URL, converts the request with protobuf's JSON mapping, and calls the handler table, as
+`Gateway` maps the URL to a method, converts the request with protobuf's JSON mapping, and calls the handler table, as
 the gRPC server does. A stream is a response that has one JSON object per line.
 
 Source: etcd api/etcdserverpb/rpc.proto for the URLs; grpc-gateway runtime/errors.go and handler.go for the responses.
@@ -105,25 +105,25 @@ _JSON = ("Content-Type", "application/json")
 _SUCCESS = (_JSON, ("Grpc-Metadata-Content-Type", "application/grpc"))
 
 _INLINE_BYTES = 1 << 10
-"""Larger messages are converted by a thread: 16 KiB of JSON can take 100 ms."""
+"""Larger messages are converted in a thread: 16 KiB of JSON can take 100 ms."""
 
 _MEDIUM_BYTES = 1 << 16
-"""Larger messages share a second thread. Behind five large ranges, a read of 2 KB waited for three seconds."""
+"""Larger messages share a second thread. Otherwise a 2 KB read could wait three seconds behind five large ranges."""
 
 _LOGIN_BYTES = 1 << 12
 """Enough for the longest name and password, even if every character is escaped."""
 
 _STREAM_REQUEST_BYTES = 1 << 16
-"""Size of one request of a stream, such as the creation of a watcher."""
+"""Maximum size of one streamed request, such as a watch creation."""
 
 
 class Gateway:
-    """Serves the URLs of `URLS`."""
+    """Serves the URLs in `URLS`."""
 
     def __init__(
         self, table: Table, *, receive_bytes_max: int, handler_failed: Callable[[Row, BaseException], Status]
     ) -> None:
-        """`handler_failed` reports an exception of a handler and returns the status for the client."""
+        """`handler_failed` reports a handler's exception and returns the status for the client."""
         self._table = table
         self._unary = {row.method.path: table.unary(row) for row in table if row.method.kind is Kind.UNARY}
         self._receive_bytes_max = receive_bytes_max
@@ -133,7 +133,7 @@ class Gateway:
         self._large = ThreadPoolExecutor(1, "coord-json-large")
 
     async def handle(self, exchange: Exchange) -> None:
-        """Answer a request."""
+        """Handle a request."""
         try:
             await self._call(exchange)
         except Refused as refused:
@@ -162,7 +162,7 @@ class Gateway:
             await self._call_stream(row, call, stream)
 
     async def _read(self, exchange: Exchange, row: Row, method: Method, call: HttpCall) -> bytes:
-        """Read a request and return it in protobuf's encoding."""
+        """Read a request and return it protobuf-encoded."""
         limit = self._receive_bytes_max
         try:
             text = await exchange.read_all(2 * limit)  # base64 needs 4/3 of the size
@@ -176,7 +176,7 @@ class Gateway:
         return request
 
     async def _require_user(self, row: Row, call: HttpCall) -> None:
-        """Refuse callers without a valid token if authentication is enabled. They could keep the threads busy."""
+        """Reject callers without a valid token if authentication is enabled, so they cannot tie up the threads."""
         if self._table.authorizer is not None:
             unary = replace(row, method=row.method._replace(kind=Kind.UNARY), rule=Rule.USER)
             waiting = self._table.authorizer.authorize(Context(call), unary, None)
@@ -207,7 +207,7 @@ class Gateway:
 
     async def _call_stream(self, row: Row, call: HttpCall, stream: _JsonStream | _SingleAnswer) -> None:
         context = Context(call)
-        # A task of its own, because the server ends streams by cancelling them, and the connection goes on.
+        # Use a separate task, because the server ends streams by cancelling them and the connection must survive that.
         task = asyncio.create_task(self._table.stream(row, context, stream))
         context.on_end(task.cancel)
         timeout, loop = call.time_remaining(), asyncio.get_running_loop()
@@ -231,13 +231,13 @@ class Gateway:
                 timer.cancel()
 
     async def to_json(self, method: Method, response: Any, wrap: bool = False) -> bytes:
-        """Convert a response of a handler: a message, its encoding, or the parts of its encoding."""
+        """Convert a handler's response: a message, its encoding, or the chunks of its encoding."""
         raw = b"".join(response) if isinstance(response, list) else response
         raw = raw if isinstance(raw, bytes) else raw.SerializeToString()
         return await self.convert(len(raw), to_json, method.response, raw, wrap)
 
     async def convert(self, size: int, work: Callable[..., T], *arguments: Any) -> T:
-        """Run the conversion of a message of `size` bytes, in a thread if it may take long."""
+        """Convert a message of `size` bytes, in a thread if it is large."""
         if size <= _INLINE_BYTES:
             return work(*arguments)
         thread = self._medium if size <= _MEDIUM_BYTES else self._large
@@ -265,20 +265,20 @@ class HttpCall:
         self._began = perf_counter()
 
     def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]:
-        """``Authorization``, and ``Grpc-Metadata-*`` without this prefix."""
+        """Return ``Authorization`` and the ``Grpc-Metadata-*`` headers, without that prefix."""
         return self._headers.metadata
 
     def peer(self) -> str:
-        """Address of the client."""
+        """Return the client's address."""
         return listeners.client_address(self._exchange.transport)
 
     def time_remaining(self) -> float | None:
-        """Seconds until the time in ``Grpc-Timeout`` has passed, None without it."""
+        """Return the seconds left of ``Grpc-Timeout``, or None if it is not set."""
         timeout = self._headers.timeout
         return None if timeout is None else max(0.0, self._began + timeout - perf_counter())
 
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
-        """Empty: as in etcd, only a token says who the user is here, not the name in a certificate."""
+        """Return nothing: as in etcd, the gateway identifies users only by token, never by certificate."""
         return {}
 
 
@@ -296,18 +296,18 @@ class _JsonStream:
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
         self._text = ""  # received; parsed up to `_position`
         self._position = 0
-        self._no_request = method.kind is Kind.SERVER_STREAM  # an empty body stands for an empty request
+        self._no_request = method.kind is Kind.SERVER_STREAM  # an empty body means an empty request
 
     async def receive(self) -> Any:
-        """Return the next request, None after the last one.
+        """Return the next request, or None after the last one.
 
         Raises:
-            Refused: It is not a valid request, or too large.
+            Refused: The request is invalid or too large.
         """
-        await asyncio.sleep(0)  # others get their turn between the requests of one client
+        await asyncio.sleep(0)  # yield to other clients between requests
         while (found := await self._next_request()) is None:
             if len(self._text) - self._position > _STREAM_REQUEST_BYTES:
-                raise Refused(Status(statuses.RESOURCE_EXHAUSTED, "the request of a stream is too large"))
+                raise Refused(Status(statuses.RESOURCE_EXHAUSTED, "the streamed request is too large"))
             part = await self._exchange.read()
             self._text = self._text[self._position :] + self._decoder.decode(part)
             self._position = 0
@@ -321,7 +321,7 @@ class _JsonStream:
         return request
 
     async def _next_request(self) -> tuple[Any, int] | None:
-        """Return the next request and the position after it, None if it is incomplete."""
+        """Return the next request and the position after it, or None if it is incomplete."""
         text, position = self._text, self._position
         if len(text) - position > _INLINE_BYTES and self._require_user is not None:
             await self._require_user()
@@ -329,7 +329,7 @@ class _JsonStream:
         return await self._gateway.convert(len(text) - position, next_message, self._method.request, text, position)
 
     async def send(self, message: Any) -> None:
-        """Send a message or its encoding. Waits while the client has much to read.
+        """Send a message or its encoding. Waits while the write buffer is full.
 
         Raises:
             ClientDisconnected: The client disconnected.
@@ -343,7 +343,7 @@ class _JsonStream:
             raise ClientDisconnected from None
 
     async def end(self, error: Status | None) -> None:
-        """End the response, with a line that has the error if there is one."""
+        """End the response, with a final line for the error, if any."""
         if not self._exchange.started:
             status = 200 if error is None else _HTTP_STATUS.get(error.code, 500)
             await self._exchange.start(status, [_JSON])
@@ -355,7 +355,7 @@ class _JsonStream:
 class _SingleAnswer:
     """Implements `coord.server.transport.handler_table.CallStream` for a call that the server handles like a stream.
 
-    Such calls, like that for a lock, have one request and one response, and may wait for long.
+    Such calls, like Lock, have one request and one response but may block for a long time.
     """
 
     def __init__(self, gateway: Gateway, exchange: Exchange, method: Method, request: Any) -> None:
@@ -376,7 +376,7 @@ class _SingleAnswer:
         """End the call.
 
         Raises:
-            Refused: If it failed.
+            Refused: If the call failed.
         """
         if error is not None:
             raise Refused(error)

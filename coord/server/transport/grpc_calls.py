@@ -23,26 +23,26 @@ T = TypeVar("T")
 
 
 _BUFFERED_BYTES = 256 << 20
-"""Limit for the requests of one connection that are incomplete, or that their handlers have not read yet."""
+"""Per-connection limit on requests that are incomplete or not yet read by their handlers."""
 
 _UNSENT_BYTES = 256 << 20
-"""Limit for one connection's unread responses, and separately for the messages of its streams."""
+"""Per-connection limit on unread responses and, separately, on stream messages."""
 
 _SMALL_BUFFER_BYTES = 4 << 10
-"""Neither limit applies to less than this, so that a client's large messages do not end its lease renewals."""
+"""Calls below this size are exempt from both limits, so that large messages cannot break lease renewals."""
 
 _HELD_BYTES = 1 << 20
-"""Limit for the input of a held connection. Flow control allows a client far less before the server's settings."""
+"""Input limit for a held connection. Flow control allows a client far less before the server's SETTINGS."""
 
 _TOO_SLOW = Status(statuses.UNAVAILABLE, "coord: the client reads its responses too slowly")
 
 
 class GrpcConnection(Connection):
-    """A connection whose calls share limits. Limits for each call alone would multiply with the number of calls.
+    """A connection whose calls share limits. Per-call limits alone would multiply with the number of calls.
 
     Attributes:
-        shared: the objects of `per_connection`, by the function that created them.
-        unsent_bytes: size of the messages for which `StreamCall.send` waits.
+        shared: The `per_connection` objects, keyed by their factory function.
+        unsent_bytes: Size of the messages that `StreamCall.send` is waiting to send.
     """
 
     def __init__(
@@ -62,14 +62,14 @@ class GrpcConnection(Connection):
         return False
 
     def count_buffered(self, size: int) -> None:
-        """A call has buffered more bytes. The total is only checked now and then, because that visits every call."""
+        """Account for newly buffered bytes. The total is checked only occasionally, because that visits every call."""
         self._unchecked_bytes += size
         if self._unchecked_bytes > _BUFFERED_BYTES // 16:
             self._unchecked_bytes = 0
             self._loop.call_soon(self._refuse_excess)
 
     def _refuse_excess(self) -> None:
-        """Refuse the newest calls, so that the oldest can finish."""
+        """Reject the newest calls, so that the oldest can finish."""
         total = 0
         for call in tuple(self.streams.values()):
             if isinstance(call, UnaryCall | StreamCall) and call.buffered > _SMALL_BUFFER_BYTES:
@@ -79,7 +79,7 @@ class GrpcConnection(Connection):
 
 
 def per_connection(call: object, create: Callable[[], T]) -> T:
-    """Return `create()`, and the same object for all calls of one connection. Without HTTP/2 each call has its own."""
+    """Return `create()`, cached per connection. Without HTTP/2, each call gets its own object."""
     shared = call._connection.shared if isinstance(call, _Call) else {}
     if create not in shared:
         shared[create] = create()
@@ -88,7 +88,7 @@ def per_connection(call: object, create: Callable[[], T]) -> T:
 
 
 def caller_pid(call: object) -> int:
-    """Return the id of the process at the other end of a gRPC call's connection, or 0 if it is unknown."""
+    """Return the ID of the process at the other end of a gRPC call's connection, or 0 if it is unknown."""
     if not isinstance(call, _Call) or call._connection.transport.is_closing():
         return 0
     return peer_pid(call._connection.transport.get_extra_info("socket"))
@@ -105,15 +105,15 @@ DEADLINE_EXCEEDED = Status(statuses.DEADLINE_EXCEEDED, "context deadline exceede
 
 @dataclass(frozen=True, slots=True)
 class ServedMethod:
-    """Shared by all calls of one method.
+    """State shared by all calls to one method.
 
     Attributes:
-        table: the handler table.
-        row: the method's row in it.
-        handle: handles a unary call; see `Table.unary`.
-        receive_bytes_max: maximum size of a request.
-        handler_failed: reports an exception of a handler and returns the status for the client.
-        tasks: the running handlers of streams.
+        table: The handler table.
+        row: The method's row in the table.
+        handle: Handles a unary call; see `Table.unary`.
+        receive_bytes_max: Maximum size of a request.
+        handler_failed: Reports a handler's exception and returns the status for the client.
+        tasks: The running stream handlers.
     """
 
     table: Table
@@ -125,7 +125,7 @@ class ServedMethod:
 
 
 class _Call(Stream):
-    """Base class of calls. Implements `coord.server.transport.handler_table.Call`."""
+    """Base class for calls. Implements `coord.server.transport.handler_table.Call`."""
 
     __slots__ = ("_buffer", "_connection", "_consumed", "_headers", "_method", "_started")
 
@@ -137,33 +137,33 @@ class _Call(Stream):
         self._connection = connection
         self._headers = headers
         self._started = perf_counter()
-        self._buffer = bytearray()  # received, and not passed to the handler yet
-        self._consumed = 0  # bytes for which the stream window was not updated yet
+        self._buffer = bytearray()  # received but not yet passed to the handler
+        self._consumed = 0  # bytes not yet credited to the stream window
 
     @property
     def buffered(self) -> int:
-        """Bytes of requests that the handler has not seen."""
+        """Request bytes that the handler has not read yet."""
         return len(self._buffer)
 
     def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]]:
-        """Pairs of lower-case key and value."""
+        """Return (lowercase key, value) pairs."""
         return self._headers.metadata
 
     def peer(self) -> str:
-        """Address of the client."""
+        """Return the client's address."""
         return listeners.client_address(self._connection.transport)
 
     def time_remaining(self) -> float | None:
-        """Seconds until the client's deadline, None without one."""
+        """Return the seconds until the client's deadline, or None if there is none."""
         timeout = self._headers.timeout
         return None if timeout is None else max(0.0, self._started + timeout - perf_counter())
 
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
-        """Names in the client's certificate; empty without TLS."""
+        """Return the names in the client certificate; empty without TLS."""
         return certificate_names(self._connection.transport)
 
     def _message_size(self, data: bytes | bytearray) -> int:
-        """Size of the first message in `data`, including its prefix.
+        """Return the size of the first message in `data`, including its prefix.
 
         Raises:
             Refused: The message is too large, or compressed.
@@ -202,7 +202,7 @@ class UnaryCall(_Call):
         self._pending: Any = None
 
     def data_received(self, data: bytes) -> None:
-        """Collect the request, and handle it when it is complete."""
+        """Buffer the request, and handle it when it is complete."""
         try:
             if not self.complete or self._buffer:
                 data = self._collect(data)
@@ -220,7 +220,7 @@ class UnaryCall(_Call):
             self._fail(error)
 
     def cancelled(self) -> None:
-        """The client cancelled the call or disconnected."""
+        """Handle a cancellation or disconnect by the client."""
         pending, self._pending = self._pending, None
         if pending is not None:
             pending.cancel()
@@ -239,7 +239,7 @@ class UnaryCall(_Call):
             self._update_window()
             return b""
         request = bytes(self._buffer)
-        self._buffer.clear()  # from now on it may take effect, so it must not be refused
+        self._buffer.clear()  # from now on it may take effect, so it must not be rejected
         return request
 
     def _done(self, pending: Any) -> None:
@@ -254,7 +254,7 @@ class UnaryCall(_Call):
             else:
                 raw = response if response.__class__ is bytes else response.SerializeToString()
                 writer = self._connection.writer
-                # Reads wait for a slow client. Writes that were proposed together cannot, and may return old values.
+                # Reads wait for a slow client. Batched writes cannot, and their responses may include previous values.
                 if writer.backlog > _UNSENT_BYTES and writer.congested and len(raw) > _SMALL_BUFFER_BYTES:
                     raise Refused(_TOO_SLOW)
                 self._respond(raw)
@@ -275,7 +275,7 @@ class UnaryCall(_Call):
 
 
 class StreamCall(_Call):
-    """A call with several messages, handled by a task. Implements `coord.server.transport.handler_table.CallStream`."""
+    """A streaming call, handled by a task. Implements `coord.server.transport.handler_table.CallStream`."""
 
     __slots__ = ("_cancelled", "_headers_sent", "_needs_request", "_on_data", "_refusal", "_task", "_timer", "_wakeup")
 
@@ -304,7 +304,7 @@ class StreamCall(_Call):
 
     def _task_done(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() and not self._cancelled:
-            # The deadline passed before the task began, so `_handle` could not answer.
+            # The deadline passed before the task started, so `_handle` could not respond.
             end_call(self._connection, self, DEADLINE_EXCEEDED)
         self._method.tasks.discard(task)
         self._task = None
@@ -312,7 +312,7 @@ class StreamCall(_Call):
             self._timer.cancel()
 
     def data_received(self, data: bytes) -> None:
-        """Keep the bytes until the handler asks for a request."""
+        """Buffer the bytes until the handler reads a request."""
         if self._consumed + len(data) > STREAM_WINDOW:
             self.refuse(Status(statuses.INTERNAL, "the client exceeded its flow-control window"))
         elif self._refusal is None:
@@ -320,9 +320,9 @@ class StreamCall(_Call):
             self._wake()
 
     def refuse(self, status: Status) -> None:
-        """Drop all requests, now and later. The call ends when the handler asks for the next one."""
+        """Drop all current and future requests. The call ends on the handler's next read."""
         self._refusal = status
-        self._buffer = bytearray()  # `clear` shrinks in place, and the remains fragmented the heap
+        self._buffer = bytearray()  # `clear` shrinks in place, which fragments the heap
         self._wake()
 
     def _wake(self) -> None:
@@ -332,12 +332,12 @@ class StreamCall(_Call):
             self._wakeup.set_result(None)
 
     def cancelled(self) -> None:
-        """The client cancelled the call or disconnected."""
+        """Handle a cancellation or disconnect by the client."""
         self._cancelled = True
         self._cancel()
 
     async def receive(self) -> Any:
-        """Return the next request, None if the client has sent all.
+        """Return the next request, or None once the client has half-closed the stream.
 
         Raises:
             Refused: The request cannot be parsed, or is too large.
@@ -365,11 +365,11 @@ class StreamCall(_Call):
         return decode(self._method.row, raw)
 
     async def send(self, message: Any) -> None:
-        """Send a message or its encoding; waits for the client's flow-control window.
+        """Send a message or its encoding, waiting for the client's flow-control window.
 
         Raises:
             ClientDisconnected: The client cancelled the call or disconnected.
-            Refused: The client has too much to read on its other streams.
+            Refused: The client has too much unread data on its other streams.
         """
         if self._cancelled:
             raise ClientDisconnected
@@ -408,14 +408,14 @@ class StreamCall(_Call):
 BATCH_REQUESTS = 500
 
 Answer = Callable[[list[Any]], Any]
-"""Returns the encoded responses to some requests, or a pending for them. It gets the remaining requests again."""
+"""Returns encoded responses to some requests, or a `Pending` for them. Called again with the remaining requests."""
 
 
 async def answer_in_batches(stream: Any, answer: Answer) -> None:
-    """Send one response for each request of a stream, in order, until the client closes its side.
+    """Send one response for each request of a stream, in order, until the client half-closes it.
 
     Raises:
-        Refused: A request is invalid, or `answer` refuses it.
+        Refused: A request is invalid, or `answer` rejects it.
     """
     if isinstance(stream, StreamCall):
         await _BatchedCall(stream, answer).run()
@@ -426,14 +426,14 @@ async def answer_in_batches(stream: Any, answer: Answer) -> None:
 
 
 class _BatchedCall:
-    """Answers requests in the callback that read them. Those that arrive meanwhile form the next batch."""
+    """Handles requests in the read callback. Requests that arrive during a batch form the next one."""
 
     def __init__(self, call: StreamCall, answer: Answer) -> None:
         self._call = call
         self._answer = answer
         self._requests: list[Any] = []
         self._pending: Pending[Any] | None = None
-        self._busy = False  # with a batch, or its responses wait for the client's flow-control window
+        self._busy = False  # handling a batch, or blocked on the client's flow-control window
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def run(self) -> None:

@@ -17,11 +17,11 @@ class RequestHeaders:
     """Parsed headers of a request. Clients repeat their headers, so one object serves many calls.
 
     Attributes:
-        path: service and method.
-        metadata: pairs of lower-case key and value; values of keys that end with -bin are bytes.
-        timeout: seconds that the client waits, None without a limit.
-        error: status for a request that cannot be handled, otherwise None.
-        http_status: 200 for gRPC. Other clients, such as health checks of load balancers, must not see a success.
+        path: Service and method.
+        metadata: (lowercase key, value) pairs. Values of keys ending in -bin are bytes.
+        timeout: The client's timeout in seconds, or None.
+        error: The status for a request that cannot be handled, or None.
+        http_status: 200 for gRPC. Other clients, such as load balancer health checks, must not see a success.
     """
 
     __slots__ = ("error", "http_status", "metadata", "path", "timeout")

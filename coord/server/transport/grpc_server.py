@@ -4,10 +4,10 @@
 task and no future: its handler runs in the callback that received the last byte of the request, and the response is
 sent from the callback that produced it.
 
-Handlers may return work that is not finished yet: a job of the scheduler, work that starts
-after other work (`after`), or a coroutine (`pending_for`).
+Handlers may return work that is not finished yet: a scheduler job, work that starts after other work (`after`), or a
+coroutine (`pending_for`).
 
-Source: PROTOCOL-HTTP2.md of gRPC; grpc-go internal/transport/http2_server.go for requests that are refused.
+Source: gRPC's PROTOCOL-HTTP2.md; grpc-go internal/transport/http2_server.go for rejected requests.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ from coord.server.transport.http2.stream import Stream
 
 _log = logger(__name__)
 
-_HANDLER_FAILED = Status(statuses.INTERNAL, "internal error; see the log of the server")
+_HANDLER_FAILED = Status(statuses.INTERNAL, "internal error; see the server log")
 
 _ACCEPT_RETRY_S = 1.0
-"""Pause after a connection could not be accepted, mostly because too many files are open."""
+"""Backoff after a failed accept, which is usually caused by too many open files."""
 
 _FIRST_BYTES_TIMEOUT_S = 60.0
 """How long a client may take to begin the TLS handshake."""
 
 
 class GrpcServer:
-    """A gRPC server for one handler table. Must be created, started and stopped on the loop that it runs on.
+    """A gRPC server for one handler table. Must be created, started and stopped on the same event loop.
 
     Attributes:
-        keepalive: limits and keepalive settings of its connections.
+        keepalive: Connection limits and keepalive settings.
         holding: gRPC connections get no response until `release`, so that their clients choose another member.
     """
 
@@ -66,15 +66,15 @@ class GrpcServer:
         callers: str = "client",
         verify_addresses: bool = False,
     ) -> None:
-        """Prepare the server.
+        """Create the server.
 
         Args:
             table: The handlers to serve.
             receive_bytes_max: Maximum size of a request.
-            keepalive: Limits and keepalive settings of the connections.
-            on_error: Called with every exception of a handler that is not `Refused`.
-            http: Handles HTTP/1.1 requests on the addresses for gRPC; without it such connections are closed.
-            callers: Who connects, for log messages: "client" or "peer".
+            keepalive: Connection limits and keepalive settings.
+            on_error: Called with any handler exception other than `Refused`.
+            http: Handles HTTP/1.1 requests on the gRPC addresses. Without it, such connections are closed.
+            callers: The type of caller, for log messages: "client" or "peer".
             verify_addresses: Reject callers whose certificate is not valid for their address.
         """
         self.keepalive = keepalive
@@ -108,16 +108,16 @@ class GrpcServer:
         return len(self._connections) + len(self._connecting)
 
     def listen(self, url: Url, certificates: Certificates | None = None, http_only: Handler | None = None) -> Url:
-        """Bind an address; returns it with the port that was chosen for port 0. An https address needs `certificates`.
+        """Bind an address and return it with the actual port. An https address requires `certificates`.
 
-        With `http_only`, the address accepts no gRPC, and this handler answers its requests.
+        With `http_only`, the address does not accept gRPC, and that handler serves its requests.
 
         Raises:
             ListenError: The address is in use, or does not belong to this machine.
             CertificateError: A certificate or key file cannot be used.
         """
         if url.secure:
-            assert certificates is not None  # never fall back to plain text
+            assert certificates is not None  # never fall back to plaintext
             certificates.server_context()
             self._certificates = certificates
         bound, sockets = listeners.listen(url)
@@ -150,8 +150,8 @@ class GrpcServer:
             connection.drain()
         try:
             async with asyncio.timeout(grace):
-                # Wait for these tasks rather than cancel them: a cancelled one may still open its connection, and
-                # nobody would notice when that ends.
+                # Wait for these tasks rather than cancel them: a cancelled one may still open its connection, which
+                # would then go untracked.
                 await asyncio.gather(*self._connecting, return_exceptions=True)
                 await self._no_connections.wait()
         except TimeoutError:
@@ -180,7 +180,7 @@ class GrpcServer:
     async def _await_handshake(self, listener: _Listener, listening: socket.socket, client: socket.socket) -> None:
         """Start TLS handshakes one at a time, and let the loop do other work in between.
 
-        A handshake takes a millisecond or more: a thousand clients that reconnected together blocked the loop for
+        A handshake takes a millisecond or more: a thousand clients reconnecting together would block the loop for
         seconds.
         """
         try:
@@ -201,7 +201,7 @@ class GrpcServer:
         try:
             if not listener.url.is_unix:
                 client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # HTTP/1.1 has no pings of its own
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # HTTP/1.1 has no ping mechanism
             await loop.connect_accepted_socket(
                 lambda: (
                     GrpcConnection(self, loop, lambda: self.holding) if http is None else HttpConnection(self, http)
@@ -210,7 +210,7 @@ class GrpcServer:
                 ssl=context,
             )
         except OSError as error:
-            # Mostly a certificate that one of the sides does not trust.
+            # Usually a certificate that one side does not trust.
             client.close()
             _log.warning(self._rejection, address=str(listener.url), error=str(error) or "closed by the caller")
 
@@ -234,7 +234,7 @@ class GrpcServer:
         return RequestHeaders(headers)
 
     def connection_opened(self, connection: Connection | HttpConnection) -> None:
-        """A client connected."""
+        """Register a new connection."""
         self._connections.add(connection)
         self._no_connections.clear()
         reason = self._certificates.rejection(connection.transport) if self._certificates is not None else ""
@@ -247,13 +247,13 @@ class GrpcServer:
             connection.drain()
 
     def connection_closed(self, connection: Connection | HttpConnection) -> None:
-        """The connection is closed."""
+        """Unregister a closed connection."""
         self._connections.discard(connection)
         if not self._connections:
             self._no_connections.set()
 
     def switch_protocol(self, connection: Connection, received: bytes) -> None:
-        """Continue with HTTP/1.1."""
+        """Fall back to HTTP/1.1."""
         if self._http is None:
             connection.transport.close()  # the client could not read an error
             return
@@ -264,7 +264,7 @@ class GrpcServer:
         self.connection_closed(connection)
 
     def open_stream(self, connection: Connection, stream_id: int, headers: RequestHeaders) -> None:
-        """Start a call, or refuse it if the headers are invalid or the method is unknown."""
+        """Start a call, or reject it if the headers are invalid or the method is unknown."""
         found = self._methods.get(headers.path)
         if found is None or headers.error is not None:
             status = headers.error or self._table.unimplemented(headers.path)
@@ -276,9 +276,9 @@ class GrpcServer:
 
 
 def report_failure(table: Table, on_error: Callable[[BaseException], None], row: Row, error: BaseException) -> Status:
-    """Report an exception of a handler; returns the status for the client."""
+    """Report a handler's exception and return the status for the client."""
     if not table.serving:
-        # For example a long read whose store was closed meanwhile.
+        # For example, a long read whose store was closed while it ran.
         return statuses.STOPPED
     _log.error("a handler failed", method=row.method.path, exc_info=error)
     on_error(error)
@@ -287,7 +287,7 @@ def report_failure(table: Table, on_error: Callable[[BaseException], None], row:
 
 @dataclass(frozen=True, slots=True)
 class _Listener:
-    """One address. `http_only` is None for gRPC."""
+    """A listening address. `http_only` is None for gRPC."""
 
     url: Url
     sockets: list[socket.socket]
@@ -302,7 +302,7 @@ def _close_if_cancelled(client: socket.socket, task: asyncio.Task[None]) -> None
 
 
 def _run(work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> asyncio.Task[None]:
-    """Run `work` as a task, which is in `tasks` until it ends."""
+    """Run `work` as a task, tracked in `tasks` until it finishes."""
     task = asyncio.get_running_loop().create_task(work)
     tasks.add(task)
     task.add_done_callback(tasks.discard)

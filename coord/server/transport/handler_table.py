@@ -1,10 +1,10 @@
 """The handler table: the methods that the server offers, independent of the transport.
 
-A unary handler is a plain function ``handler(ctx, request) -> message | bytes | Pending``. A stream handler is
-``async handler(ctx, stream)``; for a server stream the request is the first message received. `Table` does what every
-call needs: it checks for a leader, authenticates the caller, counts calls and logs slow ones.
+A unary handler is a plain function ``handler(ctx, request) -> message | bytes | Pending``. A stream handler is ``async
+handler(ctx, stream)``; for a server stream the request is the first message received. `Table` does the work common to
+all calls: it checks for a leader, authenticates the caller, counts calls and logs slow ones.
 
-`Health` is the standard health service of gRPC.
+`Health` is the standard gRPC health service.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _LATENCY_BUCKETS_S = tuple(0.0001 * 2**n for n in range(17))
 
 @dataclass(slots=True)
 class RowMetrics:
-    """Counters of one method."""
+    """Per-method counters."""
 
     started: int = 0
     codes: Counter[int] = field(default_factory=Counter)
@@ -55,13 +55,13 @@ class Row:
     """One method that the server offers.
 
     Attributes:
-        method: path, message types and kind.
-        handler: see the module's documentation.
-        rule: the permission that the caller needs.
-        needs_leader: False for methods that a member can answer alone. They are refused without a leader only if the
-            client requires one.
-        always_served: also available while the server starts and stops.
-        served_by_learner: tells whether a learner answers a request; by default it answers none.
+        method: Path, message types and call type.
+        handler: See the module docstring.
+        rule: The permission that the caller needs.
+        needs_leader: False for methods that a member can serve on its own. Without a leader, they are rejected only if
+            the client requires one.
+        always_served: Also available during startup and shutdown.
+        served_by_learner: Returns whether a learner serves a request. By default it serves none.
         metrics: counters.
     """
 
@@ -75,10 +75,10 @@ class Row:
 
 
 class Authorizer(Protocol):
-    """Identifies callers and decides whether they may call."""
+    """Authenticates and authorizes callers."""
 
     def authorize(self, ctx: Context, row: Row, request: Any) -> Pending[Any] | None:
-        """Set ``ctx.identity``, at once or later. In the second case, return a pending that is done then.
+        """Set ``ctx.identity``. If that cannot be done immediately, return a `Pending` that completes when it is set.
 
         Raises:
             Refused: The call is not allowed.
@@ -87,7 +87,7 @@ class Authorizer(Protocol):
 
 
 _VERSIONS_MAX = 100
-"""Versions are counted separately up to this number: clients may send any text, and it must not fill the memory."""
+"""Maximum number of versions counted separately. Clients may send any string, which must not exhaust memory."""
 
 _VERSION_LENGTH_MAX = 32
 
@@ -96,14 +96,14 @@ class Table:
     """All methods that the server offers, by path.
 
     Attributes:
-        rows: the rows by path.
-        authorizer: asked before every handler; None allows everything.
-        leaderless: returns whether the cluster has no leader.
-        learner: returns whether this member is a learner. Learners answer few methods, since they may be far behind.
-        slow_seconds: unary calls that take longer are logged.
-        serving: False before the start and while stopping; calls are refused then.
-        client_versions: number of calls by client version: "unknown" for clients that do not send it, "other" for new
-            versions that are long, come from anonymous callers, or follow many different ones.
+        rows: The rows by path.
+        authorizer: Consulted before every handler; None allows everything.
+        leaderless: Returns whether the cluster has no leader.
+        learner: Returns whether this member is a learner. Learners serve few methods, since they may be far behind.
+        slow_seconds: Unary calls that take longer are logged.
+        serving: False during startup and shutdown, when calls are rejected.
+        client_versions: Call counts by client version. Clients that send none count as "unknown". A new version counts
+            as "other" if it is too long, comes from an anonymous caller, or exceeds the limit on distinct versions.
     """
 
     def __init__(
@@ -127,9 +127,9 @@ class Table:
         return iter(self.rows.values())
 
     def unary(self, row: Row) -> Callable[[Call, bytes], Any]:
-        """Return the function with which a transport handles a unary call: ``handle(call, encoded request)``.
+        """Return the function that a transport uses to handle a unary call: ``handle(call, encoded request)``.
 
-        It returns the encoded response, or a pending whose result is the encoded response, a list of its parts, or a
+        It returns the encoded response, or a `Pending` whose result is the encoded response, a list of its chunks, or a
         message. The transport calls `record` when the call has ended.
 
         Raises (the returned function):
@@ -154,14 +154,14 @@ class Table:
         return handle
 
     def record(self, row: Row, code: int, seconds: float) -> None:
-        """Count a unary call that has ended, and log it if it was slow."""
+        """Count a finished unary call, and log it if it was slow."""
         row.metrics.codes[code] += 1
         row.metrics.seconds.observe(seconds)
         if seconds > self.slow_seconds:
             _log.warning("request stats", method=row.method.path, took=f"{seconds * 1000:.1f}ms", code=code)
 
     async def stream(self, row: Row, ctx: Context, stream: Any) -> None:
-        """Handle a stream from its beginning to its end.
+        """Handle a stream from start to finish.
 
         Raises:
             Refused: The stream ends with this status.
@@ -190,16 +190,16 @@ class Table:
             metrics.codes[code] += 1
 
     def check(self, ctx: Context, row: Row, request: Any) -> Pending[Any] | None:
-        """Check the conditions that hold for every call. The handler must wait for the pending, if there is one.
+        """Run the checks common to all calls. If a `Pending` is returned, the handler must wait for it.
 
         Raises:
             Refused: The server is stopping, is a learner, has no leader, or the caller lacks the permission.
         """
         if not self.serving and not row.always_served:
             # Unary calls do not get STOPPED, since etcd also returns it for requests that may have been executed. This
-            # one was certainly not, so after NO_LEADER the client can safely send it to another member.
-            # Streams get STOPPED, because etcd's Go client, which `etcd grpc-proxy` uses too, ends a watch for good
-            # after NO_LEADER.
+            # one definitely was not, so after NO_LEADER the client can safely send it to another member. Streams get
+            # STOPPED, because etcd's Go client, which `etcd grpc-proxy` uses too, permanently closes a watch after
+            # NO_LEADER.
             raise Refused(statuses.NO_LEADER if row.method.kind is Kind.UNARY else statuses.STOPPED)
         if self.learner() and not row.served_by_learner(request):
             raise Refused(statuses.NOT_SUPPORTED_FOR_LEARNER)
@@ -257,22 +257,22 @@ def decode(row: Row, raw: bytes) -> Any:
 
 
 class Call(Protocol):
-    """What a transport knows of one call. The names are those of grpcio's `ServicerContext`."""
+    """A transport's view of one call. Method names match grpcio's `ServicerContext`."""
 
     def invocation_metadata(self) -> Sequence[tuple[str, str | bytes]] | None:
-        """Pairs of lower-case key and value."""
+        """Return (lowercase key, value) pairs."""
         ...
 
     def peer(self) -> str:
-        """Address of the client."""
+        """Return the client's address."""
         ...
 
     def time_remaining(self) -> float | None:
-        """Seconds until the client's deadline, None without one."""
+        """Return the seconds until the client's deadline, or None if there is none."""
         ...
 
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
-        """Names in the client's certificate; empty without TLS."""
+        """Return the names in the client certificate; empty without TLS."""
         ...
 
 
@@ -281,9 +281,8 @@ class Identity:
     """The authenticated caller.
 
     Attributes:
-        user: user name, empty without authentication.
-        auth_revision: auth revision at which the user's JSON web token was issued; 0 for callers who prove themselves
-            in another way.
+        user: The user name; empty if authentication is disabled.
+        auth_revision: The auth revision at which the user's JWT was issued; 0 for other authentication methods.
     """
 
     user: str = ""
@@ -294,7 +293,7 @@ ANONYMOUS = Identity()
 
 
 class Context:
-    """One call, as its handler sees it. Metadata and deadline are only read on demand: most calls do not need them."""
+    """A call as seen by its handler. Metadata and the deadline are read lazily, since most calls do not need them."""
 
     __slots__ = ("_on_end", "call", "ended", "identity")
 
@@ -306,7 +305,7 @@ class Context:
 
     @property
     def metadata(self) -> dict[str, str | bytes]:
-        """Metadata by key. The first value of a repeated key counts, as in etcd."""
+        """Metadata by key. If a key is repeated, the first value wins, as in etcd."""
         found: dict[str, str | bytes] = {}
         for key, value in self.call.invocation_metadata() or ():
             found.setdefault(key, value)
@@ -314,31 +313,31 @@ class Context:
 
     @property
     def requires_leader(self) -> bool:
-        """The client prefers an error to waiting for a leader."""
+        """Whether the client wants an error instead of waiting for a leader."""
         return any(key == "hasleader" and value == "true" for key, value in self.call.invocation_metadata() or ())
 
     @property
     def peer(self) -> str:
-        """Address of the client."""
+        """Return the client's address."""
         return self.call.peer()
 
     @property
     def common_name(self) -> str:
-        """Common name of the client's certificate, empty without one."""
+        """The common name of the client certificate; empty if there is none."""
         names = self.call.auth_context().get("x509_common_name", ())
         return next(iter(names), b"").decode(errors="replace")
 
     @property
     def remaining(self) -> float | None:
-        """Seconds until the client's deadline, None without one."""
+        """Return the seconds until the client's deadline, or None if there is none."""
         return self.call.time_remaining()
 
     def on_end(self, callback: Callable[[], object]) -> None:
-        """Set the function that `end` calls; done by the transport of a stream."""
+        """Set the function that `end` calls. Called by the stream's transport."""
         self._on_end = callback
 
     def end(self, status: Status) -> None:
-        """End a stream from the server's side. If this is called more than once, the first status counts."""
+        """End a stream from the server side. If called more than once, the first status wins."""
         if self.ended is None:
             self.ended = status
             if self._on_end is not None:
@@ -346,14 +345,14 @@ class Context:
 
 
 class ClientDisconnected(Exception):
-    """The client cancelled the call or disconnected while a message was sent to it."""
+    """The client cancelled the call or disconnected while a message was being sent to it."""
 
 
 class CallStream(Protocol):
     """The messages of one stream, in both directions."""
 
     async def receive(self) -> Any:
-        """Return the next request, None if the client has sent all (it may still read responses).
+        """Return the next request, or None once the client has half-closed (it may still read responses).
 
         Raises:
             Refused: The request cannot be parsed.
@@ -365,6 +364,6 @@ class CallStream(Protocol):
 
         Raises:
             ClientDisconnected: The client cancelled the call or disconnected.
-            Refused: The client has too much to read on its other streams.
+            Refused: The client has too much unread data on its other streams.
         """
         ...

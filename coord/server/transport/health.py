@@ -8,7 +8,7 @@ from coord._wire.methods import Kind, Method
 from coord._wire.statuses import Refused, Status
 from coord.server.transport.handler_table import CallStream, Context, Row
 
-# Messages of the health service, encoded. Its request has one string in field 1, like AuthUserGetRequest.
+# Encoded health service messages. The request has one string in field 1, like AuthUserGetRequest.
 _SERVING = b"\x08\x01"
 _NOT_SERVING = b"\x08\x02"
 _SERVICE_UNKNOWN = b"\x08\x03"
@@ -18,10 +18,10 @@ _WATCH = Method("/grpc.health.v1.Health/Watch", _REQUEST, None, Kind.SERVER_STRE
 
 
 class Health:
-    """The service ``grpc.health.v1.Health``, which load balancers and probes use.
+    """The ``grpc.health.v1.Health`` service, used by load balancers and probes.
 
     It reports the state of the whole server under the empty service name, as etcd does. A stopping server reports "not
-    serving" before it refuses calls, so that load balancers can send them elsewhere.
+    serving" before it rejects calls, so that load balancers can send them elsewhere.
 
     Source: grpc/health/v1/health.proto, grpc-go health/server.go.
     """
@@ -32,7 +32,7 @@ class Health:
 
     @property
     def serving(self) -> bool:
-        """The server accepts calls."""
+        """Whether the server accepts calls."""
         return self._serving
 
     def set_serving(self, serving: bool) -> None:
@@ -43,7 +43,7 @@ class Health:
             changed.set()
 
     def rows(self) -> list[Row]:
-        """Rows of the handler table."""
+        """Return the handler table rows."""
         return [
             Row(_CHECK, self._check, needs_leader=False, always_served=True),
             Row(_WATCH, self._watch, needs_leader=False, always_served=True),

@@ -1,7 +1,7 @@
-"""HTTP/1.1 on a connection of a client: one request after the other.
+"""HTTP/1.1 client connections. Requests are handled sequentially.
 
-`HttpConnection` parses the requests with h11 and passes each to a handler as an `Exchange`. There is one task for each
-connection. It reads only as much as its handler asks for, and writes only as fast as the client reads.
+`HttpConnection` parses the requests with h11 and passes each to a handler as an `Exchange`. There is one task per
+connection. It reads only as much as its handler requests, and writes only as fast as the client reads.
 """
 
 from __future__ import annotations
@@ -21,32 +21,32 @@ _log = logger(__name__)
 
 _READ_BYTES = 1 << 16
 _REQUEST_TIMEOUT_S = 300.0
-"""How long a client may take until its next request, and how long for the body of a request. It is etcd's limit."""
+"""Timeout for the next request on an idle connection, and for reading a request body. Matches etcd."""
 
 _REST_TIMEOUT_S = 2.0
-"""How long the rest of a body is read that nobody needs. Closing a socket that has unread input discards the response
-before the client has read it."""
+"""How long to drain an unread request body. Closing a socket with unread input discards the response before the client
+has read it."""
 
 _REASONS = {status.value: status.phrase for status in HTTPStatus}
 
 Headers = Sequence[tuple[str, str]]
 Handler = Callable[["Exchange"], Awaitable[None]]
-"""Answers one request. A request that it leaves without a response ends the connection."""
+"""Handles one request. If it sends no response, the connection is closed."""
 
 
 class BodyTooLarge(Exception):
-    """The body of a request is larger than the handler accepts."""
+    """The request body exceeds the handler's limit."""
 
 
 class Owner(Protocol):
     """The server that a connection belongs to."""
 
     def connection_opened(self, connection: Any) -> None:
-        """A client connected."""
+        """Register a new connection."""
         ...
 
     def connection_closed(self, connection: Any) -> None:
-        """The connection is closed."""
+        """Unregister a closed connection."""
         ...
 
 
@@ -54,7 +54,7 @@ class HttpConnection(asyncio.StreamReaderProtocol):
     """One connection.
 
     Attributes:
-        transport: the asyncio transport.
+        transport: The asyncio transport.
     """
 
     def __init__(self, owner: Owner, handler: Handler) -> None:
@@ -85,18 +85,18 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         (self._upgraded or super().data_received)(data)
 
     def eof_received(self) -> bool:
-        """Close the connection: a client that has closed its side no longer waits for a response, as in etcd."""
+        """Close the connection. As in etcd, a client that half-closes is assumed not to want a response."""
         super().eof_received()
         return False
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End the request that is being served: otherwise its client could still get a lock."""
+        """Cancel the current request; otherwise its client could still acquire a lock."""
         super().connection_lost(exc)
         self._serving.cancel()
         self._owner.connection_closed(self)
 
     def drain(self) -> None:
-        """Close the connection after the response that is being sent, or now if there is none."""
+        """Close the connection after the current response, or immediately if there is none."""
         self._draining = True
         if self._http.our_state is h11.IDLE:
             self.transport.close()
@@ -118,7 +118,7 @@ class HttpConnection(asyncio.StreamReaderProtocol):
             self._output.close()
 
     async def _serve_request(self) -> bool:
-        """Serve the next request; returns whether another one may follow."""
+        """Serve the next request, and return whether the connection can be reused."""
         self._headers_only = False
         async with asyncio.timeout(_REQUEST_TIMEOUT_S):
             request = await self._receive()
@@ -139,26 +139,26 @@ class HttpConnection(asyncio.StreamReaderProtocol):
         return event
 
     async def read_body(self) -> bytes:
-        """Return the next part of the body, empty at its end."""
+        """Return the next chunk of the body; empty at the end."""
         if self._http.their_state is not h11.SEND_BODY:
             return b""
-        await asyncio.sleep(0)  # 64 KiB that have arrived can contain 10,000 parts
+        await asyncio.sleep(0)  # 64 KiB of buffered input can contain 10,000 chunks
         event = await self._receive()
         return bytes(event.data) if isinstance(event, h11.Data) else b""
 
     # Responses
 
     async def respond(self, status: int, body: bytes, headers: Headers) -> None:
-        """Send a whole response, in one piece: Go's clients may cancel a request as soon as they have the headers."""
+        """Send a complete response in one write: Go clients may cancel a request as soon as they have the headers."""
         length = [] if status == HTTPStatus.NO_CONTENT else [("Content-Length", str(len(body)))]
         await self._send(_head(status, [*headers, *length]), *self._body(body), h11.EndOfMessage())
 
     async def start(self, status: int, headers: Headers) -> None:
-        """Send the status and the headers of a response."""
+        """Send the response status and headers."""
         await self._send(_head(status, headers))
 
     async def send(self, data: bytes) -> None:
-        """Send a part of the body. Waits while the client has much to read."""
+        """Send a chunk of the body. Waits while the write buffer is full."""
         await self._send(*self._body(data))
 
     async def end(self) -> None:
@@ -188,13 +188,13 @@ class Exchange:
     """One request and its response.
 
     Attributes:
-        method: such as GET.
-        target: path and query of the URL, as the client sent them.
-        path: path of the URL, decoded.
-        query: values of the query by name.
-        headers: pairs of lower-case name and value.
-        response_headers: sent with every response.
-        started: the status was sent.
+        method: The request method, such as GET.
+        target: The request target (path and query), as sent by the client.
+        path: The decoded URL path.
+        query: Query parameters by name.
+        headers: (lowercase name, value) pairs.
+        response_headers: Sent with every response.
+        started: Whether the status line has been sent.
     """
 
     def __init__(self, connection: HttpConnection, request: h11.Request) -> None:
@@ -210,27 +210,27 @@ class Exchange:
 
     @property
     def transport(self) -> Any:
-        """The asyncio transport, which knows the addresses."""
+        """The asyncio transport, which provides the socket addresses."""
         return self._connection.transport
 
     @property
     def content_type(self) -> str:
-        """The media type of the body in lower case, without parameters."""
+        """The media type of the body in lowercase, without parameters."""
         return self.header(b"content-type").partition(";")[0].strip().lower()
 
     def header(self, name: bytes) -> str:
-        """Return a header of the request, empty if it is missing."""
+        """Return a request header, or an empty string if it is missing."""
         return dict(self.headers).get(name, b"").decode("latin-1")
 
     async def read(self) -> bytes:
-        """Return the next part of the body, empty at its end."""
+        """Return the next chunk of the body; empty at the end."""
         return await self._connection.read_body()
 
     async def read_all(self, limit: int) -> bytes:
         """Return the whole body.
 
         Raises:
-            BodyTooLarge: It has more than `limit` bytes.
+            BodyTooLarge: The body exceeds `limit` bytes.
         """
         body = bytearray()
         async with asyncio.timeout(_REQUEST_TIMEOUT_S):
@@ -241,22 +241,22 @@ class Exchange:
         return bytes(body)
 
     async def respond(self, status: int, body: bytes | str = b"", headers: Headers = ()) -> None:
-        """Send a whole response."""
+        """Send a complete response."""
         self.started = True
         data = body.encode() if isinstance(body, str) else body
         await self._connection.respond(status, data, [*self.response_headers, *headers])
 
     async def start(self, status: int, headers: Headers = ()) -> None:
-        """Begin a response whose body follows in parts."""
+        """Start a streaming response."""
         self.started = True
         await self._connection.start(status, [*self.response_headers, *headers])
 
     async def send(self, data: bytes) -> None:
-        """Send a part of the body. Waits while the client has much to read."""
+        """Send a chunk of the body. Waits while the write buffer is full."""
         await self._connection.send(data)
 
     async def end(self) -> None:
-        """End a response that was sent in parts."""
+        """Finish a streaming response."""
         await self._connection.end()
 
     async def upgrade(self, protocol: str, receive: Callable[[bytes], None]) -> None:

@@ -14,12 +14,12 @@ from coord._wire import statuses
 from coord._wire.statuses import Refused, Status
 
 _VALUES_MAX = 20_000
-"""JSON values in a request. A megabyte of ``{},{},…`` took ten seconds to convert."""
+"""Maximum number of JSON values in a request. A megabyte of ``{},{},…`` takes ten seconds to convert."""
 
 
 def dump_json(value: Any) -> bytes:
     """Encode a value as compact JSON."""
-    # Errors may quote half of a surrogate pair, which has no UTF-8 but an escape sequence.
+    # Errors may quote a lone surrogate, which cannot be encoded in UTF-8 but can be escaped.
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
 
 
@@ -41,7 +41,7 @@ _INTEGER_TYPES = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
 
 
 def _exact_number(text: str) -> int | float:
-    """Parse an integer such as ``7.5e18`` without rounding it to 53 bits. Returns NaN for any other text."""
+    """Parse an integer such as ``7.5e18`` without rounding it to 53 bits. Returns NaN for any other string."""
     with suppress(ArithmeticError):
         number = Decimal(text)
         if number.is_finite() and number.adjusted() < _INTEGER_DIGITS_MAX and number == int(number):
@@ -50,7 +50,7 @@ def _exact_number(text: str) -> int | float:
 
 
 def _next_value(text: str, position: int) -> tuple[Any, int] | None:
-    """Return the JSON value at a position and the position after it, None if it is incomplete or invalid."""
+    """Return the JSON value at a position and the position after it, or None if it is incomplete or invalid."""
     begin = _SPACE.match(text, position).end()  # type: ignore[union-attr]  # it matches everywhere
     try:
         return json.JSONDecoder(parse_float=_exact_number).raw_decode(text, begin) if begin < len(text) else None
@@ -59,13 +59,13 @@ def _next_value(text: str, position: int) -> tuple[Any, int] | None:
 
 
 def next_message(kind: Any, text: str, position: int) -> tuple[Any, int] | None:
-    """Like `_next_value`, with the value as a message."""
+    """Like `_next_value`, but convert the value to a message."""
     found = _next_value(text, position)
     return found and (_to_message(kind, found[0]), found[1])
 
 
 def parse_first(kind: Any, body: bytes) -> bytes:
-    """Return the first JSON value of a body in protobuf's encoding. What follows it is ignored, as in etcd."""
+    """Return the first JSON value of a body, protobuf-encoded. Trailing data is ignored, as in etcd."""
     if body.count(b",") + body.count(b"{") > _VALUES_MAX:
         raise Refused(Status(statuses.RESOURCE_EXHAUSTED, f"the request has more than {_VALUES_MAX} JSON values"))
     text = body.decode("utf-8", "replace")
@@ -79,12 +79,12 @@ def _to_message(kind: Any, value: Any) -> Any:
     """Convert a JSON value to a message.
 
     Raises:
-        Refused: It does not fit the message.
+        Refused: The value does not match the message type.
     """
     try:
         _check(kind.DESCRIPTOR, value)
         return json_format.ParseDict(value, kind(), ignore_unknown_fields=True)
-    except (json_format.ParseError, RecursionError, SystemError) as error:  # the last one for a name like "\ud800"
+    except (json_format.ParseError, RecursionError, SystemError) as error:  # the last for a name like "\ud800"
         raise Refused(Status(statuses.INVALID_ARGUMENT, str(error))) from None
 
 
@@ -92,16 +92,17 @@ _BASE64 = re.compile(r"[\w+/-]*={0,2}", re.ASCII)
 
 
 def _is_base64(text: str) -> bool:
-    """Whether a string is base64, with or without padding, for URLs or not."""
-    text = text.replace("\r", "").replace("\n", "")  # the command `base64` breaks long lines
+    """Return whether a string is standard or URL-safe base64, with or without padding."""
+    text = text.replace("\r", "").replace("\n", "")  # the `base64` command wraps long lines
     return _BASE64.fullmatch(text) is not None and (len(text) % 4 == 0 or not text.endswith("="))
 
 
 def _check(descriptor: Descriptor, value: Any) -> None:
-    """Refuse what Python's protobuf accepts by mistake: messages that are no objects, and strings that are no base64.
+    """Reject input that Python's protobuf wrongly accepts: non-object messages and invalid base64 strings.
 
-    It skips characters that do not belong to base64: ``{"key": "key 1"}`` would write another key. It also rounds
-    integers such as ``"7.5e18"`` to a float, which would name another lease; they are replaced by their exact value.
+    Python's protobuf skips non-base64 characters, so ``{"key": "key 1"}`` would write a different key. It also rounds
+    integers such as ``"7.5e18"`` to a float, which would refer to a different lease; these are replaced with their
+    exact value.
     """
     if not isinstance(value, dict):
         raise json_format.ParseError(f"{descriptor.name} must be a JSON object")

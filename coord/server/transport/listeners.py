@@ -18,14 +18,14 @@ _BACKLOG = 1024
 
 
 class ListenError(OSError):
-    """An address cannot be listened on. The text is etcd's."""
+    """An address cannot be bound. The message matches etcd's."""
 
 
 def check_free(url: Url) -> None:
-    """Check that `url` can be listened on. Removes a socket file that is left over from a server that has ended.
+    """Check that `url` can be bound, removing any stale socket file left by a previous server.
 
     Raises:
-        ListenError: The address cannot be listened on.
+        ListenError: The address cannot be bound.
     """
     if url.is_unix:
         _free_path(url.path)
@@ -38,10 +38,10 @@ def listen(url: Url) -> tuple[Url, list[socket.socket]]:
     """Listen on `url`.
 
     Returns:
-        The URL with the port that was chosen for port 0, and a socket for each address of the host.
+        The URL with the actual port, and a socket for each address of the host.
 
     Raises:
-        ListenError: The address cannot be listened on.
+        ListenError: The address cannot be bound.
     """
     if url.is_unix:
         _free_path(url.path)
@@ -67,7 +67,7 @@ def close(url: Url, sockets: list[socket.socket]) -> None:
 
 
 async def readable(sock: socket.socket) -> None:
-    """Wait until a socket has data, an end of stream, or a connection to accept."""
+    """Wait until a socket is readable: it has data, EOF, or a connection to accept."""
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(sock, ready.set)
     try:
@@ -102,7 +102,7 @@ def _bind_port(host: str, port: int) -> list[socket.socket]:
 
 
 def _bind_any_address(host: str, port: int) -> socket.socket:
-    """Bind one socket for IPv4 and IPv6, as Go does, or for IPv4 only on machines without IPv6."""
+    """Bind a dual-stack socket, as Go does, or an IPv4 socket on machines without IPv6."""
     try:
         return _bind(socket.AF_INET6, ("::", port), dual_stack=True)
     except OSError as error:
@@ -136,7 +136,7 @@ def _free_path(path: str) -> None:
     """Remove a socket file that no server listens on.
 
     Raises:
-        ListenError: A server listens on it, or the file is not a socket.
+        ListenError: A server is listening on it, or the file is not a socket.
     """
     try:
         is_socket = local_sockets.is_socket_file(path)
@@ -154,13 +154,13 @@ def _free_path(path: str) -> None:
         except FileNotFoundError:
             return
         except OSError as error:
-            # A full backlog or a timeout means that a server listens.
+            # A full backlog or a timeout means that a server is listening.
             raise ListenError(f"listen unix {path}: bind: address already in use") from error
     raise ListenError(f"listen unix {path}: bind: address already in use")
 
 
 def client_address(transport: Any) -> str:
-    """Address of the client in gRPC's form: ``ipv4:127.0.0.1:40000``, ``ipv6:[::1]:40000`` or ``unix:``."""
+    """Return the client's address in gRPC's format: ``ipv4:127.0.0.1:40000``, ``ipv6:[::1]:40000`` or ``unix:``."""
     match transport.get_extra_info("peername"):
         case (host, port, *more):
             return f"{'ipv6' if more else 'ipv4'}:{Url('http', host, port).grpc_address}"

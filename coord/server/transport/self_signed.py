@@ -1,8 +1,8 @@
-"""Certificates that the server makes itself, for --auto-tls and --peer-auto-tls.
+"""Self-signed certificates for --auto-tls and --peer-auto-tls.
 
-They encrypt connections but prove nothing: whoever can redirect a connection can pretend to be the other side. As in
-etcd, members therefore do not verify them, so they never expire in effect. Earlier versions of coord do verify them.
-For those, the certificates of all members have one name and one issuer, whose key everybody can compute.
+They encrypt connections but do not authenticate them: anyone who can redirect a connection can impersonate the other
+side. As in etcd, members therefore do not verify them, so they effectively never expire. Earlier versions of coord do
+verify them. For compatibility, all members' certificates share one name and one issuer, whose key anyone can derive.
 
 Source: etcd client/pkg/transport/listener.go SelfCert.
 """
@@ -28,16 +28,16 @@ from coord.server.transport.certificates import CertificateError
 _log = logger(__name__)
 
 _MEMBER = "member.coord.internal"
-"""The host name in the certificates of members. They are valid for every address, because addresses may change."""
+"""The host name in peer certificates. They are valid for any address, because addresses may change."""
 
 _ISSUER_SEED = int.from_bytes(b"issuer of --peer-auto-tls")
 
 
 def add_certificates(config: ServerConfig) -> None:
-    """Make the certificates that `config` asks for, unless they exist, and enter their files in it.
+    """Generate any missing certificates that `config` requires, and set their paths in `config`.
 
     Raises:
-        CertificateError: The package `cryptography` is missing, or a file cannot be written.
+        CertificateError: The `cryptography` package is missing, or a file cannot be written.
     """
     fixtures, years = Path(config.directory, "fixtures"), config.self_signed_cert_validity
     if config.client_security.makes_certificate:
@@ -52,18 +52,18 @@ def add_certificates(config: ServerConfig) -> None:
 
 
 def _files(directory: Path, hosts: Sequence[str], years: int, issuer_seed: int = 0) -> list[str]:
-    """Return the paths of a certificate, its key and its issuer's certificate, which are made if they do not exist."""
+    """Return the paths of a certificate, its key and its issuer's certificate, generating them if needed."""
     paths = [directory / name for name in ("cert.pem", "key.pem", "ca.pem")]
     try:
         if not all(path.exists() for path in paths):
-            make_directories(RealFiles(), directory)  # on the first start also the data directory
+            make_directories(RealFiles(), directory)  # also creates the data directory on first start
             for path, content in zip(paths, _make(hosts, years, issuer_seed), strict=True):
                 with open(open_private(path, os.O_CREAT | os.O_TRUNC), "wb") as file:
                     file.write(content)
-            _log.warning("made a certificate; it encrypts but does not authenticate", path=str(paths[0]))
+            _log.warning("generated a certificate; it encrypts but does not authenticate", path=str(paths[0]))
     except ImportError as error:
         raise CertificateError(
-            "--auto-tls and --peer-auto-tls need the package cryptography, which is not installed"
+            "--auto-tls and --peer-auto-tls require the cryptography package, which is not installed"
         ) from error
     except OSError as error:
         raise CertificateError(f"cannot write certificates to {directory}: {error.strerror}") from error

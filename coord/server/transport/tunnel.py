@@ -1,7 +1,7 @@
-"""gRPC channels whose TLS is done by Python's `ssl`.
+"""gRPC channels that use Python's `ssl` module for TLS.
 
-grpcio judges certificates differently than etcd and cannot be configured otherwise: it needs the root of each chain,
-accepts SHA-1, and cannot skip the verification. So it speaks plain HTTP/2 to a socket of this process, and each
+grpcio validates certificates differently from etcd and cannot be configured otherwise: it needs the root of each chain,
+accepts SHA-1, and cannot skip verification. It therefore speaks plaintext HTTP/2 to a socket in this process, and each
 connection is relayed from there over TLS.
 """
 
@@ -97,10 +97,10 @@ class TlsChannel:
             from_server, to_server = await addresses.connect(self._url, **tls)
         sending = asyncio.create_task(_send(from_grpc, to_server))
         try:
-            # With TLS 1.3 the handshake ends before the server has checked our certificate.
+            # With TLS 1.3 the handshake completes before the server has checked our certificate.
             first = await from_server.read(1)
             if not first:
-                raise ConnectionError("no response after the TLS handshake; the log of that server may say why")
+                raise ConnectionError("no response after the TLS handshake; check that server's log")
             self._report("")
             to_grpc.write(first)
             with contextlib.suppress(ConnectionError):  # the calls report a lost connection

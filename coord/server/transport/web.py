@@ -1,8 +1,8 @@
-"""Who may use the server over HTTP/1.1, and which part of the server answers.
+"""Access control and routing for HTTP/1.1 requests.
 
 A web page can send requests to servers that only its visitor's machine can reach. By default, requests to a loopback
-address are therefore refused if they come from a web page (`Origin`), or if they were sent to a name that is not the
-server's (`Host`): with "DNS rebinding" an attacker's name points to 127.0.0.1. Settings replace these defaults.
+address are therefore rejected if they come from a web page (`Origin`), or if they were sent to a name that is not the
+server's (`Host`): with "DNS rebinding" an attacker's name points to 127.0.0.1. Both defaults are configurable.
 
 Source: etcd server/embed/serve.go accessController; CVE-2018-5702.
 """
@@ -41,7 +41,7 @@ Web pages may not use this server. To allow one, name its origin, e.g. --cors "{
 
 Query = dict[str, list[str]]
 Page = tuple[int, str, str]
-"""HTTP status, content type and text."""
+"""HTTP status, content type and body."""
 PageMaker = Callable[[Query], Awaitable[Page]]
 
 
@@ -49,9 +49,9 @@ class Access:
     """Decides which requests are accepted.
 
     Attributes:
-        hosts: accepted names in the Host header, ``*`` for all; empty for the default.
-        origins: origins of web pages that may use the server, ``*`` for all; empty for the default.
-        own_names: names of this server.
+        hosts: Allowed Host header values; ``*`` for all, empty for the default.
+        origins: Allowed CORS origins; ``*`` for all, empty for the default.
+        own_names: This server's host names.
     """
 
     def __init__(self, hosts: Sequence[str], origins: Sequence[str], own_names: Iterable[str]) -> None:
@@ -61,11 +61,11 @@ class Access:
 
     @classmethod
     def of(cls, config: ServerConfig) -> Access:
-        """Return the rules of a server."""
+        """Return a server's access rules."""
         return cls(config.host_whitelist, config.cors, [parse_url(url).host for url in config.advertise_client_urls])
 
     async def refuse(self, exchange: Exchange) -> bool:
-        """Answer a request that is not accepted; returns False for one that is. Adds the headers for web pages."""
+        """Add CORS headers, and send an error if the request is not allowed. Return whether it was rejected."""
         local = _is_loopback(exchange)
         host, origin = _host_name(exchange.header(b"host")), exchange.header(b"origin")
         if exchange.transport.get_extra_info("sslcontext") is None and not self._knows_host(host, local):
@@ -81,7 +81,7 @@ class Access:
                 ("Access-Control-Allow-Headers", "accept, content-type, authorization"),
             ]
         elif origin:
-            _log.warning("rejecting HTTP request of a web page", origin=origin)
+            _log.warning("rejecting HTTP request from a web page", origin=origin)
             await exchange.respond(403, _UNKNOWN_ORIGIN.format(origin), PLAIN)
             return True
         return False
@@ -89,11 +89,11 @@ class Access:
     def _knows_host(self, host: str, local: bool) -> bool:
         if self.hosts:
             return "*" in self.hosts or host in self.hosts
-        return not local or host in self.own_names or Url("http", host).host_is_ip  # nobody can rebind an address
+        return not local or host in self.own_names or Url("http", host).host_is_ip  # an IP address cannot be rebound
 
 
 def _is_browser(exchange: Exchange) -> bool:
-    """Whether a browser sent the request. Other clients get etcd's CORS headers, which mean nothing to them.
+    """Return whether a browser sent the request. Other clients get etcd's CORS headers, which they ignore.
 
     `Origin` is not enough. A page can load a URL as an image, without that header, and then read it from the cache.
     """
@@ -102,7 +102,7 @@ def _is_browser(exchange: Exchange) -> bool:
 
 
 def _is_loopback(exchange: Exchange) -> bool:
-    """Whether the request was sent to a loopback address. Web pages cannot use Unix sockets."""
+    """Return whether the request was sent to a loopback address. Web pages cannot use Unix sockets."""
     address = exchange.transport.get_extra_info("sockname")
     if not isinstance(address, tuple):
         return False
@@ -124,20 +124,20 @@ def web_handler(
     v2: Handler | None = None,
     started: asyncio.Event | None = None,
 ) -> Handler:
-    """Return the handler for the requests of an address.
+    """Return the request handler for an address.
 
     Args:
         access: Decides which requests are accepted.
-        find_page: Returns the function that makes the page of a path, None for an unknown path.
-        gateway: Answers the requests below /v3/.
-        v2: Answers the requests below /v2/.
-        started: Requests below /v2/ and /v3/ wait for it.
+        find_page: Returns the function that renders a path, or None for an unknown path.
+        gateway: Handles requests under /v3/.
+        v2: Handles requests under /v2/.
+        started: Requests under /v2/ and /v3/ wait for this.
     """
 
     async def handle(exchange: Exchange) -> None:
         if await access.refuse(exchange):
             return
-        if exchange.path.startswith("/v3beta/"):  # etcd still accepts the URLs of its release 3.3
+        if exchange.path.startswith("/v3beta/"):  # etcd still accepts its 3.3 URLs
             exchange.path = exchange.path.replace("/v3beta/", "/v3/", 1)
         if started is not None and exchange.path.startswith(("/v2/", "/v3/")):
             await started.wait()
@@ -159,10 +159,10 @@ def web_handler(
 
 
 async def not_found(exchange: Exchange) -> None:
-    """Answer a request for an unknown path."""
+    """Send a 404 response for an unknown path."""
     await exchange.respond(404, "404 page not found\n", PLAIN)
 
 
 async def method_not_allowed(exchange: Exchange, allowed: str) -> None:
-    """Answer a request whose method is not among the `allowed` ones."""
+    """Send a 405 response for a method that is not in `allowed`."""
     await exchange.respond(405, "Method Not Allowed\n", [*PLAIN, ("Allow", allowed)])

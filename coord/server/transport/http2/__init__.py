@@ -1,1 +1,1 @@
-"""The server's side of HTTP/2. Start with `connection.py`."""
+"""Server-side HTTP/2. Start with `connection.py`."""

@@ -1,20 +1,21 @@
-"""The server's side of HTTP/2, as far as gRPC needs it.
+"""Server-side HTTP/2, limited to what gRPC needs.
 
-`Connection` is an asyncio protocol. It passes what the client sends to a `FrameReader`, which parses the frames and
-opens a `Stream` for each request. A `FrameWriter` sends the responses within the flow-control windows of the client. A
-`KeepaliveMonitor` ends connections whose clients are gone or ping too often.
+`Connection` is an asyncio protocol. It passes incoming data to a `FrameReader`, which parses the frames and opens a
+`Stream` for each request. A `FrameWriter` sends the responses within the client's flow-control windows. A
+`KeepaliveMonitor` closes connections whose clients are gone or ping too often.
 
-No client can block the event loop or fill the memory: each connection is served in slices of a few milliseconds, and
-requests of a client that does not read its responses are deferred.
+No client can block the event loop or exhaust memory: each connection is served in slices of a few milliseconds, and
+requests from a client that does not read its responses are deferred.
 
-h2spec 2.2.1 passes 132 of its 145 tests and skips 4, which need a response with a body; etcd passes 114. These fail:
+Of the 145 tests in h2spec 2.2.1, 132 pass and 4 are skipped because they need a response with a body; etcd passes 114.
+These fail:
 
-- four expect a successful response, or a stream that stays open. Their requests are not gRPC, so they are refused;
-- two demand that the length of the body equals `content-length`. gRPC messages have a length of their own;
-- one expects no answer to an invalid preface. The same port serves HTTP/1.1, which answers with an error;
-- two are about priorities, which RFC 9113 has removed.
+- four expect a successful response, or a stream that stays open. Their requests are not gRPC, so they are rejected;
+- two require the body length to equal `content-length`. gRPC messages carry their own length;
+- one expects no response to an invalid preface. The same port serves HTTP/1.1, which responds with an error;
+- two concern priorities, which RFC 9113 deprecates.
 
-Source: RFC 9113; grpc-go internal/transport/http2_server.go for keepalive and for how a connection ends.
+Source: RFC 9113; grpc-go internal/transport/http2_server.go for keepalive and for connection shutdown.
 """
 
 from __future__ import annotations
@@ -34,57 +35,57 @@ from coord.server.transport.http2.writer import FrameWriter
 
 _SLICE_S = 0.003
 """How long one connection may be served before others get their turn. Without a limit, six megabytes of small requests
-blocked all other clients for 5 s."""
+block all other clients for 5 s."""
 
 _CANCELLATIONS_PER_SLICE = 100
-"""How many calls of a closed connection are cancelled at a time. 50,000 at once blocked the loop for 1.7 s."""
+"""Number of calls cancelled at a time when a connection closes. Cancelling 50,000 blocks the loop for 1.7 s."""
 
 _WRITE_BUFFER_BYTES = 1 << 16
-"""Frames are collected up to this size and written together."""
+"""Frames are buffered up to this size and written together."""
 
 _UNREAD_BYTES = 1 << 20
-"""If the client has more output than this to read, nothing more is read from it. The limit is not lower because a
-client that reads slowly still has to renew its leases."""
+"""Reading from a client is paused while it has more than this much unread output. The limit is high because a slow
+reader still has to renew its leases."""
 
 _KEEPALIVE_PING = b"are you?"
 
 
 class HttpServer(Protocol):
-    """What a connection needs of the server that accepted it.
+    """The interface that a connection requires from the server that accepted it.
 
     Attributes:
-        keepalive: limits and keepalive settings of its connections.
+        keepalive: Connection limits and keepalive settings.
     """
 
     keepalive: KeepalivePolicy
 
     def parse_headers(self, headers: Sequence[Header]) -> Any:
-        """Parse the headers of a request. The result may be reused for requests with equal headers."""
+        """Parse the headers of a request. The result may be reused for requests with identical headers."""
         ...
 
     def open_stream(self, connection: Connection, stream_id: int, headers: Any) -> None:
-        """Add a stream for a request to `connection.streams`, or refuse the request."""
+        """Add a stream for a request to `connection.streams`, or reject the request."""
         ...
 
     def connection_opened(self, connection: Connection) -> None:
-        """A client connected."""
+        """Register a new connection."""
         ...
 
     def connection_closed(self, connection: Connection) -> None:
-        """The connection is closed."""
+        """Unregister a closed connection."""
         ...
 
     def switch_protocol(self, connection: Connection, received: bytes) -> None:
-        """Continue a connection whose client does not speak HTTP/2, or close it."""
+        """Take over a connection whose client does not speak HTTP/2, or close it."""
         ...
 
 
 class Connection(asyncio.Protocol):
-    """The server's side of one connection.
+    """The server side of one connection.
 
     Attributes:
-        transport: the asyncio transport, which also knows the client's address and certificate.
-        writer: sends the frames of all streams.
+        transport: The asyncio transport, which also provides the client's address and certificate.
+        writer: Sends the frames of all streams.
     """
 
     def __init__(self, server: HttpServer, loop: asyncio.AbstractEventLoop) -> None:
@@ -96,7 +97,7 @@ class Connection(asyncio.Protocol):
         self._reader = FrameReader(
             server.keepalive, server.parse_headers, partial(server.open_stream, self), self.writer, self._monitor
         )
-        self._input = b""  # received and not parsed
+        self._input = b""  # received but not yet parsed
         self._output: list[bytes] = []  # to be written together
         self._output_bytes = 0
         self._processing = False
@@ -108,7 +109,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def streams(self) -> dict[int, Stream]:
-        """The open streams by id."""
+        """The open streams by ID."""
         return self._reader.streams
 
     # Called by the event loop
@@ -183,7 +184,7 @@ class Connection(asyncio.Protocol):
         self._set_reading(self._closed or not unfinished)
 
     def _read_preface(self) -> bool:
-        """Read the connection preface of the client and send the server's; False if it is not complete yet."""
+        """Read the client's connection preface and send the server's. Return False if it is still incomplete."""
         preface = frames.PREFACE
         if not self._input.startswith(preface):
             if not preface.startswith(self._input):
@@ -214,7 +215,7 @@ class Connection(asyncio.Protocol):
     # Output
 
     def _write(self, data: bytes) -> None:
-        """Write bytes, together with others if more are likely to follow: a write costs more than a response."""
+        """Write bytes, coalescing them if more are likely to follow: a write costs more than building a response."""
         self._output.append(data)
         self._output_bytes += len(data)
         if self._output_bytes > _WRITE_BUFFER_BYTES:
@@ -245,7 +246,7 @@ class Connection(asyncio.Protocol):
     # Closing
 
     def drain(self) -> None:
-        """Send GOAWAY, answer the requests that were sent before the client received it, and close."""
+        """Send GOAWAY, finish the requests that the client sent before receiving it, and close."""
         if self._closed:
             return  # it waits for the client to read the last bytes
         self._draining = True
@@ -260,7 +261,7 @@ class Connection(asyncio.Protocol):
             self._close(frames.NO_ERROR, "")
 
     def _close(self, code: int, text: str) -> None:
-        """Send GOAWAY with the reason and the end of the output, and close when the client has closed or is too slow.
+        """Send GOAWAY with the reason, half-close, and close once the client does or a timeout expires.
 
         Closing a socket that has unread input discards what the client has not read yet, such as the end of a response.
         """
@@ -272,7 +273,7 @@ class Connection(asyncio.Protocol):
         self.writer.close()
         if self.transport.can_write_eof():  # not with TLS
             self.transport.write_eof()
-        self._set_reading(True)  # otherwise the loop would not notice that the client closes
+        self._set_reading(True)  # otherwise the loop would not notice the client closing
         self._monitor.abort_when_flushed(self.transport.get_write_buffer_size)
 
     def _cancel_streams(self) -> None:

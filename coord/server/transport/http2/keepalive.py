@@ -10,15 +10,15 @@ from coord.server.transport.http2.stream import ignore
 
 @dataclass(frozen=True, slots=True)
 class KeepalivePolicy:
-    """Limits of a connection and its keepalive settings, named after those of gRPC.
+    """Connection limits and keepalive settings, named after their gRPC equivalents.
 
     Attributes:
-        max_concurrent_streams: calls that one connection may have open.
-        min_ping_interval_s: clients that ping more often are disconnected.
-        permit_without_stream: this interval also holds for clients without an open call. By default they may only ping
-            every two hours.
-        ping_after_s: the server pings a client that was silent for so long; 0 for never.
-        ping_timeout_s: the connection is aborted if the client stays silent for so long after a ping.
+        max_concurrent_streams: Maximum number of open calls per connection.
+        min_ping_interval_s: Clients that ping more often are disconnected.
+        permit_without_stream: Apply this interval to clients without an open call. By default they may only ping every
+            two hours.
+        ping_after_s: Ping a client that has been silent for this long; 0 for never.
+        ping_timeout_s: Abort the connection if the client stays silent for this long after a ping.
     """
 
     max_concurrent_streams: int = 10_000
@@ -37,10 +37,10 @@ _MIN_PING_INTERVAL_WITHOUT_STREAM_S = 7200.0
 
 
 class KeepaliveMonitor:
-    """Watches one client with a single timer: aborts the connection if it is gone, and counts its pings.
+    """Monitors one client with a single timer: counts its pings, and aborts the connection if it is gone.
 
     Attributes:
-        last_activity: instant of the loop at which the client last showed that it is there.
+        last_activity: The loop time of the client's last activity.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class KeepaliveMonitor:
         ping: Callable[[], None],
         abort: Callable[[], None],
     ) -> None:
-        """`ping` sends a ping to the client, `abort` closes the connection at once."""
+        """`ping` sends a ping to the client, `abort` closes the connection immediately."""
         self._loop = loop
         self._policy = policy
         self._ping = ping
@@ -65,13 +65,13 @@ class KeepaliveMonitor:
         self._set_timer(self._loop.call_later(_CLIENT_TIMEOUT_S, self._abort))
 
     def schedule_ping(self) -> None:
-        """Ping the client when it was silent for too long, and go on doing so."""
+        """Start pinging the client whenever it has been silent for too long."""
         after = self._policy.ping_after_s
         left = self.last_activity + after - self._loop.time()
         self._set_timer(self._loop.call_later(max(left, 0), self._check_activity) if after > 0 else None)
 
     def abort_when_flushed(self, unsent_bytes: Callable[[], int]) -> None:
-        """Abort the connection a moment after the last bytes were sent, or when the client takes too long to read them.
+        """Abort the connection shortly after the last bytes are sent, or when the client takes too long to read them.
 
         `unsent_bytes` returns how many bytes are left in the transport's write buffer.
         """
@@ -85,17 +85,17 @@ class KeepaliveMonitor:
             self._abort()
 
     def stop(self) -> None:
-        """The connection is closed."""
+        """Stop monitoring a closed connection."""
         self._set_timer(None)
         self._ping = self._abort = ignore
 
     def pings_too_often(self, *, has_streams: bool, sent_data: bool) -> bool:
-        """Count a ping from the client; returns whether it was one too many.
+        """Count a ping from the client, and return whether it exceeds the limit.
 
         Args:
             has_streams: The client has open calls.
-            sent_data: The server sent data since the last ping. gRPC clients ping after they received data, to measure
-                the bandwidth, so such a ping is always allowed.
+            sent_data: The server sent data since the last ping. gRPC clients ping after receiving data to estimate
+                bandwidth, so such a ping is always allowed.
         """
         now, previous = self.last_activity, self._last_ping
         self._last_ping = now

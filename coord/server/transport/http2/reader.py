@@ -15,19 +15,19 @@ from coord.server.transport.http2.stream import CONNECTION_WINDOW, DRAIN_PING, P
 from coord.server.transport.http2.writer import FrameWriter
 
 _DEFERRED_BYTES = 16 << 20
-"""Deferred requests of one connection may have this many bytes; further requests are refused."""
+"""Maximum bytes of deferred requests per connection. Further requests are rejected."""
 
 _DEFERRED_OVERHEAD_BYTES = 1 << 10
-"""Counted for each deferred request in addition to its payload."""
+"""Overhead counted for each deferred request, in addition to its payload."""
 
 
 class FrameReader:
     """Parses the frames of one client.
 
     Attributes:
-        streams: the open streams by id.
-        last_stream_id: the highest id that the client used.
-        goaway_acknowledged: the client has received GOAWAY, and all requests that it sent before have arrived.
+        streams: The open streams by ID.
+        last_stream_id: The highest stream ID that the client has used.
+        goaway_acknowledged: The client has received GOAWAY, and all requests that it sent earlier have arrived.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class FrameReader:
         writer: FrameWriter,
         monitor: KeepaliveMonitor,
     ) -> None:
-        """`open_stream` is called with the id and the parsed headers of a request, and adds it to `streams`."""
+        """`open_stream` is called with a request's stream ID and parsed headers, and adds the stream to `streams`."""
         self.streams: dict[int, Stream] = {}
         self.last_stream_id = 0
         self.goaway_acknowledged = False
@@ -48,16 +48,16 @@ class FrameReader:
         self._monitor = monitor
         self._decoder = Decoder(lambda headers: parse_headers(headers) if _is_well_formed(headers) else None)
         self._header_block: bytearray | None = None  # waits for CONTINUATION frames
-        self._header_block_start = (0, 0)  # its stream id and flags
-        self._consumed = 0  # bytes for which the connection window was not updated yet
+        self._header_block_start = (0, 0)  # its stream ID and flags
+        self._consumed = 0  # bytes not yet credited to the connection window
         self._deferred: deque[tuple[Stream, bytes]] = deque()  # requests that wait until the client reads responses
         self._deferred_bytes = 0
 
     def process(self, data: bytes, deadline: float) -> tuple[int, bool]:
-        """Handle the complete frames in `data` until `deadline`, an instant of `perf_counter`.
+        """Handle the complete frames in `data` until `deadline`, a `perf_counter` timestamp.
 
         Returns:
-            The number of bytes that were handled, and whether work is left because the time was over.
+            The number of bytes consumed, and whether work remains because the deadline passed.
 
         Raises:
             ProtocolError: The client violated the protocol.
@@ -70,7 +70,7 @@ class FrameReader:
         return position, unfinished
 
     def cancel_streams(self, limit: int) -> bool:
-        """Cancel up to `limit` streams of a closed connection; returns whether any are left."""
+        """Cancel up to `limit` streams of a closed connection, and return whether any are left."""
         self._deferred.clear()
         self._open_stream = ignore
         for _ in range(min(limit, len(self.streams))):
@@ -117,7 +117,7 @@ class FrameReader:
         return position, False
 
     def _complete(self, stream: Stream, payload: bytes) -> None:
-        """Pass on the end of a request. It is deferred or refused if the client does not read its responses."""
+        """Dispatch the end of a request. It is deferred or rejected if the client is not reading its responses."""
         stream.complete = True
         if not stream.deferrable or not self._writer.congested:
             stream.data_received(payload)
@@ -128,7 +128,7 @@ class FrameReader:
             self._reset_stream(stream.stream_id, frames.REFUSED_STREAM)
 
     def _process_deferred(self, deadline: float) -> bool:
-        """Handle deferred requests if the client has read enough; returns whether the time was over before the end."""
+        """Handle deferred requests if the client has read enough. Return whether the deadline passed first."""
         while self._deferred and not self._writer.congested:
             if perf_counter() > deadline:
                 return True
@@ -139,7 +139,7 @@ class FrameReader:
         return False
 
     def _late_data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        """Discard data for a stream whose request has ended, or which was answered before its end."""
+        """Discard data for a stream whose request has ended, or which got an early response."""
         self._check_opened(stream_id)
         if flags & PADDED:
             _unpadded(payload)
@@ -155,7 +155,7 @@ class FrameReader:
             raise ProtocolError(frames.PROTOCOL_ERROR, f"stream {stream_id} was not opened")
 
     def _reset_stream(self, stream_id: int, code: int) -> None:
-        """End a stream with an error; the other streams of the connection go on."""
+        """Reset a stream with an error, leaving the connection's other streams unaffected."""
         self._writer.reset_stream(stream_id, code)
         self._cancel_stream(stream_id)
 
@@ -205,7 +205,7 @@ class FrameReader:
             self._open(stream_id, headers)
             stream = self.streams.get(stream_id)
         elif stream.complete or not flags & END_STREAM:
-            # On an open stream only trailers are allowed, and they end it. As in grpc-go, they may not come late.
+            # On an open stream only trailers are allowed, and they end it. As in grpc-go, late trailers are an error.
             raise ProtocolError(frames.STREAM_CLOSED, f"unexpected headers on stream {stream_id}")
         if flags & END_STREAM and stream is not None:
             self._complete(stream, b"")
@@ -232,7 +232,7 @@ class FrameReader:
             raise ProtocolError(frames.FRAME_SIZE_ERROR, f"SETTINGS frame with {len(payload)} bytes")
         if flags & ACK:
             return
-        # The acknowledgement goes first: a larger window may release data at once, and the client accepts that data
+        # The acknowledgement goes first: a larger window may release data immediately, and the client accepts that data
         # only after the acknowledgement.
         self._writer.write(frames.frame(frames.SETTINGS, ACK, 0))
         settings = dict(frames.SETTING.iter_unpack(payload))
@@ -279,13 +279,13 @@ _CONNECTION_HEADERS = frozenset((b"connection", b"keep-alive", b"proxy-connectio
 
 
 def _is_well_formed(headers: Sequence[Header]) -> bool:
-    """Whether a request may have these headers. Source: RFC 9113 sections 8.2 and 8.3."""
+    """Return whether these request headers are valid. Source: RFC 9113 sections 8.2 and 8.3."""
     values = dict(headers)
     valid = values.get(b":path") != b"" and values.get(b"te", b"trailers") == b"trailers"
     return valid and _are_allowed(tuple([name for name, _ in headers]))
 
 
-@lru_cache(maxsize=100)  # clients repeat the names of their headers, even if a value is new in each request
+@lru_cache(maxsize=100)  # clients reuse header names even when the value changes with each request
 def _are_allowed(names: tuple[bytes, ...]) -> bool:
     pseudo = sorted(takewhile(lambda name: name.startswith(b":"), names))
     return pseudo in _PSEUDO_HEADERS and not any(

@@ -1,4 +1,4 @@
-"""The state of one HTTP/2 stream, and what the reader and the writer of a connection share."""
+"""The state of one HTTP/2 stream, and definitions shared by a connection's reader and writer."""
 
 from collections import deque
 from collections.abc import Callable
@@ -8,8 +8,8 @@ STREAM_WINDOW = 1 << 20
 """Receive window of one stream."""
 
 CONNECTION_WINDOW = 1 << 30
-"""Receive window of a connection. It is so large that only the windows of the streams ever limit a client: otherwise
-one stream whose requests are not read would block the others."""
+"""Receive window of a connection. It is large enough that only stream windows ever limit a client; otherwise one stream
+whose requests are not read would block the others."""
 DRAIN_PING = b"farewell"
 """Sent after GOAWAY. Its acknowledgement shows that all requests sent before the client saw the GOAWAY have arrived."""
 
@@ -18,13 +18,13 @@ class Stream:
     """One request and its response. Subclasses handle the request.
 
     Attributes:
-        deferrable: a complete request may be held back while the client does not read its other responses.
-        stream_id: its id.
-        window_offset: difference between its send window and the initial window of all streams.
-        complete: the client has sent the whole request.
-        unsent: parts of a message that wait for the send window; None or empty if everything was sent.
-        last_frame: the frame that follows these parts and ends the stream, if the response is complete.
-        on_sent: called once when all parts were sent.
+        deferrable: A complete request may be held back while the client is not reading its other responses.
+        stream_id: The stream ID.
+        window_offset: Difference between its send window and the initial window of all streams.
+        complete: The client has sent the whole request.
+        unsent: Message chunks waiting for the send window; None or empty if everything has been sent.
+        last_frame: The frame that follows these chunks and ends the stream, if the response is complete.
+        on_sent: Called once, when all chunks have been sent.
     """
 
     __slots__ = ("complete", "last_frame", "on_sent", "stream_id", "unsent", "window_offset")
@@ -39,14 +39,14 @@ class Stream:
         self.on_sent: Callable[[], None] | None = None
 
     def data_received(self, data: bytes) -> None:
-        """Handle bytes of the request; they are the last if `complete` is set. Does nothing by default."""
+        """Handle request bytes, which are the last if `complete` is set. Does nothing by default."""
 
     def cancelled(self) -> None:
-        """The client cancelled the call or disconnected."""
+        """Handle a cancellation or disconnect by the client."""
 
 
 class ProtocolError(Exception):
-    """The client violated the protocol; the connection ends with the HTTP/2 error `code`."""
+    """The client violated the protocol; the connection is closed with HTTP/2 error `code`."""
 
     def __init__(self, code: int, text: str) -> None:
         super().__init__(text)

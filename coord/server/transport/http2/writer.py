@@ -18,16 +18,16 @@ _SEND_FRAMES = 500
 class FrameWriter:
     """Sends the frames of one connection.
 
-    A message that fits into the flow-control windows is written at once, which is the usual case. Other messages are
-    queued, and the streams with queued data take turns, one frame each.
+    A message that fits into the flow-control windows is written immediately, which is the usual case. Other messages
+    are queued, and the streams with queued data are served round-robin, one frame at a time.
 
     Attributes:
-        window: send window of the connection.
-        initial_window: initial send window of every stream.
-        payload_max: maximum payload of a frame.
-        paused: the transport's write buffer is full.
-        sent_data: headers or data were sent since this was last set to False.
-        backlog: bytes of complete responses that wait until the client reads them.
+        window: The connection's send window.
+        initial_window: Initial send window of every stream.
+        payload_max: Maximum frame payload size.
+        paused: The transport's write buffer is full.
+        sent_data: Headers or data were sent since this was last set to False.
+        backlog: Bytes of complete responses waiting for the client to read them.
     """
 
     __slots__ = (
@@ -49,7 +49,7 @@ class FrameWriter:
         self._response_sent = response_sent
         self._schedule = schedule
         self._ready: OrderedDict[Stream, None] = OrderedDict()  # streams with queued data
-        self._blocked: dict[Stream, None] = {}  # the same, but their own window is used up
+        self._blocked: dict[Stream, None] = {}  # likewise, but blocked on their own window
         self.window = DEFAULT_WINDOW
         self.initial_window = DEFAULT_WINDOW
         self.payload_max = frames.PAYLOAD_MAX
@@ -60,9 +60,9 @@ class FrameWriter:
 
     @property
     def congested(self) -> bool:
-        """The client reads so few of its responses that further requests must wait.
+        """Whether the client has so many unread responses that further requests must wait.
 
-        Without this, 250 KB of requests produced 4 GB of waiting responses. A single response may have any size.
+        Without this, 250 KB of requests could produce 4 GB of buffered responses. A single response may be of any size.
         Messages of open streams are not counted, because their senders wait for the window themselves.
         """
         return self._backlog_responses > 1 and (
@@ -89,10 +89,10 @@ class FrameWriter:
         self.end(stream, frames.end(stream.stream_id, 0, "", started=True))
 
     def send(self, stream: Stream, message: bytes, headers: bytes = b"") -> bool:
-        """Send one message of a stream, after a frame with `headers` if there is one.
+        """Send one message on a stream, preceded by a frame with `headers` if given.
 
         Returns:
-            False if part of the message is queued. `Stream.on_sent` is then called when all of it was sent.
+            False if part of the message is queued. `Stream.on_sent` is then called once all of it has been sent.
         """
         self.sent_data = True
         size = len(message) + PREFIX_BYTES
@@ -154,7 +154,7 @@ class FrameWriter:
         self._ready.pop(stream, None)
 
     def close(self) -> None:
-        """The connection is closed: ignore everything that is sent from now on."""
+        """Mark the connection as closed and ignore all further sends."""
         self._write = self._response_sent = self._schedule = ignore
         self._ready.clear()
         self._blocked.clear()
@@ -162,7 +162,7 @@ class FrameWriter:
     # Flow control
 
     def grow_window(self, increment: int) -> None:
-        """Enlarge the send window of the connection.
+        """Increase the connection's send window.
 
         Raises:
             OverflowError: The window became larger than HTTP/2 allows.
@@ -174,7 +174,7 @@ class FrameWriter:
             self.send_queued()
 
     def grow_stream_window(self, stream: Stream, increment: int) -> None:
-        """Enlarge the send window of one stream.
+        """Increase one stream's send window.
 
         Raises:
             OverflowError: The window became larger than HTTP/2 allows.
@@ -195,7 +195,7 @@ class FrameWriter:
         self.send_queued()
 
     def send_queued(self) -> None:
-        """Send queued data as far as the windows allow, up to a limit for each call."""
+        """Send queued data as far as the windows allow, up to a per-call limit."""
         ready, window_at_limit, frames_left = self._ready, self.window - _SEND_BYTES, _SEND_FRAMES
         while ready and self.window > 0 and not self.paused:
             if self.window < window_at_limit or not frames_left:
