@@ -157,7 +157,7 @@ async def main():
             try:
                 asyncio.run(use(client))
             except UsageError as error:
-                assert "make one client for each asyncio.run()" in str(error)
+                assert "create one client for each asyncio.run()" in str(error)
             else:
                 raise AssertionError("the parent's client was used")
             asyncio.run(use(coord.aio.connect(endpoint)))
