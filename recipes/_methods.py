@@ -372,7 +372,7 @@ class AsyncRecipes:
     async def instances(
         self: RecipeClient, service: str = "", *, layout: Layout = "coord", timeout: Timeout = DEFAULT
     ) -> tuple[Instance, ...]:
-        """Read the registered instances of a service, oldest first; those of all services if the name is empty.
+        """Return the registered instances of a service, or of all services if the name is empty, oldest first.
 
         See `coord.aio.instances`.
         """
@@ -499,7 +499,7 @@ class AsyncRecipes:
         return AsyncCounter(self, name, start=start, minimum=minimum, maximum=maximum)
 
     def sequence(self: RecipeClient, name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncIdSequence:
-        """Generates cluster-wide unique ids: ``await client.sequence("orders").next()``.
+        """Generates cluster-wide unique IDs: ``await client.sequence("orders").next()``.
 
         See `coord.aio.sequence`.
         """

@@ -183,7 +183,7 @@ class TokenBucket:
         return BucketState(max(state.full_at, state.clock) + self._rate.cost(tokens), state.clock, writer)
 
     def _current_state(self, seen: KeyValue | None) -> BucketState:
-        """Return the stored state, with the bucket's clock advanced to the present."""
+        """Return the stored state, with the bucket's clock advanced to the current time."""
         wall = int(self._wall_clock() * SECOND)
         if seen is None:
             return BucketState(wall, wall)

@@ -1,6 +1,6 @@
-"""Cluster-wide unique ids, reserved in blocks.
+"""Cluster-wide unique IDs, reserved in blocks.
 
-One key holds the last reserved id. A block is reserved by compare-and-swap. If the response is lost, the retry fails
+One key holds the last reserved ID. A block is reserved by compare-and-swap. If the response is lost, the retry fails
 and reserves the next block instead, so a lost response can leave a gap but never produces a duplicate.
 """
 
@@ -27,17 +27,17 @@ MAX_BLOCK: Final = 1_000_000
 
 
 def sequence_key(name: bytes) -> bytes:
-    """Return the key that holds the last reserved id."""
+    """Return the key that holds the last reserved ID."""
     return own_range(b"sequences", name)
 
 
 class IdAllocator:
-    """Reserves blocks of ids. Thread-safe.
+    """Reserves blocks of IDs. Thread-safe.
 
     Args:
         backend: Sends the requests.
         name: The name of the sequence.
-        start: The first id.
+        start: The first ID.
         salt: Seeds the backoff jitter. It must differ between clients.
     """
 
@@ -49,11 +49,11 @@ class IdAllocator:
         self._seen: KeyValue | None = None  # may be stale; each reservation compares its revision
 
     async def last(self, deadline: float | None) -> int:
-        """Return the last id reserved by any client, or ``start - 1`` if there is none."""
+        """Return the last ID reserved by any client, or ``start - 1`` if there is none."""
         return self._value((await self._backend.range(Get(self._key), deadline=deadline)).first)
 
     async def reserve(self, count: int, deadline: float | None) -> range:
-        """Reserve the next `count` ids. A timeout may leave a gap."""
+        """Reserve the next `count` IDs. A timeout may leave a gap."""
         retrier = Retrier(self._backend, deadline)
         conflicts = 0
         while True:
@@ -75,22 +75,22 @@ class IdAllocator:
 
 @dataclass
 class _Block:
-    """The unused ids of a reserved block, and the mutex of the callers that share them."""
+    """The unused IDs of a reserved block, and the mutex of the callers that share them."""
 
     mutex: Any
     unused: range = range(0)
 
 
 class AsyncIdSequence(Named):
-    """Generates cluster-wide unique ids: ``await client.sequence("orders").next()``.
+    """Generates cluster-wide unique IDs: ``await client.sequence("orders").next()``.
 
-    With ``block=1``, ids increase strictly across all clients. Unused ids leave gaps. Threads and tasks can share one
+    With ``block=1``, IDs increase strictly across all clients. Unused IDs leave gaps. Threads and tasks can share one
     sequence object.
 
     Args:
         name: The name of the sequence.
-        start: The first id.
-        block: How many ids to reserve per request. With more than 1, ids from different objects are not ordered.
+        start: The first ID.
+        block: How many IDs to reserve per request. With more than 1, IDs from different objects are not ordered.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -114,7 +114,7 @@ class AsyncIdSequence(Named):
         self._block = PerBackend(client, lambda _: _Block(async_mutex()))
 
     async def next(self, *, timeout: Timeout = DEFAULT) -> int:
-        """Return the next id.
+        """Return the next ID.
 
         Raises:
             CallTimeout: If the timeout expires. This may leave a gap.
@@ -128,7 +128,7 @@ class AsyncIdSequence(Named):
             return found
 
     async def take(self, n: int, *, timeout: Timeout = DEFAULT) -> range:
-        """Reserve `n` consecutive ids with one request.
+        """Reserve `n` consecutive IDs with one request.
 
         Raises:
             UsageError: If `n` is not between 1 and 1,000,000.
@@ -137,19 +137,19 @@ class AsyncIdSequence(Named):
         count, deadline = check_int(n, "n", minimum=1, maximum=MAX_BLOCK), self._deadline(timeout)
         block = self._block()
         async with block.mutex:
-            # Discard the unused ids, or the next call would return them after larger ones.
+            # Discard the unused IDs, or the next call would return them after larger ones.
             block.unused = range(0)
             return await run_async(self._allocator().reserve(count, deadline))
 
     async def last(self, *, timeout: Timeout = DEFAULT) -> int:
-        """Return the last id reserved by any client, or ``start - 1`` if there is none.
+        """Return the last ID reserved by any client, or ``start - 1`` if there is none.
 
         Raises:
             CallTimeout, Unavailable: If the server is unreachable.
         """
         return await run_async(self._allocator().last(self._deadline(timeout)))
 
-    __contains__ = None  # otherwise `in` would iterate and consume ids
+    __contains__ = None  # otherwise `in` would iterate and consume IDs
 
     async def __aiter__(self) -> AsyncIterator[int]:
         while True:

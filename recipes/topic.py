@@ -79,7 +79,7 @@ class TopicMessage:
 
     @property
     def text(self) -> str:
-        """The value as text.
+        """The value decoded as UTF-8.
 
         Raises:
             UnicodeDecodeError: If it is not UTF-8.
@@ -242,7 +242,7 @@ class Publisher:
         self._known_revision, self._was_trimmed = result.header.revision, True
 
     def _select_old(self, oldest: Sequence[KeyValue], count: int) -> list[KeyValue]:
-        """Return those of the oldest messages that exceed the limits. `count` is the total number of messages."""
+        """Return the oldest messages that exceed the limits. `count` is the total number of messages."""
         excess = 0 if self._keep is None else count - self._keep
         selected = []
         for position, item in enumerate(oldest):
@@ -334,7 +334,7 @@ class Reader:
             found = await self._backend.txn(Txn(then=(Get(keys.trimmed), get_page)), deadline=retrier.attempt())
         except TRANSIENT as error:
             await retrier.pause(error)
-            return  # `next` tries again, unless the reader was closed meanwhile.
+            return  # `next` retries, unless the reader has since been closed.
         items, revision = found.range(1).items, found.header.revision
         if start > revision + 1:
             raise HistoryLost(

@@ -1,1 +1,1 @@
-"""Programs for developing coord."""
+"""Development tools for coord."""

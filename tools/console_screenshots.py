@@ -1,4 +1,4 @@
-"""Take a screenshot of every page of the console, in light, dark and narrow: ``make screenshots``."""
+"""Take screenshots of every console page in light, dark and narrow variants: ``make screenshots``."""
 
 from __future__ import annotations
 

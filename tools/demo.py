@@ -1,7 +1,7 @@
 """The story of coord in half a minute, with real processes: `make demo` or `python tools/demo.py`.
 
-Every actor is a process of its own that runs the few lines a user would write; this program starts them, kills one of
-them, and tells what happens. It fails if anything happened that must not.
+Each actor is a separate process that runs a few lines of typical user code. This script starts the actors, kills some
+of them and narrates the result. It fails if a guarantee is violated.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _START = time.monotonic()
 
 
 def worker(name: str, rounds: int) -> None:
-    """An actor that works under the lock."""
+    """Do some work under the lock."""
     with coord.connect() as client:
         for _ in range(rounds):
             with client.lock(NAME, ttl=TTL) as held:
@@ -35,29 +35,29 @@ def worker(name: str, rounds: int) -> None:
 
 
 def sleeper(name: str) -> None:
-    """An actor that takes the lock and does not come back."""
+    """Acquire the lock and hang."""
     with coord.connect() as client, client.lock(NAME, ttl=TTL) as held:
         print(f"{name} enters, fence {held.fence}", flush=True)
         threading.Event().wait()
 
 
 def service(name: str, address: str) -> None:
-    """An actor that offers a service."""
+    """Register a service instance."""
     with coord.connect() as client, client.register("shop", address, metadata={"actor": name}, ttl=TTL):
         print(f"{name} is registered at {address}", flush=True)
         sys.stdin.read()
-    print(f"{name} took itself out", flush=True)
+    print(f"{name} deregistered", flush=True)
 
 
 def visitor() -> None:
-    """An actor that follows who offers the service."""
+    """Watch the instances of the service."""
     with coord.connect() as client, client.discover("shop") as view:
         for change in view.changes():
-            print(f"visitor sees: {change.instance.address} {change.kind.value}", flush=True)
+            print(f"watcher sees: {change.instance.address} {change.kind.value}", flush=True)
 
 
 class Stage:
-    """Starts actors, prints what they say, remembers it."""
+    """Starts actors, and prints and records their output."""
 
     def __init__(self) -> None:
         self._actors: list[subprocess.Popen[str]] = []
@@ -65,15 +65,15 @@ class Stage:
         self._news = threading.Condition()
 
     def tell(self, text: str) -> None:
-        """A line of the narrator."""
+        """Print a line of narration."""
         print(f"\n{text}", flush=True)
 
     def actor(self, *words: str) -> subprocess.Popen[str]:
-        """Start an actor of this file."""
+        """Start one of the actors in this file."""
         return self.command(sys.executable, __file__, *words)
 
     def command(self, *words: str) -> subprocess.Popen[str]:
-        """Start any command and listen to it."""
+        """Start a command and capture its output."""
         child = subprocess.Popen(
             words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
@@ -92,10 +92,10 @@ class Stage:
                 self._news.notify_all()
 
     def wait_for(self, text: str, *, since: float = 0.0, timeout: float = 30.0) -> float:
-        """Wait until an actor has said something that contains `text`; returns when.
+        """Wait until an actor prints a line that contains `text`, and return its timestamp.
 
         Raises:
-            SystemExit: nobody says it.
+            SystemExit: If no such line appears in time.
         """
         deadline = time.monotonic() + timeout
         with self._news:
@@ -105,10 +105,10 @@ class Stage:
                         return when
                 left = deadline - time.monotonic()
                 if left <= 0 or not self._news.wait(left):
-                    raise SystemExit(f"the demo failed: nobody said {text!r} within {timeout:g} s")
+                    raise SystemExit(f"the demo failed: no actor printed {text!r} within {timeout:g} s")
 
     def overlaps(self) -> int:
-        """How often somebody entered while somebody else was inside."""
+        """Count how often two actors held the lock at the same time."""
         inside, found = 0, 0
         for _, said in self._heard:
             inside += (" enters" in said) - (" leaves" in said)
@@ -116,7 +116,7 @@ class Stage:
         return found
 
     def clear(self) -> None:
-        """Send everybody home."""
+        """Stop all actors."""
         for child in self._actors:
             if child.poll() is None:
                 child.terminate()
@@ -132,17 +132,17 @@ def play(stage: Stage) -> None:
     """The story.
 
     Raises:
-        SystemExit: something happened that must not.
+        SystemExit: If a guarantee was violated.
     """
-    stage.tell("1. Three processes, one lock, nothing configured: the first starts the local server, all share it.")
+    stage.tell("1. Three processes, one lock, no configuration. The first starts a local server, and all share it.")
     workers = [stage.actor("worker", name, "2") for name in ("anna", "bert", "cleo")]
     for child in workers:
         child.wait(60)
     if any(child.returncode for child in workers) or stage.overlaps():
-        raise SystemExit("the demo failed: two workers were inside at once, or one failed")
-    print("     -> six turns, never two inside at once; the fence grew with every holder.")
+        raise SystemExit("the demo failed: two workers held the lock at the same time, or one failed")
+    print("     -> six turns with no overlap; the fencing token increased with each holder.")
 
-    stage.tell("2. The holder is killed with kill -9. Its lease expires, and the lock passes on.")
+    stage.tell("2. The holder is killed with kill -9. Its lease expires, and the next waiter gets the lock.")
     holder = stage.actor("sleeper", "dora")
     stage.wait_for("dora enters")
     stage.actor("worker", "emil", "1")
@@ -151,10 +151,10 @@ def play(stage: Stage) -> None:
     holder.kill()
     print(f"  {killed - _START:5.1f} s  dora is killed", flush=True)
     passed = stage.wait_for("emil enters", since=killed, timeout=TTL + 10)
-    print(f"     -> emil had the lock {passed - killed:.1f} s later; the TTL is {TTL} s.")
+    print(f"     -> emil acquired the lock {passed - killed:.1f} s later; the TTL is {TTL} s.")
     stage.wait_for("emil leaves", since=killed)
 
-    stage.tell("3. A service registers and is discovered; one instance leaves in order, one is killed.")
+    stage.tell("3. A service registers and is discovered; one instance exits cleanly, the other is killed.")
     stage.actor("visitor")
     first = stage.actor("service", "shop-1", "10.0.0.1:8000")
     second = stage.actor("service", "shop-2", "10.0.0.2:8000")
@@ -165,7 +165,7 @@ def play(stage: Stage) -> None:
     stage.wait_for("10.0.0.1:8000 left")
     second.kill()
     stage.wait_for("10.0.0.2:8000 left", timeout=TTL + 10)
-    print("     -> gone at once when it said so, within its TTL when it could not.")
+    print("     -> removed immediately after a clean exit, and within its TTL after a crash.")
 
     stage.tell("4. The same from the command line.")
     tool = (sys.executable, "-m", "coord.cli.main")
@@ -177,7 +177,7 @@ def play(stage: Stage) -> None:
 
 @contextmanager
 def own_server() -> Iterator[None]:
-    """A local server of the demo's own, in a directory that is removed at the end."""
+    """Run a private local server in a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="coord-demo-", ignore_cleanup_errors=True) as directory:
         os.environ.update(COORD_LOCAL="1", COORD_LOCAL_DIR=str(Path(directory) / "local"))
         for name in ("COORD_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
@@ -191,7 +191,7 @@ def own_server() -> Iterator[None]:
 
 
 def main() -> None:
-    """Play, or be one of the actors."""
+    """Run the demo, or one of its actors."""
     warnings.simplefilter("ignore", coord.LocalServerNotice)
     match sys.argv[1:]:
         case ["worker", name, rounds]:
@@ -207,14 +207,14 @@ def main() -> None:
 
 
 def show() -> None:
-    """Play on a server of its own."""
+    """Run the demo against a private server."""
     stage = Stage()
     with own_server():
         try:
             play(stage)
         finally:
             stage.clear()
-    print("\nThat is coord. README.md goes on from here.")
+    print("\nSee README.md for next steps.")
 
 
 if __name__ == "__main__":

@@ -524,20 +524,20 @@ def register(
     partition, the instance is registered again automatically.
 
     Args:
-        service: Name of the service.
-        address: Where the instance can be reached. coord does not interpret it.
+        service: The name of the service.
+        address: The address of the instance. coord does not interpret it.
         metadata: Arbitrary strings that are visible to clients.
         weight: Relative share of requests; 0 to receive none.
-        zone: Its availability zone.
-        ttl: Seconds after which the instance expires if its process has died.
-        id: Unique among the instances of the service; random by default.
-        check: Health check, called periodically. It fails by raising, by returning False, or by taking too long. The
+        zone: The availability zone of the instance.
+        ttl: How long the registration outlives a crashed process.
+        id: An ID that is unique within the service. Random by default.
+        check: A health check function, called periodically. It fails if it raises, returns False or times out. The
             instance receives no requests until the first check has passed.
-        check_every: Seconds between two calls of `check`.
-        check_timeout: Seconds after which a call of `check` has failed.
+        check_every: The interval between calls to `check`.
+        check_timeout: How long a call to `check` may take before it counts as a failure.
         check_failures: Number of consecutive failures that make the instance unhealthy.
         layout: "go" stores the instance for gRPC clients in Go, "traefik" for Traefik, "skydns" for CoreDNS.
-        timeout: Time limit for opening the registration.
+        timeout: The timeout for opening the registration.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -578,7 +578,8 @@ def service(service: str, *, address: Address, **options: Unpack[RegisterOptions
 
     Args:
         service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
-        address: Where the instance can be reached, or a function that returns it, called at each start.
+        address: The address of the instance, or a function that returns it. The function is called on each
+            registration.
         options: The other arguments of `register`.
 
     Raises:
@@ -616,8 +617,8 @@ def serving(
     Args:
         service: Name of the service.
         address: The address to advertise.
-        drain: Seconds between deregistration and the end of the server.
-        options: Other arguments of `register`: metadata, weight, zone, ttl, check and others.
+        drain: The delay between deregistration and server shutdown.
+        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -653,20 +654,21 @@ def discover(
 ) -> AsyncView:
     """A live view of the instances of a service: ``async with client.discover("orders") as view: view.instances``.
 
-    The view is kept up to date in the background, so reading `instances` and picking one make no requests. `changes`
-    yields the existing instances, then every change. `pick` and `picked` choose an instance for a call.
+    The view is kept up to date in the background, so reading `instances` or picking one sends no request. `changes`
+    yields the existing instances, then every change. `pick` and `picked` choose an instance for a request.
 
     Args:
-        service: Name of the service; empty for all services.
-        balance: How `pick` chooses: "round_robin", "random", "weighted", "least_loaded", "sticky" (by a key) or
+        service: The name of the service; empty for all services.
+        balance: The strategy of `pick`: "round_robin", "random", "weighted", "least_loaded", "sticky" (by key) or
             "zone_first".
-        zone: The zone of the caller, for ``balance="zone_first"``.
-        panic_threshold: If less than this share of the instances is left after the others vanished within seconds,
-            `pick` keeps choosing among the vanished ones for a minute; 0 disables that.
-        tags: Only show instances whose metadata contains all of these.
-        layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" read those formats.
-        cache: Path of a file for the last known instances, used if the server is unreachable when the view is opened.
-        timeout: Seconds to wait for the first read when the view is opened.
+        zone: The caller's zone, for ``balance="zone_first"``.
+        panic_threshold: If instances vanish within seconds and less than this fraction remains, `pick` keeps using the
+            vanished ones for a minute. 0 disables panic mode.
+        tags: Include only instances whose metadata contains all of these.
+        layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read those formats.
+        cache: The path of a file that stores the last known instances. It is used if the server is unreachable when the
+            view is opened.
+        timeout: The timeout of the initial read.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -695,12 +697,12 @@ def discover(
 
 
 async def instances(service: str = "", *, layout: Layout = "coord", timeout: Timeout = DEFAULT) -> tuple[Instance, ...]:
-    """Read the registered instances of a service, oldest first; those of all services if the name is empty.
+    """Return the registered instances of a service, or of all services if the name is empty, oldest first.
 
     Args:
         service: Name of the service.
         layout: As for `AsyncView`.
-        timeout: Seconds to wait for a response.
+        timeout: How long to wait for the server.
 
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.
@@ -714,7 +716,7 @@ def drains(service: str) -> AsyncDrains:
     """The drains of a service: ``await client.drains("orders").add("10.0.0.7:8080", reason="kernel update")``.
 
     A drained instance stays registered, but it is not `available`, so balancers send it no new requests. The drain
-    still applies if the instance registers again with the same id or address. Only ``layout="coord"`` supports drains.
+    still applies if the instance registers again with the same ID or address. Only ``layout="coord"`` supports drains.
 
     Args:
         service: Name of the service.
@@ -964,15 +966,15 @@ def counter(
 
 
 def sequence(name: str | bytes, *, start: int = 1, block: int = 1) -> AsyncIdSequence:
-    """Generates cluster-wide unique ids: ``await client.sequence("orders").next()``.
+    """Generates cluster-wide unique IDs: ``await client.sequence("orders").next()``.
 
-    With ``block=1``, ids increase strictly across all clients. Unused ids leave gaps. Threads and tasks can share one
+    With ``block=1``, IDs increase strictly across all clients. Unused IDs leave gaps. Threads and tasks can share one
     sequence object.
 
     Args:
         name: The name of the sequence.
-        start: The first id.
-        block: How many ids to reserve per request. With more than 1, ids from different objects are not ordered.
+        start: The first ID.
+        block: How many IDs to reserve per request. With more than 1, IDs from different objects are not ordered.
 
     Raises:
         UsageError: If an argument is invalid.

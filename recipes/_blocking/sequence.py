@@ -16,15 +16,15 @@ from coord.recipes.sequence import MAX_BLOCK, IdAllocator, _Block
 
 
 class IdSequence(Named):
-    """Generates cluster-wide unique ids: ``client.sequence("orders").next()``.
+    """Generates cluster-wide unique IDs: ``client.sequence("orders").next()``.
 
-    With ``block=1``, ids increase strictly across all clients. Unused ids leave gaps. Threads and tasks can share one
+    With ``block=1``, IDs increase strictly across all clients. Unused IDs leave gaps. Threads and tasks can share one
     sequence object.
 
     Args:
         name: The name of the sequence.
-        start: The first id.
-        block: How many ids to reserve per request. With more than 1, ids from different objects are not ordered.
+        start: The first ID.
+        block: How many IDs to reserve per request. With more than 1, IDs from different objects are not ordered.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -48,7 +48,7 @@ class IdSequence(Named):
         self._block = PerBackend(client, lambda _: _Block(mutex()))
 
     def next(self, *, timeout: Timeout = DEFAULT) -> int:
-        """Return the next id.
+        """Return the next ID.
 
         Raises:
             CallTimeout: If the timeout expires. This may leave a gap.
@@ -62,7 +62,7 @@ class IdSequence(Named):
             return found
 
     def take(self, n: int, *, timeout: Timeout = DEFAULT) -> range:
-        """Reserve `n` consecutive ids with one request.
+        """Reserve `n` consecutive IDs with one request.
 
         Raises:
             UsageError: If `n` is not between 1 and 1,000,000.
@@ -71,19 +71,19 @@ class IdSequence(Named):
         count, deadline = check_int(n, "n", minimum=1, maximum=MAX_BLOCK), self._deadline(timeout)
         block = self._block()
         with block.mutex:
-            # Discard the unused ids, or the next call would return them after larger ones.
+            # Discard the unused IDs, or the next call would return them after larger ones.
             block.unused = range(0)
             return run_blocking(self._allocator().reserve(count, deadline))
 
     def last(self, *, timeout: Timeout = DEFAULT) -> int:
-        """Return the last id reserved by any client, or ``start - 1`` if there is none.
+        """Return the last ID reserved by any client, or ``start - 1`` if there is none.
 
         Raises:
             CallTimeout, Unavailable: If the server is unreachable.
         """
         return run_blocking(self._allocator().last(self._deadline(timeout)))
 
-    __contains__ = None  # otherwise `in` would iterate and consume ids
+    __contains__ = None  # otherwise `in` would iterate and consume IDs
 
     def __iter__(self) -> Iterator[int]:
         while True:

@@ -342,8 +342,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         Raises:
             ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.
             ConfigInvalid: If the result does not match the model. Nothing was written.
-            UsageError: If a path or a value is invalid. CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost,
-            ClosedError.
+            UsageError: If a path or a value is invalid.
+            CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
 
         def transform(found: Snapshot) -> Mapping[str, str]:
@@ -362,8 +362,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         Raises:
             ConfigConflict: If the configuration changed after `if_revision`. Nothing was written.
             RevisionNotFound: If the revision is not in the history.
-            ConfigInvalid: If the old state no longer matches the model. Nothing was written. CallTimeout,
-            OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
+            ConfigInvalid: If the old state no longer matches the model. Nothing was written.
+            CallTimeout, OutcomeUnknown, RequestRefused, HistoryLost, ClosedError.
         """
         deadline = client_deadline(self._client, timeout)
         goal = find_entry(await self.history(timeout=timeout), revision).texts
@@ -439,8 +439,8 @@ class AsyncConfig(AsyncLiveView[ConfigMirror[T], ConfigChange[T]]):
         """Return the fields that differ between two revisions in the history, or between one and the current state.
 
         Raises:
-            RevisionNotFound: If either revision is not in the history. CallTimeout, RequestRefused, HistoryLost,
-            ClosedError.
+            RevisionNotFound: If either revision is not in the history.
+            CallTimeout, RequestRefused, HistoryLost, ClosedError.
         """
         history = await self.history(timeout=timeout)
         old = find_entry(history, before).texts

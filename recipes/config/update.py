@@ -199,8 +199,8 @@ class Update:
 
         Raises:
             CallTimeout: If the deadline passed. Nothing was changed.
-            OutcomeUnknown: If the change may have been applied. RequestRefused, HistoryLost, ClosedError, and any
-            exception from `transform`.
+            OutcomeUnknown: If the change may have been applied.
+            RequestRefused, HistoryLost, ClosedError, and any exception from `transform`.
         """
         try:
             return await self._apply(transform)

@@ -66,9 +66,10 @@ _RUN_ID: Final = re.compile(r"[0-9a-f]{16}")
 class PartState(enum.Enum):
     """The state of a part.
 
-    RUNNING: Its worker is reporting progress. FINISHED, FAILED: Its worker has ended it. VANISHED: Its worker died, or
-    was disconnected for longer than its lease's TTL. It may come back. MISSED: It ended while the watcher was
-    disconnected, and the outcome is unknown.
+    RUNNING: Its worker is reporting progress.
+    FINISHED, FAILED: Its worker has ended it.
+    VANISHED: Its worker died, or was disconnected for longer than its lease's TTL. It may come back.
+    MISSED: It ended while the watcher was disconnected, and the outcome is unknown.
     """
 
     RUNNING = "running"
@@ -412,7 +413,8 @@ class AsyncReporter(EphemeralBase[ProgressPart]):
 
         Raises:
             CallTimeout, OutcomeUnknown: If the outcome was not written in time. The client keeps trying in the
-                background until it is closed. RequestRefused, HistoryLost, ClosedError.
+                background until it is closed.
+            RequestRefused, HistoryLost, ClosedError.
         """
         await self._finish(PartState.FINISHED, "", timeout)
 

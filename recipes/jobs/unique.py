@@ -99,7 +99,7 @@ class UniqueRuns(Generic[G]):
                 await self._backend.txn(report, deadline=self._backend.now() + NO_WAIT)
             return
         retrier = Retrier(self._backend, None, guard._session)
-        with suppress(LeaseLost, LeaseNotFound):  # the latter: the period ended while the server was unreachable
+        with suppress(LeaseLost, LeaseNotFound):  # the latter: the period ended during an outage
             lease = await retrier.repeat(functools.partial(self._backend.grant, left))
             if not (await retrier.txn(Txn(guard.proof, (Put(self._done, by, lease),)))).succeeded:
                 guard._mark_lost()

@@ -151,7 +151,8 @@ async def resize(backend: Backend, name: bytes, permits: int, deadline: float | 
     """Change the number of permits. Current holders keep theirs.
 
     Raises:
-        CallTimeout: If the timeout expired. The change may have been applied. RequestRefused, HistoryLost, ClosedError.
+        CallTimeout: If the timeout expired. The change may have been applied.
+        RequestRefused, HistoryLost, ClosedError.
     """
     retrier, key, number = Retrier(backend, deadline), permit_count_of(name), b"%d" % permits
     while True:
@@ -224,8 +225,8 @@ class AsyncSemaphore(AsyncAcquirable[AsyncPermit]):
 
         Raises:
             UsageError: If the number is invalid.
-            CallTimeout: If the timeout expired. The change may have been applied. RequestRefused, HistoryLost,
-            ClosedError.
+            CallTimeout: If the timeout expired. The change may have been applied.
+            RequestRefused, HistoryLost, ClosedError.
         """
         check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
         backend = self._client._backend

@@ -139,7 +139,7 @@ class MonitorMirror(PartyMirrorBase[MonitorEvent]):
         super().__init__(backend, party)
         self._detector = detector
         self._on_event = on_event
-        self._deleted: set[bytes] = set()  # Keys whose deletion was seen. Why other keys are missing is unknown.
+        self._deleted: set[bytes] = set()  # Keys whose deletion was observed, rather than inferred.
         self._latest: Mapping[bytes, PartyMember | None] = {}
 
     def replace(self, items: Iterable[KeyValue], revision: int) -> list[MonitorEvent]:

@@ -48,7 +48,7 @@ async def list_active(keys: QueueKeys, retrier: Retrier) -> list[ActiveJob]:
 
 
 async def purge_jobs(keys: QueueKeys, prefixes: Sequence[bytes], retrier: Retrier) -> int:
-    """Delete the jobs under each prefix and return their number. Jobs that are taken in the meantime are kept."""
+    """Delete the jobs under each prefix and return the count. Jobs that are taken concurrently are kept."""
     deleted = 0
     for prefix in prefixes:
         start, end = all_of(prefix)

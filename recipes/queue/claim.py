@@ -36,7 +36,7 @@ class Claim:
     place: Ownership
     entry: QueueEntry
     content: Content
-    _unconfirmed: set[bool] = field(default_factory=set)  # `deletes` of the requests with an unknown outcome
+    _unconfirmed: set[bool] = field(default_factory=set)  # the `deletes` of requests whose outcome is unknown
 
     async def ack(self, deadline: float | None) -> bool:
         """Delete the job."""

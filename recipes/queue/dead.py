@@ -15,7 +15,7 @@ class DeadJob:
     """A job that has used all its attempts.
 
     Attributes:
-        id: The id that `put` returned.
+        id: The ID that `put` returned.
         value: The encoded item.
         attempts: How many times the job was delivered.
         reason: Why the last attempt failed.

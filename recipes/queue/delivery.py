@@ -1,7 +1,7 @@
-"""Hands jobs to their consumer. Threads and asyncio tasks differ here, so both forms are written by hand.
+"""Delivers jobs to their consumer. Threads and asyncio tasks differ here, so both versions are handwritten.
 
 `take` returns the job itself. `get` returns only the item, so the job is kept for the calling thread or task until it
-calls `task_done`. If that thread or task ends first, the job is dropped, which requeues it.
+calls `task_done`. If that thread or task exits first, the job is dropped, which requeues it.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ PAUSED: Final = b"paused"
 
 @dataclass(frozen=True, slots=True)
 class QueueGate:
-    """The condition on which a queue starts delivering: ``coord.queue("build", gate=coord.QueueGate(count=10))``.
+    """The condition for a queue to start delivering: ``coord.queue("build", gate=coord.QueueGate(count=10))``.
 
     The gate opens when either condition holds, or when a client calls ``resume()``.
 

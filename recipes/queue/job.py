@@ -23,7 +23,7 @@ class JobBase(GuardBase):
     """Base class of the blocking and asyncio jobs.
 
     Attributes:
-        id: The id that `put` returned.
+        id: The ID that `put` returned.
         value: The item as bytes.
         attempts: How many times the job has been delivered, including this time.
         priority: From 0 (first) to 255 (last).
@@ -116,7 +116,7 @@ class JobBase(GuardBase):
             if error is None and self.state is not LeaseState.LOST:
                 await self._ack(DEFAULT)
             elif error is not None and self.state is not LeaseState.LOST:
-                with contextlib.suppress(CoordError):  # the block's exception matters more; the release also requeues
+                with contextlib.suppress(CoordError):  # the block's exception wins; the release also requeues
                     await self._fail(error)
         finally:
             await self._release()

@@ -75,7 +75,7 @@ class Producer:
         self._recent: tuple[Session | None, int, float] = (None, 0, 0.0)
 
     async def put(self, job: NewJob, options: AcquireOptions) -> str:
-        """Enqueue a job and return its id, or the id of the earlier job with the same deduplication key.
+        """Enqueue a job and return its ID, or the ID of the earlier job with the same deduplication key.
 
         Raises:
             WaitTimeout, CallTimeout: If the job was not enqueued in time.
@@ -148,7 +148,7 @@ class Producer:
         return receipt, (result or await retrier.read(probe)).header.revision
 
     def _original(self, dedup_key: KeyValue | None) -> str | None:
-        """Return the id of the job that a deduplication key refers to; None if the key is missing or has expired."""
+        """Return the ID of the job that a deduplication key refers to; None if the key is missing or has expired."""
         found = None if dedup_key is None else _parse_dedup(dedup_key.value)
         return None if found is None or found[1] <= milliseconds(self._wall_clock()) else found[0]
 
@@ -188,7 +188,7 @@ class Producer:
 
 
 def _parse_dedup(stored: bytes) -> tuple[str, int] | None:
-    """Return the job id and the expiry time in a deduplication key."""
+    """Return the job ID and the expiry time in a deduplication key."""
     try:
         fields = json.loads(stored)
         return str(fields["job"]), int(fields["until"])

@@ -36,7 +36,7 @@ class Requeuer:
         self.keys: Final = head.keys
         self.max_attempts = max_attempts
         self.wall_clock = wall_clock
-        self._foreign_count = 0  # keys among the taken jobs that are not jobs
+        self._foreign_count = 0  # keys in the taken range that are not jobs
         self._reported: set[bytes] = set()
 
     def requeue_op(self, entry: QueueEntry, reason: str) -> Put:
@@ -60,7 +60,7 @@ class Requeuer:
         """Return whether a job in progress has lost its consumer.
 
         A job is marked as taken in the transaction that creates its claim, and unmarked in the one that deletes it. The
-        two counts differ only if a claim was deleted on its own, because its lease expired or it was withdrawn.
+        two counts differ only if a claim alone was deleted, because its lease expired or it was released.
         """
         return page.unclaimed != self._foreign_count
 

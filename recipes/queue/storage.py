@@ -108,7 +108,7 @@ class QueueEntry:
     """A job's position in the queue and its number of attempts.
 
     Attributes:
-        job: Id of the job.
+        job: The job ID.
         priority: From 0 (first) to 255 (last).
         slot_revision: The revision in the job's slot. It is always less than `order`.
         order: The revision by which the job is ordered. 0 stands for the create revision of its key in ``ready/``.

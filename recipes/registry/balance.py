@@ -26,7 +26,7 @@ class Balance:
     """A load balancing strategy.
 
     Raises:
-        UsageError: If there is no strategy with this name, or a zone is missing or superfluous.
+        UsageError: If the strategy is unknown, or `zone` is missing or not applicable.
     """
 
     def __init__(self, name: str, zone: str | None, rng: random.Random) -> None:
@@ -45,11 +45,11 @@ class Balance:
 
         Args:
             instances: Non-empty, sorted by key, with positive weights. The same object is passed until they change.
-            key: What "sticky" chooses by.
-            load: The number of requests in progress, by the key of the instance.
+            key: The routing key for "sticky".
+            load: The number of requests in progress, by instance key.
 
         Raises:
-            UsageError: If the strategy needs a key and there is none.
+            UsageError: If the strategy requires a key and none is given.
         """
         match self._name:
             case "round_robin":
@@ -95,7 +95,7 @@ LONGEST_EJECTION_SECONDS: Final = 300.0
 
 @dataclass(slots=True)
 class _Ejection:
-    count: int  # how often the instance was ejected in a row
+    count: int  # the number of consecutive ejections
     until: float
     forgotten_at: float
 
@@ -104,8 +104,8 @@ class Ejections:
     """Outlier ejection: instances that are temporarily skipped because requests to them failed.
 
     Args:
-        first: Seconds of the first ejection. Each further one takes twice as long.
-        longest: Maximum length in seconds.
+        first: The duration of the first ejection, in seconds. It doubles with each subsequent one.
+        longest: The maximum duration, in seconds.
     """
 
     def __init__(self, first: float = FIRST_EJECTION_SECONDS, longest: float = LONGEST_EJECTION_SECONDS) -> None:
@@ -121,11 +121,11 @@ class Ejections:
             return
         count = 1 if known is None else known.count + 1
         length = min(self._first * 2 ** min(count - 1, 32), self._longest)
-        # Forgotten if no call fails for twice the length of the ejection after its end.
+        # The count resets if no call fails for twice the ejection's duration after it ends.
         self._ejections[key] = _Ejection(count, now + length, now + 3 * length)
 
     def ejected(self, keys: Collection[bytes], now: float) -> set[bytes]:
-        """The ejected instances among `keys`, preferring those whose ejection ends last.
+        """Return the ejected instances among `keys`, preferring those whose ejection ends last.
 
         At most half of the instances are ejected, so a service is never left without any.
         """
@@ -134,7 +134,7 @@ class Ejections:
         return {key for _, key in active[: len(keys) // 2]}
 
     def next_end(self, now: float) -> float:
-        """When the next ejection ends; infinite if there is none."""
+        """Return when the next ejection ends, or infinity if there is none."""
         return min((each.until for each in self._ejections.values() if now < each.until), default=float("inf"))
 
 
@@ -167,7 +167,7 @@ class Picker:
 
         Raises:
             NoInstances: If no instance is available.
-            UsageError: If the balance needs a key and there is none.
+            UsageError: If the strategy requires a key and none is given.
         """
         with self._lock:
             candidates = self._current_candidates(snapshot, retained, now)
@@ -179,7 +179,7 @@ class Picker:
             return chosen
 
     def done(self, instance: Instance) -> None:
-        """End a counted call."""
+        """Mark a counted request as finished."""
         with self._lock:
             self._load[instance.key] -= 1
             if not self._load[instance.key]:

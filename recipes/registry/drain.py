@@ -1,7 +1,7 @@
 """Drains: records that take instances out of load balancing.
 
 A drain is the key ``coord/services/<service>/!drain/<instance>``. It is in the range of its service, so views receive
-it through the watch that they already have. It does not belong to the instance's lease, so it outlives a registration.
+it through their existing watch. It is not attached to the instance's lease, so it outlives a registration.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ from coord.recipes._base.names import check_text
 from coord.recipes._base.owner import describe_caller, parse_owner
 from coord.recipes.registry.instance import SERVICES_PREFIX, Instance, parse_instance, service_prefix
 
-DRAINS: Final = b"!drain/"  # "!" cannot occur in the id of an instance
+DRAINS: Final = b"!drain/"  # "!" cannot occur in an instance ID
 
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """A record that keeps requests away from an instance or a whole service.
+    """A record that takes an instance or a whole service out of load balancing.
 
     Attributes:
         service: Name of the service.
-        instance: The id or address of the instance; None for the whole service.
+        instance: The ID or address of the instance; None for the whole service.
         address: The address that the instance had when it was drained, if known. The drain also applies to it.
         reason: Why it was drained.
         by: The process that added the drain.
@@ -76,7 +76,7 @@ class AsyncDrains(Named):
     """The drains of a service: ``await client.drains("orders").add("10.0.0.7:8080", reason="kernel update")``.
 
     A drained instance stays registered, but it is not `available`, so balancers send it no new requests. The drain
-    still applies if the instance registers again with the same id or address. Only ``layout="coord"`` supports drains.
+    still applies if the instance registers again with the same ID or address. Only ``layout="coord"`` supports drains.
 
     Args:
         service: Name of the service.
@@ -109,7 +109,7 @@ class AsyncDrains(Named):
         """Drain an instance, replacing an earlier drain of the same name.
 
         Args:
-            instance: The instance, its id or its address. None drains the whole service.
+            instance: The instance, its ID or its address. None drains the whole service.
             reason: An explanation for other operators.
             duration: Remove the drain automatically after this time.
             timeout: How long to wait for the server.
@@ -165,7 +165,7 @@ class AsyncDrains(Named):
         return {item.key: drain for item in found.items if (drain := parse_drain(item))}
 
     async def _resolve(self, instance: Instance | str | None, deadline: float | None) -> tuple[str | None, str | None]:
-        """Return the name and address of an instance. The address matters because ids change on restart by default."""
+        """Return the name and address of an instance. The address matters because IDs change on restart by default."""
         if instance is None:
             return None, None
         if isinstance(instance, Instance):

@@ -33,9 +33,9 @@ class Check:
     """A health check.
 
     Attributes:
-        call: The function. It fails by raising, by returning False, or by taking too long.
-        every: Seconds from the start of one call to the start of the next.
-        timeout: Seconds after which a call has failed.
+        call: The check function. It fails if it raises, returns False or times out.
+        every: The interval between the starts of two calls, in seconds.
+        timeout: The timeout of a call, in seconds.
         failures: Number of consecutive failures that make the instance unhealthy.
     """
 
@@ -46,7 +46,7 @@ class Check:
 
 
 def make_check(call: Callable[[], Any] | None, every: Duration, timeout: Duration, failures: int) -> Check | None:
-    """Validate the arguments of a health check; None if there is no function.
+    """Validate the arguments and return the health check, or None if there is no function.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -67,7 +67,7 @@ class CheckRun:
 
     Attributes:
         finished: The function has returned or raised.
-        counted: The result was recorded. After a timeout, what the function returns later is ignored.
+        counted: The result was recorded. A result that arrives after the timeout is ignored.
         task: The task that awaits a coroutine function.
     """
 
@@ -88,7 +88,7 @@ class HealthChecker:
         label: Description of the instance, for log messages.
 
     Attributes:
-        healthy: True if the instance is healthy, according to its checks.
+        healthy: Whether the checks show the instance to be healthy.
         error: The error of the last check; None if it passed, or if no check has finished yet.
         target: Returns the callback for changes of `healthy`, or None once the registration is gone.
     """
@@ -127,7 +127,7 @@ class HealthChecker:
 
     def _begin(self, run: CheckRun) -> None:
         """Start the check without waiting for it. `_ended` is called with the result."""
-        # A daemon thread and not an executor, whose threads would keep the process alive while a check hangs.
+        # Use a daemon thread, because an executor's threads would keep the process alive while a check hangs.
         threading.Thread(target=self._call, args=(run,), name=f"coord-check {self._label}", daemon=True).start()
 
     def _call(self, run: CheckRun) -> None:
@@ -178,7 +178,7 @@ class HealthChecker:
             if (on_change := self.target()) is not None:
                 on_change(self.healthy)
         elif error is not None and not had_failed:
-            # Only the first failure in a row: a check may fail for days.
+            # Only the first of consecutive failures: a check may fail for days.
             logger.warning("the check of %s failed", self._label, exc_info=error)
 
 

@@ -39,12 +39,12 @@ class Instance:
     Attributes:
         service: Name of the service.
         id: Unique among the instances of the service.
-        address: Where the instance can be reached. coord does not interpret it.
-        metadata: Arbitrary strings that the instance registered.
+        address: The address of the instance. coord does not interpret it.
+        metadata: Arbitrary strings provided at registration.
         weight: Relative share of requests; 0 to receive none.
         zone: Its availability zone; empty if unknown.
         revision: Create revision of its key; 0 before it is stored.
-        state: UP, or the reason why it receives no requests: UNHEALTHY, LEAVING, or a state of another version of
+        state: UP, or the reason that it receives no requests: UNHEALTHY, LEAVING, or a state from another version of
             coord.
         layout: How it is stored.
         drained: Whether a drain applies to it; see `coord.drains`.
@@ -69,19 +69,19 @@ class Instance:
         return hash((self.service, self.id))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Without `_report`, which belongs to a view of this process.
+        # Omit `_report`, which belongs to a view in this process.
         return (Instance, tuple(getattr(self, each.name) for each in fields(self) if each.compare))
 
     @property
     def available(self) -> bool:
-        """True if the instance is up, is not drained, and its weight is not 0."""
+        """Whether the instance is up, is not drained, and has a nonzero weight."""
         return self.state == UP and self.weight > 0 and not self.drained
 
     def failed(self) -> None:
         """Report a failed request. The view that picked this instance ejects it temporarily.
 
         Raises:
-            UsageError: If the instance does not come from a view's `pick`.
+            UsageError: If the instance was not returned by a view's `pick`.
         """
         if self._report is None:
             raise UsageError("no view picked this instance; use view.failed(instance)")
@@ -89,12 +89,12 @@ class Instance:
 
     @property
     def key(self) -> bytes:
-        """The key that the instance is stored at."""
+        """The key under which the instance is stored."""
         suffix = "" if self.layout == "coord" else FOREIGN_LAYOUTS[self.layout].suffix
         return service_prefix(self.service, self.layout) + f"{self.id}{suffix}".encode()
 
     def _encode(self) -> bytes:
-        """The stored value."""
+        """Serialize the instance."""
         if self.layout != "coord":
             return FOREIGN_LAYOUTS[self.layout].encode(self.address, self.metadata)
         stored: dict[str, object] = {
@@ -119,7 +119,7 @@ def new_instance(
     state: str = UP,
     layout: Layout = "coord",
 ) -> Instance:
-    """Create a validated instance. The default id is random, except in the Go layout, which uses the address.
+    """Create a validated instance. The default ID is random, except in the Go layout, which uses the address.
 
     Raises:
         UsageError: If a field is invalid.
@@ -148,12 +148,12 @@ def new_instance(
 
 
 def service_prefix(service: str, layout: Layout = "coord") -> bytes:
-    """The key prefix of a service, or of all services if the name is empty.
+    """Return the key prefix of a service, or of all services if the name is empty.
 
     In coord's own layout the name is percent-encoded, so "orders" and "orders/eu" do not overlap.
 
     Raises:
-        UsageError: If the name is not text, or the layout does not exist.
+        UsageError: If the name is not a string, or the layout is unknown.
     """
     if not isinstance(service, str):
         raise UsageError(f"service must be a str, got {type(service).__name__}")
@@ -165,7 +165,7 @@ def service_prefix(service: str, layout: Layout = "coord") -> bytes:
             return FOREIGN_LAYOUTS[layout].prefix(service).encode()
         return SERVICES_PREFIX + (quote(service, safe="").encode() + b"/" if service else b"")
     except UnicodeEncodeError as error:
-        raise UsageError(f"the name of a service must be valid UTF-8, which {service!r} is not") from error
+        raise UsageError(f"service must be valid UTF-8, got {service!r}") from error
 
 
 _parsed: Final[WeakValueDictionary[tuple[Any, ...], Instance]] = WeakValueDictionary()
@@ -186,7 +186,7 @@ def parse_instance(item: KeyValue, service: str = "", layout: Layout = "coord") 
         except PARSE_ERRORS:
             return None
         if found.key != item.key:
-            return None  # a name that is quoted in another way would give one instance two keys
+            return None  # a differently quoted name would give one instance two keys
         found = _parsed[identity] = replace(found, revision=item.create_revision)
     return found
 
@@ -206,7 +206,7 @@ def _parse_foreign(item: KeyValue, service: str, layout: Layout) -> Instance:
 
 
 def to_json(instance: Instance) -> dict[str, Any]:
-    """An instance as JSON, for the state file of a view."""
+    """Convert an instance to JSON for a view's state file."""
     stored = {"key": instance.key.decode(), "value": instance._encode().decode(), "revision": instance.revision}
     return stored | {"drained": True} if instance.drained else stored
 
@@ -215,7 +215,7 @@ def from_json(stored: Any, service: str, layout: Layout) -> Instance:
     """The inverse of `to_json`.
 
     Raises:
-        ValueError, KeyError, TypeError, AttributeError: If it is something else.
+        ValueError, KeyError, TypeError, AttributeError: If the value is malformed.
     """
     revision = int(stored["revision"])
     item = KeyValue(stored["key"].encode(), stored["value"].encode(), revision, revision, 1, 0)

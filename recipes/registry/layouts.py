@@ -1,4 +1,4 @@
-"""How other programs store the instances of a service: gRPC clients in Go, Traefik and CoreDNS.
+"""The service instance formats of other software: gRPC clients in Go, Traefik and CoreDNS.
 
 These formats have no field for a weight, a zone or a state, so an unhealthy instance must be deleted.
 """
@@ -14,19 +14,19 @@ from typing import Any, Final, Literal, NamedTuple
 from coord.errors import UsageError
 
 Layout = Literal["coord", "go", "traefik", "skydns"]
-"""How instances are stored: in coord's own layout, or in that of another program."""
+"""How instances are stored: in coord's own layout, or in a third-party one."""
 
 
 class ForeignLayout(NamedTuple):
-    """The format of another program. An instance has the key ``<prefix><id><suffix>``.
+    """A third-party format. An instance has the key ``<prefix><id><suffix>``.
 
     Attributes:
         prefix: Returns the common prefix of the keys of a service. Raises `UsageError` for a name that it cannot store.
-        encode: Returns the value for an address and metadata. Raises `UsageError` for what it cannot store.
-        decode: Returns address and metadata of a value. Raises one of `PARSE_ERRORS` if it holds no instance.
-        new_id: Returns an id for an instance with this address.
-        id: What an id looks like.
-        suffix: What follows the id.
+        encode: Returns the value for an address and metadata. Raises `UsageError` if they cannot be stored.
+        decode: Returns the address and metadata in a value. Raises one of `PARSE_ERRORS` if it is not an instance.
+        new_id: Returns an ID for an instance with this address.
+        id: The pattern of a valid ID.
+        suffix: The part of the key after the ID.
     """
 
     prefix: Callable[[str], str]
@@ -47,10 +47,10 @@ def _refuse_metadata(layout: str, metadata: Mapping[str, str]) -> None:
 
 
 def _label(layout: str, service: str) -> str:
-    """The name of a service, as a part of a DNS name or of a key.
+    """Validate a service name for use in a DNS name or a key.
 
     Raises:
-        UsageError: If it is anything else.
+        UsageError: If the name is invalid.
     """
     if not re.fullmatch(r"[a-z0-9-]+", service):
         raise UsageError(f'layout="{layout}" needs a service whose name has a-z, 0-9 and - only, got {service!r}')
@@ -82,7 +82,7 @@ def _decode_go(value: bytes) -> tuple[str, dict[str, str]]:
         raise ValueError("not an added endpoint")
     if metadata is None:
         return address, {}
-    # Go's metadata can be any value: what is not text becomes JSON text.
+    # Go's metadata can be any value. Anything other than a string is encoded as JSON.
     entries = metadata if isinstance(metadata, dict) else {_METADATA: metadata}
     return address, {name: entry if isinstance(entry, str) else _to_json(entry) for name, entry in entries.items()}
 
@@ -139,4 +139,4 @@ FOREIGN_LAYOUTS: Final[Mapping[str, ForeignLayout]] = {
         id="[a-z0-9-]+",
     ),
 }
-"""The layouts of other programs, by name."""
+"""The third-party layouts, by name."""

@@ -1,4 +1,4 @@
-"""The address on which this process accepts connections, and which worker registers it."""
+"""Detects the address that this process listens on, and decides which worker registers it."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ ANY_HOST: Final = ("", "0.0.0.0", "::")
 
 
 def served_address(given: str | None = None, *, event_loop: bool = False) -> str | None:
-    """The address at which others reach this process; None while it accepts no connections.
+    """Return the address to advertise for this process, or None if it is not listening yet.
 
-    The first of these: `given`, ``COORD_ADVERTISE``, ``POD_IP``, the listening socket. A missing port is that of the
-    listening socket. 0.0.0.0 is replaced by the address from which this host reaches others.
+    The address comes from `given`, ``COORD_ADVERTISE``, ``POD_IP`` or the listening socket, in that order. A missing
+    port is filled in from the socket, and 0.0.0.0 is replaced by the host's outbound address.
 
     The sockets of prometheus_client are ignored. So are all blocking sockets if the server runs on an `event_loop`,
-    which cannot serve them. Such ports are usually open before that of the server, and would be mistaken for it.
+    which cannot serve them. Such ports usually open before the server's, and would be mistaken for it.
 
     Raises:
         UsageError: If the port is not given, and the process listens on several.
@@ -69,16 +69,16 @@ def _without_side_ports(sockets: list[listening.Listener], event_loop: bool) -> 
 
 
 def _own_address() -> str:
-    """The address from which this host reaches others."""
+    """Return this host's outbound address."""
     for family, other in ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db8::1")):
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            if probe.connect_ex((other, 9)) == 0:  # only looks for a route: a datagram socket sends nothing now
+            if probe.connect_ex((other, 9)) == 0:  # only a route lookup: connecting a UDP socket sends nothing
                 return str(probe.getsockname()[0])
     return "127.0.0.1"
 
 
 def id_of_address(address: str) -> str:
-    """An id for the instance at this address. Hosts can have the same address, such as 127.0.0.1."""
+    """Return an ID for the instance at this address. Hosts can share an address, such as 127.0.0.1."""
     return re.sub(r"[^A-Za-z0-9._~-]", "-", f"{address}-{socket.gethostname()}")
 
 
@@ -86,7 +86,7 @@ class GunicornMaster:
     """The parent of a gunicorn worker, which keeps the port open while it replaces its workers.
 
     When gunicorn shuts down, the master closes its sockets before it stops the workers. Other servers close them last,
-    so their sockets do not tell a reload from a shutdown.
+    so their sockets cannot distinguish a reload from a shutdown.
     """
 
     def __init__(self) -> None:
@@ -97,7 +97,7 @@ class GunicornMaster:
 
     @property
     def listening(self) -> bool:
-        """True if this process is a gunicorn worker whose master still has the port open."""
+        """Return whether this process is a gunicorn worker whose master still has the port open."""
         if not self._sockets or os.getpid() != self._worker:
             return False
         return self._sockets <= listening.identities(os.getppid())
@@ -106,7 +106,7 @@ class GunicornMaster:
 def before_worker_exit(master: GunicornMaster, stop: Callable[[], object]) -> None:
     """Call `stop` if this worker exits while its master keeps listening, as with ``--max-requests``."""
     if master.listening:
-        # These hooks run before those of `atexit`, one of which revokes all leases.
+        # These hooks run before the `atexit` hooks, one of which revokes all leases.
         threading._register_atexit(lambda: master.listening and stop())  # type: ignore[attr-defined]  # it is private
 
 
@@ -115,15 +115,15 @@ def async_before_worker_exit(master: GunicornMaster, stop: Callable[[], object])
 
 
 class Claim:
-    """The right of one process of this machine to register an address for all others that serve it.
+    """A machine-wide lock that selects one of the processes serving an address to register it.
 
-    The system frees it when the process dies.
+    The kernel releases it when the process dies.
     """
 
     def __init__(self, service: str, address: str) -> None:
         self._name = "coord-" + hashlib.sha256(f"{service} {address}".encode()).hexdigest()
         self._descriptor: int | None = None
-        fork.reset_in_child(self)  # a child may live longer than this process
+        fork.reset_in_child(self)  # a child may outlive this process
 
     def take(self) -> bool:
         """Try to acquire the claim, without waiting."""

@@ -39,9 +39,9 @@ class PanicMode:
     retained, so scaling down does not trigger panic mode.
 
     Args:
-        threshold: Panic mode starts when less than this share of the instances is left; 0 disables it.
-        window: Seconds within which the others must have vanished.
-        duration: Seconds after which panic mode ends.
+        threshold: Panic mode starts when less than this fraction of the instances remains; 0 disables it.
+        window: The time within which the others must have vanished, in seconds.
+        duration: How long panic mode lasts, in seconds.
         minimum: Minimum number of vanished instances.
 
     Attributes:
@@ -68,13 +68,13 @@ class PanicMode:
         return self._retained
 
     def on_change(self, vanished: Collection[Instance], stored: Collection[bytes], present: int, now: float) -> None:
-        """Record a change of the service.
+        """Record a change to the service.
 
         Args:
             vanished: Instances that vanished.
-            stored: Keys with a new value: of instances that are present, or that are marked LEAVING.
-            present: Number of instances that are present.
-            now: The time.
+            stored: Keys with a new value, whether the instance is registered or marked LEAVING.
+            present: Number of registered instances.
+            now: The current time.
         """
         self.retained(now)
         self._vanished = {
@@ -88,7 +88,7 @@ class PanicMode:
             if present > self.threshold * self._total:
                 self._stop("enough instances are registered again")
             elif not gone:
-                self._stop("none of them is missing any more")
+                self._stop("all of them are registered again")
             else:
                 self._retain()
         elif gone >= self.minimum and present < self.threshold * (present + gone):
@@ -112,5 +112,5 @@ class PanicMode:
         self._retained = MappingProxyType({key: instance for key, (_, instance) in self._vanished.items()})
 
     def _stop(self, reason: str) -> None:
-        logger.warning("instances that vanished are not used any more: %s", reason)
+        logger.warning("instances that vanished are no longer used: %s", reason)
         self._retained, self._vanished, self.until = NONE_RETAINED, {}, float("inf")

@@ -46,20 +46,20 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
     partition, the instance is registered again automatically.
 
     Args:
-        service: Name of the service.
-        address: Where the instance can be reached. coord does not interpret it.
+        service: The name of the service.
+        address: The address of the instance. coord does not interpret it.
         metadata: Arbitrary strings that are visible to clients.
         weight: Relative share of requests; 0 to receive none.
-        zone: Its availability zone.
-        ttl: Seconds after which the instance expires if its process has died.
-        id: Unique among the instances of the service; random by default.
-        check: Health check, called periodically. It fails by raising, by returning False, or by taking too long. The
+        zone: The availability zone of the instance.
+        ttl: How long the registration outlives a crashed process.
+        id: An ID that is unique within the service. Random by default.
+        check: A health check function, called periodically. It fails if it raises, returns False or times out. The
             instance receives no requests until the first check has passed.
-        check_every: Seconds between two calls of `check`.
-        check_timeout: Seconds after which a call of `check` has failed.
+        check_every: The interval between calls to `check`.
+        check_timeout: How long a call to `check` may take before it counts as a failure.
         check_failures: Number of consecutive failures that make the instance unhealthy.
         layout: "go" stores the instance for gRPC clients in Go, "traefik" for Traefik, "skydns" for CoreDNS.
-        timeout: Time limit for opening the registration.
+        timeout: The timeout for opening the registration.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -109,7 +109,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
 
     @property
     def healthy(self) -> bool:
-        """False if the health check fails, or has not passed yet. Always True without a health check."""
+        """False if the health check is failing or has not passed yet. Always True without a health check."""
         return self._checker is None or self._checker.healthy
 
     @property
@@ -167,11 +167,11 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
             self._check_task = self._client._background(self._checker.run, name=f"check {self._value.id}")
 
     def _last_value(self, value: Instance) -> Instance | None:
-        # Other layouts have no state: their readers would go on using the instance.
+        # Other layouts have no state field, so their readers would keep using the instance.
         return replace(value, state=LEAVING) if value.layout == "coord" else None
 
     def _should_store(self, value: Instance) -> bool:
-        # The readers of other layouts use every instance that is stored.
+        # Readers of other layouts use every stored instance.
         return value.layout == "coord" or value.state == UP
 
     def _set_healthy(self, healthy: bool) -> None:
@@ -182,7 +182,7 @@ class AsyncRegistration(AsyncEphemeral[Instance]):
                 self._store(replace(self._value, state=UP if healthy else UNHEALTHY))
             except ClosedError:
                 return  # the client was closed, which ends the registration too
-            except UsageError as error:  # in other layouts: the id was registered again while the key was deleted
+            except UsageError as error:  # other layouts only: the ID was reused while the key was deleted
                 logger.error("%r at %s is not registered again: %s", self._value.service, self._value.id, error)
 
 
@@ -216,7 +216,8 @@ class AsyncService:
 
     Args:
         service: Name of the service. It may refer to arguments of the function: ``"orders-{region}"``.
-        address: Where the instance can be reached, or a function that returns it, called at each start.
+        address: The address of the instance, or a function that returns it. The function is called on each
+            registration.
         options: The other arguments of `register`.
 
     Raises:
@@ -246,11 +247,10 @@ class AsyncService:
         self._entered: AsyncRegistration | None = None
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
-        """Decorate a function: the instance is registered while it runs.
+        """Decorate a function so that the instance is registered while it runs.
 
         Raises:
-            UsageError: If it is not a function of the right kind, or the name of the service refers to a parameter that
-                it does not have.
+            UsageError: If the function is of the wrong kind, or lacks a parameter that the service name refers to.
         """
         async_check_function(function)
         name = CallName(self._service, function)

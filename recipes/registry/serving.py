@@ -44,7 +44,7 @@ POLL_SECONDS: Final = 0.1
 """Interval for polling the listening socket and the claim."""
 
 HANDOVER_SECONDS: Final = 0.5
-"""Timeout of each request with which a worker leaves the registration to its successor."""
+"""Timeout of each request that hands the registration over to the next worker."""
 
 
 class AsyncServing:
@@ -62,8 +62,8 @@ class AsyncServing:
     Args:
         service: Name of the service.
         address: The address to advertise.
-        drain: Seconds between deregistration and the end of the server.
-        options: Other arguments of `register`: metadata, weight, zone, ttl, check and others.
+        drain: The delay between deregistration and server shutdown.
+        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -91,7 +91,7 @@ class AsyncServing:
         drain: Duration = 0.5,
         **options: Unpack[RegisterOptions],
     ) -> None:
-        new_instance(service, address or "unknown")  # checks the arguments now
+        new_instance(service, address or "unknown")  # validate the arguments early
         self._client = client
         self._service = service
         self._address = address
@@ -108,7 +108,7 @@ class AsyncServing:
 
     @property
     def leaving(self) -> bool:
-        """True after SIGTERM or `close`, when the server should get no new clients."""
+        """True after SIGTERM or `close`, when the server should no longer receive new clients."""
         return self._leaving
 
     async def open(self) -> Self:

@@ -12,7 +12,7 @@ from tools.generate.source import ROOT, drafts, path_of
 
 
 def tidied(texts: dict[Path, str]) -> dict[Path, str]:
-    """Remove unused imports, and format."""
+    """Remove unused imports and format the code."""
     ruff = [sys.executable, "-m", "ruff"]
     rules = ["--select", "I,F401,F811,UP,RUF022", "--config", "lint.isort.split-on-trailing-comma=false"]
     with tempfile.TemporaryDirectory(dir=ROOT) as scratch:
@@ -25,7 +25,7 @@ def tidied(texts: dict[Path, str]) -> dict[Path, str]:
 
 
 def main() -> int:
-    """Update the modules that are out of date and delete obsolete ones; return the exit status."""
+    """Update outdated modules, delete obsolete ones and return the exit status."""
     for generator in (blocking, functions, exports):
         drafts.update(dict(generator.modules()))
     wanted = tidied({path_of(name): text for name, text in drafts.items()})

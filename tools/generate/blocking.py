@@ -6,8 +6,8 @@ signature and docstring is written once.
 There is one rule: a definition whose name begins with ``Async`` or ``async_`` is copied without ``async``, ``await``
 and these prefixes, and ``run_async`` becomes ``run_blocking``. Everything else is imported from the source module.
 
-Where the two must differ in more than that, both are written by hand in the source module, such as `AsyncGuard` and
-`Guard`, and nothing is generated for them. Type checkers find a missing or superfluous ``run_async``.
+Where the two must differ further, both are handwritten in the source module, such as `AsyncGuard` and `Guard`, and
+nothing is generated for them. Type checkers catch a missing or redundant ``run_async``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ COUNTERPARTS: Final = {
     "coord._client.default_client.aio": "coord._client.default_client.blocking",
     "coord._client.http2.transport_asyncio": "coord._client.http2.transport_threads",
 }
-"""Modules whose blocking form is not derived from them, and where it is."""
+"""Maps modules whose blocking counterpart is handwritten to the module that contains it."""
 
 RENAMED: Final = {
     "AbstractAsyncContextManager": "AbstractContextManager",
@@ -49,7 +49,7 @@ from typing import TYPE_CHECKING
 
 
 class Edit(NamedTuple):
-    """What takes the place of the text between two offsets."""
+    """A replacement for the text between two offsets."""
 
     start: int
     end: int
@@ -57,28 +57,28 @@ class Edit(NamedTuple):
 
 
 def is_async(name: str) -> bool:
-    """True for `AsyncLock` and `async_caller`."""
+    """Return True for names such as `AsyncLock` and `async_caller`."""
     return re.match(r"_*(Async[A-Z]|async_)", name) is not None
 
 
 def names_async(node: ast.AST) -> bool:
-    """True if an asyncio class is named somewhere in it."""
+    """Return whether the node refers to an asyncio class."""
     return any(isinstance(each, ast.Name) and is_async(each.id) for each in ast.walk(node))
 
 
 def plain_name(name: str) -> str:
-    """`Lock` for `AsyncLock`."""
+    """Return the blocking name, such as `Lock` for `AsyncLock`."""
     return RENAMED.get(name) or re.sub(r"^(_*)(?:Async(?=[A-Z])|async_)", r"\1", name)
 
 
 def handwritten(found: Source, name: str) -> str | None:
-    """The blocking counterpart of a definition in the same module; None if it has to be generated."""
+    """Return a definition's blocking counterpart in the same module, or None if it must be generated."""
     plain = plain_name(name)
     return next((each for each in (f"Blocking{plain}", plain) if each in found.defined), None)
 
 
 def to_generate(found: Source) -> list[ast.stmt]:
-    """Asyncio definitions without a handwritten counterpart, and the type variables that refer to them."""
+    """Find the asyncio definitions without a handwritten counterpart, and the type variables that refer to them."""
     return [
         node
         for name, node in found.defined.items()
@@ -88,17 +88,17 @@ def to_generate(found: Source) -> list[ast.stmt]:
 
 
 def blocking_module(name: str) -> str:
-    """`coord.recipes._blocking.locks.lock` for `coord.recipes.locks.lock`."""
+    """Map a module name such as `coord.recipes.locks.lock` to `coord.recipes._blocking.locks.lock`."""
     package = next((each for each in PACKAGES if name.startswith(each)), name)
     return COUNTERPARTS.get(name) or f"{package}._blocking{name.removeprefix(package)}"
 
 
 def edits(found: Source, definition: ast.AST) -> Iterator[Edit]:
-    """What changes in a definition, apart from names."""
+    """Find the edits to a definition, other than renames."""
     for node in ast.walk(definition):
         if isinstance(node, (ast.AsyncFunctionDef, ast.AsyncWith, ast.AsyncFor, ast.Await)):
             start, _ = found.span(node)
-            yield Edit(start, start + len("async "), "")  # as long as "await "
+            yield Edit(start, start + len("async "), "")  # the same length as "await "
         elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant) and isinstance(node.value.value, str):
             start, end = found.span(node)
             yield Edit(start, end, re.sub(r"\b(?:async (?=with|for|def)|await )", "", found.bytes[start:end].decode()))
@@ -123,9 +123,9 @@ def _result_type(found: Source, node: ast.Subscript) -> Iterator[Edit]:
 
 
 def converted(found: Source, node: ast.stmt) -> str:
-    """The blocking form of a definition."""
+    """Return the blocking version of a definition."""
     start = min(found.span(each)[0] for each in (node, *getattr(node, "decorator_list", ())))
-    start = found.bytes.rfind(b"\n", 0, start) + 1  # with the @ of a decorator
+    start = found.bytes.rfind(b"\n", 0, start) + 1  # include the @ of a decorator
     parts, at = [], start
     for edit in sorted(edits(found, node)):
         parts += [found.bytes[at : edit.start].decode(), edit.text]
@@ -136,7 +136,7 @@ def converted(found: Source, node: ast.stmt) -> str:
 
 
 def blocking_name(found: Source, name: str) -> str:
-    """What a name of the source is called in the blocking module."""
+    """Return the blocking module's name for a name in the source module."""
     module, original = found.imported.get(name, (found.name, name))
     where = source(module)
     twin = handwritten(where, original) if original in where.defined and is_async(original) else None
@@ -144,7 +144,7 @@ def blocking_name(found: Source, name: str) -> str:
 
 
 def imports(found: Source) -> Iterator[str]:
-    """All that the blocking definitions may need. What they do not use is removed afterwards."""
+    """Return every import that the blocking definitions may need. Unused ones are removed later."""
     yield from (ast.unparse(node) for node in found.tree.body if isinstance(node, ast.Import))
     for_types = {alias.asname or alias.name for node in found.for_types for alias in node.names}
     for local, (origin, name) in found.imported.items():
@@ -164,7 +164,7 @@ def imports(found: Source) -> Iterator[str]:
 
 
 def module_text(found: Source) -> str:
-    """The text of the blocking module, before it is formatted."""
+    """Return the unformatted source of the blocking module."""
     lines = sorted(imports(found), key=lambda line: line.startswith("if "))
     definitions = [converted(found, node) for node in to_generate(found)]
     return BANNER + HEADER.format(source=found.name) + "\n".join(lines) + "\n\n" + "\n\n\n".join(definitions) + "\n"

@@ -78,7 +78,7 @@ class Imports:
         return annotation
 
     def block(self) -> str:
-        """The imports as code."""
+        """Return the import statements."""
         lines = (line if line.endswith(f" {local}") else f"{line} as {local}" for local, line in self.lines.items())
         return "if TYPE_CHECKING:\n" + textwrap.indent("\n".join(lines), "    ")
 
@@ -98,7 +98,7 @@ def constructor(found: Source, owner: ast.ClassDef, imports: Imports) -> tuple[S
 
 
 def literal(found: Source, default: ast.expr) -> ast.expr:
-    """Replace a constant by its value, which is what readers of a signature want to see."""
+    """Replace a constant with its value, which is more useful in a signature."""
     if isinstance(default, ast.Name) and default.id != "DEFAULT":
         where, name = origin(found, default.id)
         if isinstance(node := where.defined.get(name), ast.Assign | ast.AnnAssign) and node.value is not None:
@@ -128,7 +128,7 @@ def signature(found: Source, name: str, imports: Imports) -> tuple[ast.arguments
 
 
 def arguments(parameters: ast.arguments) -> Iterator[str]:
-    """Yield the arguments that pass these parameters on."""
+    """Yield the arguments that forward these parameters."""
     yield from (each.arg for each in parameters.args)
     yield from (f"*{each.arg}" for each in [parameters.vararg] if each)
     yield from (f"{each.arg}={each.arg}" for each in parameters.kwonlyargs)

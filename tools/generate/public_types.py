@@ -13,12 +13,12 @@ Origin = tuple[str, str]
 
 
 def is_public(name: str) -> bool:
-    """Whether users call a member of this name. They do not call the constructors of recipes."""
+    """Return whether users call a member with this name. They do not call recipe constructors."""
     return not name.startswith("_") or (name.endswith("__") and name != "__init__")
 
 
 def visible_types(node: ast.stmt) -> Iterator[ast.expr]:
-    """Yield the types that users see of a function, of the members of a class, or of a type alias."""
+    """Yield the user-visible types of a function, a class's members or a type alias."""
     if isinstance(node, Function):
         parameters = (each for each in ast.walk(node.args) if isinstance(each, ast.arg) and each.arg != "self")
         yield from filter(None, (each.annotation for each in parameters))
@@ -41,7 +41,7 @@ def names_in(nodes: Iterable[ast.expr]) -> list[str]:
 def type_arguments(found: Source, base: ast.Subscript) -> dict[Origin, ast.expr]:
     """Map the type variables of a generic base class to the arguments that it is given."""
     where, name = origin(found, ast.unparse(base.value))
-    bases = reversed(getattr(where.defined.get(name), "bases", []))  # `Generic` comes last, and decides the order
+    bases = reversed(getattr(where.defined.get(name), "bases", []))  # `Generic` comes last and determines the order
     variables = dict.fromkeys(origin(where, each) for each in names_in(bases) if is_type_variable(where, each))
     arguments = base.slice.elts if isinstance(base.slice, ast.Tuple) else [base.slice]
     return {(module.name, each): given for (module, each), given in zip(variables, arguments, strict=False)}

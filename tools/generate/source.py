@@ -41,13 +41,13 @@ class Source:
             self._lines.append(self._lines[-1] + len(line))
 
     def span(self, node: ast.expr | ast.stmt) -> tuple[int, int]:
-        """Offsets of a node."""
+        """Return the start and end offsets of a node."""
         end = self._lines[(node.end_lineno or 0) - 1] + (node.end_col_offset or 0)
         return self._lines[node.lineno - 1] + node.col_offset, end
 
 
 def defines(node: ast.stmt) -> list[str]:
-    """Names that a statement of a module defines."""
+    """Return the names that a module-level statement defines."""
     if isinstance(node, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
         return [node.name]
     if isinstance(node, ast.If):

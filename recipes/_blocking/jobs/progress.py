@@ -75,7 +75,8 @@ class Reporter(EphemeralBase[ProgressPart]):
 
         Raises:
             CallTimeout, OutcomeUnknown: If the outcome was not written in time. The client keeps trying in the
-                background until it is closed. RequestRefused, HistoryLost, ClosedError.
+                background until it is closed.
+            RequestRefused, HistoryLost, ClosedError.
         """
         self._finish(PartState.FINISHED, "", timeout)
 

@@ -73,8 +73,8 @@ class Semaphore(Acquirable[Permit]):
 
         Raises:
             UsageError: If the number is invalid.
-            CallTimeout: If the timeout expired. The change may have been applied. RequestRefused, HistoryLost,
-            ClosedError.
+            CallTimeout: If the timeout expired. The change may have been applied.
+            RequestRefused, HistoryLost, ClosedError.
         """
         check_int(value, "value", minimum=1, maximum=MAX_PERMITS)
         backend = self._client._backend

@@ -119,7 +119,7 @@ class Queue(Named, Delivery[Job]):
         dedup_key: str | None = None,
         task: str | None = None,
     ) -> str:
-        """Enqueue an item and return the id of its job.
+        """Enqueue an item and return its job ID.
 
         Args:
             item: A str, bytes, or any JSON-serializable value.
@@ -127,7 +127,7 @@ class Queue(Named, Delivery[Job]):
             timeout: How long to wait. The default is no limit for a bounded queue, and the client's timeout otherwise.
             priority: From 0 (delivered first) to 255 (delivered last).
             delay: Do not deliver the job before this duration has passed, or before this timezone-aware datetime.
-            dedup_key: If a job was put with the same key within `dedup_window`, return its id and enqueue nothing.
+            dedup_key: If a job was put with the same key within `dedup_window`, return its ID and enqueue nothing.
             task: A name for the job that a `QueueGate` can wait for.
 
         Raises:
@@ -151,7 +151,7 @@ class Queue(Named, Delivery[Job]):
     def get(self, block: bool = True, timeout: Duration | None = None) -> Any:
         """Take the next job and return its item. Call `task_done` from the same thread or task to acknowledge it.
 
-        The job is redelivered if that thread or task ends first, or if the process dies.
+        The job is redelivered if that thread or task exits first, or if the process dies.
 
         Args:
             block: Whether to wait for a job.
@@ -263,7 +263,7 @@ class Queue(Named, Delivery[Job]):
         return run_blocking(list_active(self._keys, self._retrier(timeout)))
 
     def purge(self, *, dead: bool = False, timeout: Timeout = DEFAULT) -> int:
-        """Delete the ready and delayed jobs, or with ``dead=True`` the dead jobs, and return their number.
+        """Delete the ready and delayed jobs, or the dead jobs if ``dead=True``, and return how many were deleted.
 
         Jobs that have been taken are kept, even if their consumer has died.
 
@@ -336,7 +336,7 @@ class Queue(Named, Delivery[Job]):
 
     @staticmethod
     def _acknowledge(job: Job) -> None:
-        with job:  # unlike ack(), this also gives up the job if the request fails
+        with job:  # unlike ack(), this releases the job even if the request fails
             pass
 
     def _error(self, kind: type[WaitTimeout], text: str) -> Callable[[], WaitTimeout]:

@@ -33,20 +33,21 @@ from coord.recipes.registry.panic_mode import PANIC_THRESHOLD, PanicMode
 class View(LiveView[InstanceMirror, InstanceChange]):
     """A live view of the instances of a service: ``with client.discover("orders") as view: view.instances``.
 
-    The view is kept up to date in the background, so reading `instances` and picking one make no requests. `changes`
-    yields the existing instances, then every change. `pick` and `picked` choose an instance for a call.
+    The view is kept up to date in the background, so reading `instances` or picking one sends no request. `changes`
+    yields the existing instances, then every change. `pick` and `picked` choose an instance for a request.
 
     Args:
-        service: Name of the service; empty for all services.
-        balance: How `pick` chooses: "round_robin", "random", "weighted", "least_loaded", "sticky" (by a key) or
+        service: The name of the service; empty for all services.
+        balance: The strategy of `pick`: "round_robin", "random", "weighted", "least_loaded", "sticky" (by key) or
             "zone_first".
-        zone: The zone of the caller, for ``balance="zone_first"``.
-        panic_threshold: If less than this share of the instances is left after the others vanished within seconds,
-            `pick` keeps choosing among the vanished ones for a minute; 0 disables that.
-        tags: Only show instances whose metadata contains all of these.
-        layout: "go" finds the endpoints that Go programs register. "traefik" and "skydns" read those formats.
-        cache: Path of a file for the last known instances, used if the server is unreachable when the view is opened.
-        timeout: Seconds to wait for the first read when the view is opened.
+        zone: The caller's zone, for ``balance="zone_first"``.
+        panic_threshold: If instances vanish within seconds and less than this fraction remains, `pick` keeps using the
+            vanished ones for a minute. 0 disables panic mode.
+        tags: Include only instances whose metadata contains all of these.
+        layout: "go" discovers endpoints registered by Go programs. "traefik" and "skydns" read those formats.
+        cache: The path of a file that stores the last known instances. It is used if the server is unreachable when the
+            view is opened.
+        timeout: The timeout of the initial read.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -79,7 +80,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         self._panic_threshold = panic_threshold
         self._tags = check_text_mapping(tags, "tags")
         PanicMode(self._panic_threshold)  # only to validate it
-        # Its own generator, because programs may seed the global one. Nothing here needs secure randomness.
+        # A private generator, because applications may seed the global one. Nothing here needs secure randomness.
         self._picker = Picker(service, Balance(balance, zone, random.Random()))
         self._has_consumer = cache is not None
         self._saved: RangeSnapshot[Instance] | None = None
@@ -89,14 +90,14 @@ class View(LiveView[InstanceMirror, InstanceChange]):
 
     @property
     def instances(self) -> tuple[Instance, ...]:
-        """The registered instances, oldest first. Kept up to date in the background; reading them makes no request.
+        """The registered instances, oldest first. They are updated in the background, so this sends no request.
 
-        While no server can be reached, these are the last known instances; see `stale`.
+        While the server is unreachable, these are the last known instances; see `stale`.
 
         Raises:
             UsageError: If the view has not been opened.
             ClosedError: If the view or its client is closed.
-            RequestRefused: If the service may not be read any more.
+            RequestRefused: If access to the service was revoked.
         """
         return self._mirror.members
 
@@ -118,15 +119,15 @@ class View(LiveView[InstanceMirror, InstanceChange]):
         self._picker.failed(instance, self._client._backend.now())
 
     def pick(self, key: str | bytes | None = None, *, timeout: Timeout = 0) -> Instance:
-        """Choose an instance for the next call. This makes no request.
+        """Choose an instance for the next request. This does not contact the server.
 
         Args:
-            key: What ``balance="sticky"`` chooses by, for example the id of a user.
-            timeout: Seconds to wait if no instance is available; None for no limit.
+            key: The routing key for ``balance="sticky"``, such as a user ID.
+            timeout: How long to wait if no instance is available. None waits forever.
 
         Raises:
             NoInstances: If no instance is available before the timeout.
-            UsageError: If the balance is "sticky" and there is no key.
+            UsageError: If `balance` is "sticky" and no key is given.
             RequestRefused, ClosedError: As for `instances`.
         """
         return self._pick(key, timeout, counted=False)
@@ -146,7 +147,7 @@ class View(LiveView[InstanceMirror, InstanceChange]):
 
     def _pick(self, key: str | bytes | None, timeout: Timeout, *, counted: bool) -> Instance:
         backend = self._client._backend
-        # With 0 not `client_deadline`, which would add time for a request: none is made.
+        # For 0, skip `client_deadline`, which would add time for a request that is never sent.
         until = client_deadline(self._client, timeout) if waits(timeout) else backend.now()
         with self._followed().waking(Mailbox()) as news:
             while True:
@@ -185,12 +186,12 @@ class View(LiveView[InstanceMirror, InstanceChange]):
 def instances(
     client: RecipeClient, service: str = "", *, layout: Layout = "coord", timeout: Timeout = DEFAULT
 ) -> tuple[Instance, ...]:
-    """Read the registered instances of a service, oldest first; those of all services if the name is empty.
+    """Return the registered instances of a service, or of all services if the name is empty, oldest first.
 
     Args:
         service: Name of the service.
         layout: As for `View`.
-        timeout: Seconds to wait for a response.
+        timeout: How long to wait for the server.
 
     Raises:
         CallTimeout, Unavailable, RequestRefused, HistoryLost, ClosedError.

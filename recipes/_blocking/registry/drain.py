@@ -26,7 +26,7 @@ class Drains(Named):
     """The drains of a service: ``client.drains("orders").add("10.0.0.7:8080", reason="kernel update")``.
 
     A drained instance stays registered, but it is not `available`, so balancers send it no new requests. The drain
-    still applies if the instance registers again with the same id or address. Only ``layout="coord"`` supports drains.
+    still applies if the instance registers again with the same ID or address. Only ``layout="coord"`` supports drains.
 
     Args:
         service: Name of the service.
@@ -59,7 +59,7 @@ class Drains(Named):
         """Drain an instance, replacing an earlier drain of the same name.
 
         Args:
-            instance: The instance, its id or its address. None drains the whole service.
+            instance: The instance, its ID or its address. None drains the whole service.
             reason: An explanation for other operators.
             duration: Remove the drain automatically after this time.
             timeout: How long to wait for the server.
@@ -115,7 +115,7 @@ class Drains(Named):
         return {item.key: drain for item in found.items if (drain := parse_drain(item))}
 
     def _resolve(self, instance: Instance | str | None, deadline: float | None) -> tuple[str | None, str | None]:
-        """Return the name and address of an instance. The address matters because ids change on restart by default."""
+        """Return the name and address of an instance. The address matters because IDs change on restart by default."""
         if instance is None:
             return None, None
         if isinstance(instance, Instance):

@@ -39,8 +39,8 @@ class Serving:
     Args:
         service: Name of the service.
         address: The address to advertise.
-        drain: Seconds between deregistration and the end of the server.
-        options: Other arguments of `register`: metadata, weight, zone, ttl, check and others.
+        drain: The delay between deregistration and server shutdown.
+        options: Other arguments of `register`, such as metadata, weight, zone, ttl and check.
 
     Raises:
         UsageError: If an argument is invalid.
@@ -68,7 +68,7 @@ class Serving:
         drain: Duration = 0.5,
         **options: Unpack[RegisterOptions],
     ) -> None:
-        new_instance(service, address or "unknown")  # checks the arguments now
+        new_instance(service, address or "unknown")  # validate the arguments early
         self._client = client
         self._service = service
         self._address = address
@@ -85,7 +85,7 @@ class Serving:
 
     @property
     def leaving(self) -> bool:
-        """True after SIGTERM or `close`, when the server should get no new clients."""
+        """True after SIGTERM or `close`, when the server should no longer receive new clients."""
         return self._leaving
 
     def open(self) -> Self:
