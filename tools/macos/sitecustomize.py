@@ -1,7 +1,7 @@
-"""Makes Python on Linux look like Python on macOS, also in child processes.
+"""Makes Python on Linux look like Python on macOS, including in child processes.
 
 It removes the names that macOS lacks, hides /proc and abstract sockets, and adds the names that coord uses on macOS.
-That shows that coord takes its macOS branches and that they work. It says nothing about the behavior of a real kernel.
+This exercises coord's macOS code paths, but not the behavior of a real macOS kernel.
 """
 
 import errno
@@ -46,7 +46,7 @@ def getsockopt_with_peer_pid(self: socket.socket, *arguments: Any) -> Any:
 
 
 def hide_linux(event: str, arguments: tuple[Any, ...]) -> None:
-    """Refuse abstract sockets, and access to /proc by anything but psutil."""
+    """Block abstract sockets, and access to /proc from anything but psutil."""
     if event == "socket.bind" and arguments[1][:1] in ("\0", b"\0"):
         raise FileNotFoundError(errno.ENOENT, "macOS has no abstract sockets")
     is_proc = event in ("open", "os.listdir", "os.scandir") and str(arguments[0]).startswith("/proc")
