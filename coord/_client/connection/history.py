@@ -93,9 +93,9 @@ class History:
         if cluster_id and epoch.cluster_id and cluster_id != epoch.cluster_id:
             text = f"another cluster responded: its ID is {cluster_id:x}, expected {epoch.cluster_id:x}"
         elif linearizable and revision < sent.revision:
-            text = f"the cluster went back in time: revision {revision} after {sent.revision} had been seen"
+            text = f"the cluster went back in time: revision {revision} after seeing {sent.revision}"
         elif linearizable and 0 < term < sent.term:
-            text = f"the cluster went back in time: got term {term} after {sent.term}"
+            text = f"the cluster went back in time: term {term} after seeing {sent.term}"
         else:
             epoch.cluster_id = epoch.cluster_id or cluster_id
             if linearizable:

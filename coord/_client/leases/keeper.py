@@ -211,7 +211,7 @@ class Keeper:
             self._check_open()
             for other in self._declarations:
                 if other.key == key and other.stage is Stage.KEPT:
-                    raise UsageError(f"this client keeps {key!r} in place already")
+                    raise UsageError(f"this client already maintains {key!r}")
             withdrawn = [other for other in self._declarations if other.key == key and other.stage is Stage.WITHDRAWN]
             declaration = Declaration(self._context, key, value, ttl, pace, owner, shared)
             # Do this first, so that one of them still deletes the key if a signal handler raises.
@@ -357,4 +357,4 @@ class Keeper:
             try:
                 callback()
             except (Exception, SystemExit):  # a failing on_lost callback must not stop lease renewal
-                logger.exception("a callback of the keeper failed")
+                logger.exception("a keeper callback failed")

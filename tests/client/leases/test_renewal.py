@@ -333,7 +333,7 @@ def test_a_callback_that_fails_does_not_stop_the_others(error: BaseException, ca
     driver.keeper.lose(session, "history")
     driver.poll()
     assert reported == ["b"]
-    assert "a callback of the keeper failed" in caplog.text
+    assert "a keeper callback failed" in caplog.text
 
 
 def test_closing_revokes_every_lease_and_takes_a_limited_time() -> None:
