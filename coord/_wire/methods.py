@@ -16,7 +16,7 @@ from coord._wire import election_pb2, lock_pb2, rpc_pb2
 MessageType = Any  # type checkers do not know the constructors of the generated classes
 
 OWNER_METADATA = "coord-owner"
-"""Metadata of a grant or renewal that names the process with which the lease ends. Other servers ignore it."""
+"""Grant or renewal metadata identifying the process that the lease is bound to. Other servers ignore it."""
 
 
 class Kind(enum.Enum):

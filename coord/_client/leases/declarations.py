@@ -60,7 +60,7 @@ class Declaration:
         ttl: Time to live of the lease, in seconds.
         pace: Minimum interval between updates, in seconds.
         owner: If given, the key is deleted when this object is garbage-collected.
-        shared: The key stays until its lease expires if this process dies, so that another one can take it over.
+        shared: Whether the key outlives this process until its lease expires, so that another process can take over.
 
     Attributes:
         stage: The key's lifecycle stage.

@@ -201,7 +201,7 @@ class Keeper:
     ) -> Declaration:
         """Maintain `key` = `value` under a lease of `ttl` seconds until it is withdrawn or `owner` is collected.
 
-        Updates are put at most every `pace` seconds. The lease of a `shared` key is not bound to this process.
+        Updates are written at most once every `pace` seconds. The lease of a `shared` key is not bound to this process.
 
         Raises:
             UsageError: If this client already maintains the key.

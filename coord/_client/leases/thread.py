@@ -184,7 +184,7 @@ class KeeperThread:
         raise AssertionError(f"unknown request {request!r}")
 
     def _owner_metadata(self, bound: bool) -> tuple[tuple[str, str], ...]:
-        """Name this process, so that the local server revokes the lease when it has exited."""
+        """Identify this process, so that the local server revokes the lease when it exits."""
         if bound and all(each.address.startswith("unix:") for each in self._settings.endpoints):
             owner = exits.identity(os.getpid())
             return () if owner is None else ((OWNER_METADATA, owner),)
