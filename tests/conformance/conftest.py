@@ -1,4 +1,4 @@
-"""Fixtures of the conformance suite, and the summary that shows what was compared with what."""
+"""Conformance suite fixtures, and the summary of what was compared on which server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.conftest import make_server
 from tests.support.etcdctl import etcdctl as find_etcdctl
 from tests.support.servers import CLUSTER, ServerProcess
 
-# A restart takes an election timeout, and the shortest lease is 1.5 of them, rounded up to a second.
+# A restart takes an election timeout, and the shortest lease is 1.5 election timeouts, rounded up to a second.
 QUICK = ("--heartbeat-interval=20", "--election-timeout=200")
 
 WIRE_FIXTURES = {"wire", "compacting", "quick", "fresh", "run"}
@@ -36,7 +36,7 @@ def client(server: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
 
 @pytest.fixture(scope="session")
 def newest_rules(server_kind: str) -> None:
-    """For rules that older releases of etcd lack, above all who may call what."""
+    """For rules that older etcd releases lack, mainly permission checks."""
     if server_kind not in ("bundled", "etcd37"):
         pytest.skip("older releases of etcd check less")
 
@@ -49,7 +49,7 @@ def other(server: ServerProcess, prefix: bytes) -> Iterator[coord.Client]:
 
 @pytest.fixture
 def etcdctl(server: ServerProcess) -> Callable[..., list[str]]:
-    """The command line of etcd's own client."""
+    """The etcdctl command line."""
     path = find_etcdctl()
     return lambda *words: [path, f"--endpoints={server.endpoint}", *words]
 
@@ -63,14 +63,14 @@ def shared_wire(server: ServerProcess) -> Iterator[Wire]:
 
 @pytest.fixture
 def wire(shared_wire: Wire) -> Iterator[Wire]:
-    """Calls to the shared server; streams opened by the test end with it."""
+    """A connection to the shared server. Streams opened by the test are closed when it ends."""
     yield shared_wire
     shared_wire.close_streams()
 
 
 @pytest.fixture(scope="session")
 def compacted_wire(server_kind: str) -> Iterator[Wire]:
-    """Calls to the server that tests may compact."""
+    """A connection to the server that tests may compact."""
     with make_server(server_kind) as server:
         made = Wire(server.start())
         yield made
@@ -79,7 +79,7 @@ def compacted_wire(server_kind: str) -> Iterator[Wire]:
 
 @pytest.fixture
 def compacting(compacted_wire: Wire) -> Iterator[Wire]:
-    """Calls to a shared server whose history a test may compact; it keeps to its own keys and reads revisions anew."""
+    """A connection to a shared server that tests may compact. Use unique keys and do not cache revisions."""
     yield compacted_wire
     compacted_wire.close_streams()
 
@@ -94,14 +94,14 @@ def quick_wire(server_kind: str) -> Iterator[Wire]:
 
 @pytest.fixture
 def quick(quick_wire: Wire) -> Iterator[Wire]:
-    """Calls to a shared server that grants leases of one second; its revision moves when they expire."""
+    """A connection to a shared server that grants one-second leases. Its revision advances when they expire."""
     yield quick_wire
     quick_wire.close_streams()
 
 
 @pytest.fixture
 def fresh(fresh_server: Callable[..., ServerProcess]) -> Iterator[Callable[..., Wire]]:
-    """Starts a server for this test alone, with quick elections, and returns calls to it."""
+    """Starts a dedicated server with fast elections, and returns a connection to it."""
     made: list[Wire] = []
 
     def start(*flags: str, **options: object) -> Wire:
@@ -115,7 +115,7 @@ def fresh(fresh_server: Callable[..., ServerProcess]) -> Iterator[Callable[..., 
 
 @pytest.fixture
 def lease(wire: Wire) -> Iterator[Callable[..., int]]:
-    """Grants leases that are revoked at the end of the test, so that no expiry disturbs a later one."""
+    """Grants leases that are revoked at the end of the test, so that no expiry affects a later test."""
     granted: set[int] = set()
 
     def grant(ttl: int = 600, wished: int = 0) -> int:
@@ -130,7 +130,7 @@ def lease(wire: Wire) -> Iterator[Callable[..., int]]:
 
 @pytest.fixture
 def expected(server_kind: str) -> Callable[[str], Any]:
-    """The answer of this server to a case of the table of differences."""
+    """This server's expected result for a case in the table of differences."""
 
     def look_up(case: str) -> Any:
         return BY_CASE[case].answer(server_kind)
@@ -139,7 +139,7 @@ def expected(server_kind: str) -> Callable[[str], Any]:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the questions that would crash a server."""
+    """Skip tests that would crash a server."""
     kept: list[pytest.Item] = []
     left_out: list[pytest.Item] = []
     for item in items:
@@ -154,14 +154,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def brief(answer: object) -> str:
-    """An answer of the table of differences, short enough for a line."""
+    """Format a result from the table of differences to fit on one line."""
     if answer is CRASH:
         return "not asked"
     return f"{len(answer)} listed" if isinstance(answer, frozenset) else str(answer)
 
 
 def case_of(nodeid: str, server: str) -> str:
-    """The name of a case without the server it ran on."""
+    """Return the name of a case without its server parameter."""
     name, _, parameters = nodeid.partition("[")
     kept = parameters.rstrip("]").split("-")
     if server in kept:
@@ -170,7 +170,7 @@ def case_of(nodeid: str, server: str) -> str:
 
 
 class Tally:
-    """What was asked of which server, out of pytest's reports."""
+    """Collects from pytest's reports which tests ran against which server."""
 
     def __init__(self, stats: dict[str, list[Any]]) -> None:
         self.counts: dict[str, Counter[str]] = {}
@@ -194,7 +194,7 @@ class Tally:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Counts per server, and the table of differences."""
+    """Print the per-server counts and the table of differences."""
     tally = Tally(terminalreporter.stats)
     if not tally.counts:
         return

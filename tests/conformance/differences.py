@@ -1,8 +1,8 @@
-"""Where the servers differ on purpose: one table, no expected failures anywhere else.
+"""Intentional differences between the servers. This table is the only place for expected failures.
 
-The bundled server follows the newest etcd. A test whose answer depends on the server takes the expected answer from
-this table (fixture ``expected``); the end of a run prints the table. ``CRASH`` stands where a server must not be asked:
-the question would end it. Tests that ask are marked ``unsafe``.
+The bundled server follows the latest etcd. A test whose result depends on the server takes the expected result from
+this table (the ``expected`` fixture), which is printed at the end of a run. ``CRASH`` marks requests that would crash a
+server. Tests that send them are marked ``unsafe``.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ CRASH = object()
 
 
 class Difference(NamedTuple):
-    """One place where the answer depends on the server.
+    """A case whose result depends on the server.
 
     Attributes:
-        case: name of the case, used by exactly one test.
-        bundled: answer of the bundled server, and of each that `others` does not name.
-        others: answers that differ, by kind of server.
-        why: since when etcd answers differently, or what is different here.
-        about: methods and URLs with which the bundled server differs from the newest etcd.
+        case: Name of the case, used by exactly one test.
+        bundled: The result on the bundled server, and on any server not listed in `others`.
+        others: Results that differ, by server type.
+        why: The etcd release that changed the behavior, or what differs here.
+        about: Methods and URLs for which the bundled server differs from the latest etcd.
     """
 
     case: str
@@ -30,7 +30,7 @@ class Difference(NamedTuple):
     about: tuple[str, ...] = ()
 
     def answer(self, kind: str) -> Any:
-        """The answer of this kind of server."""
+        """Return the result for this server type."""
         return self.others.get(kind, self.bundled)
 
 
@@ -38,7 +38,7 @@ _PROGRESS = "since 3.4.25 dropped unless all watchers of the stream are synced a
 
 _SLOW_JSON = "converting it would delay other clients; gRPC has no such limit"
 
-_SINCE_36 = "etcd34", "etcd35"  # those that answer in the old way
+_SINCE_36 = "etcd34", "etcd35"  # servers with the old behavior
 _ALL = (*_SINCE_36, "etcd36", "etcd37")
 
 DIFFERENCES: tuple[Difference, ...] = (

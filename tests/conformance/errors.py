@@ -1,4 +1,4 @@
-"""Code and text of the refusals, spelled out here once more so that the suite does not judge coord by coord."""
+"""Error codes and messages, duplicated here so that the suite does not test coord against itself."""
 
 from grpc import StatusCode
 

@@ -1,4 +1,4 @@
-"""Random requests on few keys, so that everything meets everything; the same seed gives the same requests."""
+"""Seeded random requests over a small key space, so that they interact as much as possible."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ METHODS = {
 
 
 class Requests:
-    """Draws requests; `revision` and `compacted` are kept up to date by whoever sends them."""
+    """Generates requests. The sender keeps `revision` and `compacted` up to date."""
 
     def __init__(self, seed: int, *, without: tuple[str, ...] = ()) -> None:
         self.random = random.Random(seed)
@@ -48,7 +48,7 @@ class Requests:
         self.compacted = -1
 
     def next(self) -> tuple[str, Any]:
-        """A kind and its request."""
+        """Return a request type and a request."""
         kind = self.random.choices(list(self._weights), list(self._weights.values()), k=1)[0]
         return kind, getattr(self, kind)()
 
@@ -84,7 +84,7 @@ class Requests:
         return request
 
     def put(self, *, keeping: bool = True) -> rpc_pb2.PutRequest:
-        """etcd dies of a put that keeps the value of a key deleted earlier in its transaction: none there."""
+        """etcd crashes on an ignore_value put of a key deleted earlier in the same transaction, so avoid that."""
         request = rpc_pb2.PutRequest(key=self.key(), prev_kv=self.maybe(0.3))
         request.ignore_value, request.ignore_lease = (keeping and self.maybe(0.1) for _ in range(2))
         if not request.ignore_value or self.maybe(0.1):
@@ -150,6 +150,6 @@ class Requests:
         return rpc_pb2.LeaseTimeToLiveRequest(ID=self.random.choice(LEASES), keys=True)
 
     def hash_kv(self) -> rpc_pb2.HashKVRequest:
-        """Not at the compact revision, which older servers refuse."""
+        """Not at the compact revision, which older servers reject."""
         revision = self.random.choice([0, self.random.randint(-1, self.revision + 1)])
         return rpc_pb2.HashKVRequest(revision=0 if revision == self.compacted else revision)

@@ -1,4 +1,4 @@
-"""The backend contract over the blocking and the asyncio client, against every server."""
+"""The backend contract for the blocking and asyncio clients, against every server."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.servers import ServerProcess
 
 @pytest.fixture(scope="session")
 def backends_server(server_kind: str) -> Iterator[ServerProcess]:
-    """A server that the contract may compact; scenarios keep to namespaces of their own."""
+    """A server that the contract tests may compact. Each scenario uses its own namespace."""
     with make_server(server_kind) as server:
         yield server.start()
 

@@ -1,4 +1,4 @@
-"""A task cancelled at any await leaves nothing behind: no key, no ticket, no event lost."""
+"""A task cancelled at any await leaks no key or ticket and loses no event."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _nothing_left() -> Iterator[None]:
 
 
 async def hold_a_place(backend: Backend) -> None:
-    """What every recipe does: claim, wait for news, leave."""
+    """The steps common to all recipes: create a key, wait for changes, delete the key."""
     session = await backend.session(30, deadline=backend.now() + PATIENCE)
     ticket = backend.ticket(session, b"place")
     try:
@@ -43,9 +43,9 @@ async def hold_a_place(backend: Backend) -> None:
 
 
 async def cancelled_at(position: int, times: int, program: Coroutine[Any, Any, None], pause: float = 0.0002) -> bool:
-    """Run the program, cancel it when the loop has turned `position` times; True if it was still running then.
+    """Run the coroutine and cancel it after `position` loop iterations. Return whether it was still running.
 
-    With the pause the turns are long enough for servers to answer; without, the program has hardly begun.
+    With the pause, iterations are long enough for servers to respond; without it, the coroutine has barely started.
     """
     task = asyncio.create_task(program)
     for _ in range(position):
@@ -161,7 +161,7 @@ def test_cancelling_a_close_closes_all_the_same(server: ServerProcess, prefix: b
 
 
 def test_background_tasks_end_cleanly_with_their_loop(server: ServerProcess, prefix: bytes) -> None:
-    """`asyncio.run` cancels what is left, ours too, and nothing of it may hang or complain."""
+    """`asyncio.run` cancels all remaining tasks, including ours; none of them may hang or log errors."""
     complaints: list[dict[str, Any]] = []
 
     async def main() -> None:

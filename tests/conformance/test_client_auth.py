@@ -35,7 +35,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="session")
 def guarded(server_kind: str) -> Iterator[ServerProcess]:
-    """A server with authentication on, whose tokens live 3 s; user `reader` may read below r/."""
+    """A server with authentication enabled and a token TTL of 3 s. The user `reader` may read under r/."""
     with make_server(server_kind, flags=["--auth-token-ttl=3", "--bcrypt-cost=4"]) as server:
         server.start()
         with any_client("blocking", server.endpoint) as f:
@@ -51,7 +51,7 @@ def guarded(server_kind: str) -> Iterator[ServerProcess]:
 
 
 def tokens_fetched(f: Callable[[], object], monkeypatch: pytest.MonkeyPatch) -> int:
-    """How often a token was asked for while `f` ran (blocking client only)."""
+    """Count the token requests made while `f` runs (blocking client only)."""
     fetched = []
     call = Connection._exchange
 
@@ -132,7 +132,7 @@ def test_changes_of_users_and_roles(guarded: ServerProcess, kind: str) -> None:
 
 
 def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: bytes, tmp_path: Path) -> None:
-    """Tokens expire, the server restarts, the password changes: all calls, watches, locks and registrations go on."""
+    """Calls, watches, locks and registrations survive token expiry, a server restart and a password change."""
     file, name = tmp_path / "password", prefix.decode().strip("/")
     file.write_text("first\n")
 
@@ -147,7 +147,7 @@ def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: by
     with any_client("blocking", guarded.endpoint, **ROOT) as root:
         root.client.auth.add_user(name, "first")
         root.client.auth.add_role(name)
-        root.client.auth.grant(name, prefix, prefix=True)  # recipes need no other keys than those of their namespace
+        root.client.auth.grant(name, prefix, prefix=True)  # recipes need no keys outside their namespace
         root.client.auth.grant_role(name, name)
         with any_client(kind, guarded.endpoint, timeout=20, user=name, password=file, namespace=prefix) as f:
             client = f.client
@@ -156,8 +156,8 @@ def test_nothing_ends_with_a_token(guarded: ServerProcess, kind: str, prefix: by
             watch = enter(f, lambda: client.watch("k"))
             for disturb in (partial(wait_until_tokens_die, guarded), restart, change_password):
                 disturb()
-                # First without a call of this client, which would fetch a new token for the others.
-                root.client.get(prefix + b"k", timeout=20)  # a write would not be repeated after the restart
+                # Make no call on this client at first, because it would fetch a new token for the others.
+                root.client.get(prefix + b"k", timeout=20)  # a write would not be retried after the restart
                 root.client.put(prefix + b"k", "by root", timeout=20)
                 assert f.do(watch.next(timeout=20)).events[0].item.text == "by root"
                 wait_for_renewal(lock)
@@ -189,7 +189,7 @@ def wait_for_renewal(lock: Any) -> None:
 
 
 def enter(f: AnyClient, make: Callable[[], Any]) -> Any:
-    """Make a context manager and enter it. The asynchronous ones must be made on their loop."""
+    """Create and enter a context manager. Async ones must be created on their loop."""
 
     async def entered() -> Any:
         return await make().__aenter__()
@@ -198,7 +198,7 @@ def enter(f: AnyClient, make: Callable[[], Any]) -> Any:
 
 
 def wait_until_tokens_die(server: ServerProcess) -> None:
-    """Until tokens fetched now are forgotten. Looking at one renews it, so each of many is looked at once."""
+    """Wait until tokens fetched now expire. Using a token renews it, so each of many is probed only once."""
     with grpc.insecure_channel(server.target) as channel:
         authenticate = channel.unary_unary(methods.AUTHENTICATE.path)
         read = channel.unary_unary(methods.KV_RANGE.path)

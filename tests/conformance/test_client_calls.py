@@ -1,4 +1,4 @@
-"""What the calls of both clients return and refuse: against every server."""
+"""Results and errors of both clients' calls, against every server."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ pytestmark = pytest.mark.timeout(60)
 
 @pytest.fixture(params=KINDS)
 def f(request: pytest.FixtureRequest, endpoint: str, prefix: bytes) -> Iterator[AnyClient]:
-    """A client with a namespace of its own."""
+    """A client with its own namespace."""
     with any_client(request.param, endpoint, namespace=prefix, timeout=20) as made:
         yield made
 
 
 def defragments(f: AnyClient) -> bool:
-    """Give the free space back, where the server has a method for that."""
+    """Reclaim free space, if the server supports it."""
     try:
         f.do(f.client.maintenance.defragment(f.client.endpoints[0]))
     except Unsupported:
@@ -85,7 +85,7 @@ def test_range(f: AnyClient) -> None:
 
 
 def test_namespace_holds(f: AnyClient, endpoint: str, prefix: bytes) -> None:
-    """Nothing outside can be read or deleted, however open the range."""
+    """Keys outside the namespace cannot be read or deleted, even with an unbounded range."""
     with any_client(f.kind, endpoint) as outside:
         outside.do(outside.client.put(prefix[:-1] + b"0", "neighbour"))
         f.do(f.client.put("k", "mine"))
@@ -171,14 +171,14 @@ def test_lease(f: AnyClient) -> None:
 
 @pytest.mark.parametrize("ttl", [0, -1, float("nan"), float("inf"), 1e300, True, None, "10"])
 def test_lease_needs_a_time(f: AnyClient, ttl: object) -> None:
-    """A session with such a time to live ended the keeper, and with it every lease of the client."""
+    """Regression: a session with such a TTL crashed the keeper, losing all of the client's leases."""
     for ask in (f.client.lease.grant, f.client.session):
         with pytest.raises(UsageError):
             f.do(ask(ttl))
 
 
 def test_large_values(f: AnyClient) -> None:
-    """Answers larger than gRPC's default of 4 MiB, and requests larger than the server takes."""
+    """Responses larger than gRPC's default of 4 MiB, and requests larger than the server accepts."""
     for number in range(6):
         f.do(f.client.put(f"l/{number}", b"x" * 1_000_000))
     assert len(f.do(f.client.range("l/", prefix=True)).items) == 6

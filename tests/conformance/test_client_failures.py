@@ -1,4 +1,4 @@
-"""What calls do when servers are away, frozen, restarted or replaced: against every server, with both clients."""
+"""Calls to servers that are unreachable, frozen, restarted or replaced: against every server, with both clients."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture(scope="session")
 def own_server(server_kind: str) -> Iterator[ServerProcess]:
-    """A server that these tests stop, freeze and start again; each leaves it running."""
+    """A server that these tests stop, freeze and restart. Each test leaves it running."""
     with make_server(server_kind) as server:
         yield server.start()
 
@@ -47,7 +47,7 @@ def dead_port() -> Iterator[str]:
 
 @pytest.fixture
 def mute_port() -> Iterator[str]:
-    """Accepts connections and never says anything, like the kernel of a machine whose server is frozen."""
+    """Accepts connections but never responds, like the kernel of a machine whose server is frozen."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen(50)
@@ -56,7 +56,7 @@ def mute_port() -> Iterator[str]:
 
 @contextmanager
 def frozen(server: ServerProcess) -> Iterator[None]:
-    """SIGSTOP; the signal reaches the threads one after the other, so wait until all stand still."""
+    """Send SIGSTOP, and wait until it has stopped every thread."""
     server.pause()
     try:
         tasks = Path(f"/proc/{server.pid}/task")
@@ -68,7 +68,7 @@ def frozen(server: ServerProcess) -> Iterator[None]:
 
 
 def background(work: Callable[[], object]) -> Callable[[], None]:
-    """Run in a thread; returns what waits for it."""
+    """Run in a thread, and return a function that waits for the result."""
     thread = threading.Thread(target=work)
     thread.start()
     return thread.join
@@ -90,7 +90,7 @@ def test_read_rides_through_a_restart(own_server: ServerProcess, kind: str, pref
 
 
 def test_writes_under_restarts_are_never_doubled(own_server: ServerProcess, kind: str, prefix: bytes) -> None:
-    """Each put raises the version by one: acknowledged ones surely, unknown ones perhaps, failed ones never."""
+    """Each put increments the version: always if acknowledged, possibly if unknown, never if failed."""
     with any_client(kind, own_server.endpoint, timeout=30) as f:
         done = unknown = 0
         restarting = threading.Thread(target=own_server.restart)
@@ -125,7 +125,7 @@ def test_timeout_zero_makes_one_attempt(dead_port: str, kind: str) -> None:
 
 
 def test_failover_from_a_dead_endpoint(own_server: ServerProcess, dead_port: str, kind: str, prefix: bytes) -> None:
-    """Whichever of the two is tried first."""
+    """Regardless of which of the two is tried first."""
     for _ in range(6):
         with any_client(kind, f"{dead_port},{own_server.target}", timeout=20) as f:
             f.do(f.client.put(key(prefix), "x"))
@@ -146,7 +146,7 @@ def test_frozen_server_holds_no_call_beyond_its_time(own_server: ServerProcess, 
         with frozen(own_server):
             with pytest.raises(CallTimeout):
                 f.do(f.client.get(key(prefix), timeout=1))
-            # Found silent by the read, the connection is tried before the write is sent: so nothing was.
+            # The read found the connection unresponsive, so it is probed first and the write is never sent.
             with pytest.raises((CallTimeout, Unavailable)):
                 f.do(f.client.put(key(prefix), "y", timeout=1))
         assert now() - began < 6
@@ -164,7 +164,7 @@ def test_write_into_a_frozen_server_is_unknown(own_server: ServerProcess, kind: 
 
 
 def test_read_leaves_a_frozen_server_for_another(own_server: ServerProcess, kind: str, server: ServerProcess) -> None:
-    """Two servers that are no cluster: that the second one was asked shows in a lost history."""
+    """The two servers are not a cluster, so a lost history shows that the second one was contacted."""
     with any_client(kind, own_server.endpoint) as f:
         f.do(f.client.get("a"))
         f.client._core.replace_endpoints([*f.client._core.endpoints, *address.parse(server.endpoint).endpoints])
@@ -186,7 +186,7 @@ def test_replaced_cluster_is_noticed_once(server_kind: str, kind: str) -> None:
 
 
 def test_what_is_built_on_the_new_history_stays(server_kind: str, kind: str) -> None:
-    """The watch stream remembered the old cluster, told of it once more, and took the new leases along."""
+    """Regression: the watch stream reported the old cluster a second time, which dropped the new leases."""
 
     async def opened() -> Any:
         return await f.client.watch("a").__aenter__()
@@ -255,7 +255,7 @@ def test_close_ends_waiting_for_a_dead_server(dead_port: str, monkeypatch: pytes
 
 
 async def closed_between_attempts(address: str) -> asyncio.Task[object]:
-    """A call that waited to ask a dead server again when its client was closed."""
+    """A call is waiting to retry a dead server when its client is closed."""
     client = AsyncClient(address, timeout=None)
     task: asyncio.Task[object] = asyncio.create_task(client.get("a"))
     while client._core._endpoints._rests[client._core.endpoints[0]].failures == 0:  # noqa: ASYNC110 - no event tells
@@ -276,7 +276,7 @@ def test_close_ends_tasks_that_wait_for_a_dead_server(dead_port: str, monkeypatc
 
 
 def test_a_task_cancelled_right_after_the_close_is_cancelled(dead_port: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that asks again after every error would never end, and whoever cancelled it would wait for that."""
+    """A caller that retries on every error would never finish, and its canceller would hang."""
     monkeypatch.setattr(retry, "DELAY_FIRST", 1000.0)
 
     async def program() -> None:
@@ -301,7 +301,7 @@ def test_after_close(own_server: ServerProcess, kind: str) -> None:
 
 
 def test_close_ends_tasks_in_flight(own_server: ServerProcess) -> None:
-    """Closing a channel of grpc.aio cancels the tasks that wait for it; they must not look cancelled."""
+    """Closing a grpc.aio channel cancels the tasks waiting on it; they must not appear cancelled."""
 
     async def program() -> list[BaseException | KeyValue | None]:
         client = AsyncClient(own_server.endpoint, timeout=None)
@@ -309,7 +309,7 @@ def test_close_ends_tasks_in_flight(own_server: ServerProcess) -> None:
         with frozen(own_server):
             tasks = [asyncio.create_task(client.get("a")) for _ in range(3)]
             for _ in range(10):
-                await asyncio.sleep(0)  # until all of them wait for their answer
+                await asyncio.sleep(0)  # until all of them are waiting for a response
             tasks[0].cancel()
             await client.close()
             return await asyncio.gather(*tasks, return_exceptions=True)

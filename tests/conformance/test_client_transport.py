@@ -1,4 +1,4 @@
-"""TLS and unix sockets: what stands between client and server."""
+"""TLS and Unix socket transports."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(scope="session")
 def own(authority: Authority) -> Tls:
-    """What a client shows and believes."""
+    """A client's certificate and trusted CAs."""
     return authority.tls()
 
 
 @pytest.fixture(scope="session")
 def secure_server(server_kind: str, authority: Authority, own: Tls) -> Iterator[ServerProcess]:
-    """Asks clients for a certificate."""
+    """Requires a client certificate."""
     with closing(Port()) as port:
         cert, key = authority.issue("server")
         flags = [f"--cert-file={cert}", f"--key-file={key}", "--client-cert-auth", f"--trusted-ca-file={authority.ca}"]

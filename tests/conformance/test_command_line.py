@@ -10,7 +10,7 @@ from tests.conftest import make_server
 
 @pytest.fixture
 def run(server_kind):
-    """Runs the server's command until it ends by itself; returns exit code and everything it wrote."""
+    """Runs the server command to completion, and returns its exit code and output."""
     with make_server(server_kind) as server:
 
         def start(*flags: str, **environment: str) -> tuple[int, str]:

@@ -1,4 +1,4 @@
-"""Compact: which revisions may be named, what can be read afterwards, what is never lost."""
+"""Compact: which revisions are accepted, what can be read afterwards, and what is never lost."""
 
 import pytest
 
@@ -122,7 +122,7 @@ def test_revision_and_compaction_survive_a_restart(fresh):
     last = wire.delete(b"k").header.revision
     wire.compact(last, physical=True)
     wire.server.restart()
-    assert wire.revision() == last  # even though nothing but a compacted tombstone had that revision
+    assert wire.revision() == last  # even though only a compacted tombstone had that revision
     with refused(COMPACTED):
         wire.range(b"k", revision=old)
     with refused(COMPACTED):

@@ -1,4 +1,4 @@
-"""Many at once: nothing is lost, nothing is done twice, watchers see every change in order."""
+"""Concurrent requests: nothing is lost or applied twice, and watchers see every change in order."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -46,7 +46,7 @@ def test_watch_that_begins_amid_writes_misses_nothing(wire, prefix):
 
 
 def test_transfers_keep_the_sum(wire, prefix):
-    """A transaction is all or nothing, and no reader sees half of it."""
+    """A transaction is atomic: no reader sees a partial result."""
     one, two = prefix + b"1", prefix + b"2"
     wire.txn(success=[op_put(one, b"100"), op_put(two, b"100")])
     stop = threading.Event()
@@ -75,7 +75,7 @@ def test_transfers_keep_the_sum(wire, prefix):
 
 
 def test_revoke_against_put_leaves_no_key_behind(wire, prefix):
-    """Either the put comes first and its key goes with the lease, or it is refused."""
+    """Either the put comes first and its key is deleted with the lease, or it is rejected."""
     refusals: set[str] = set()
     for number in range(20):
         lease = wire.grant(600).ID

@@ -17,12 +17,12 @@ Run = Callable[..., tuple[int, str, str]]
 
 @pytest.fixture
 def run(server: ServerProcess, prefix: bytes, capsys: pytest.CaptureFixture[str]) -> Run:
-    """Runs the command; exit code, output and complaints."""
+    """Runs the command, and returns its exit code, stdout and stderr."""
 
     def start(*words: str) -> tuple[int, str, str]:
         with pytest.raises(SystemExit) as end:
             main(["config", *words, "--endpoints", server.endpoint, "--namespace", prefix.decode()])
-        reported = capsys.readouterr()  # not capfd: threads of grpc in this process have their own to say
+        reported = capsys.readouterr()  # not capfd: gRPC threads in this process write to stderr too
         return int(end.value.code or 0), reported.out, reported.err
 
     return start

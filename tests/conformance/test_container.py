@@ -1,4 +1,4 @@
-"""The container that users' own tests start etcd in. Skipped where no container engine runs."""
+"""The etcd container for users' tests. Skipped if no container engine is running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client that nobody made: one for each event loop."""
+"""The implicit default client: one per event loop."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def keepers() -> int:
 
 @pytest.mark.filterwarnings("error::ResourceWarning")
 def test_what_a_loop_leaves_behind_goes_with_the_next(server: ServerProcess, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process that has a loop for each job had a thread and a lease more after each, renewed until it ended."""
+    """Regression: a process that ran one loop per job leaked a thread and a lease with each job."""
     monkeypatch.setenv("COORD_ENDPOINTS", server.endpoint)
     before = keepers()
 

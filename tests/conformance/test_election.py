@@ -1,4 +1,4 @@
-"""The election over real connections: one leads, whoever looks sees who, and etcdctl takes part, on every server."""
+"""Elections on every server: there is one leader, observers see it, and etcdctl can participate."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 
 class Watcher:
-    """What an observer is told, by a thread of its own."""
+    """Collects an observer's notifications in a background thread."""
 
     def __init__(self, client: coord.Client) -> None:
         self.reported: list[str | None] = []
@@ -82,7 +82,7 @@ def test_leadership_is_passed_over_those_in_front(client: coord.Client, other: c
     election.transfer("c", timeout=PATIENCE)
     assert leader.ended
     leads = waiting[1]()
-    stands(election, 2)  # who was in front stands again
+    stands(election, 2)  # the previous leader campaigns again
     leads.resign()
     waiting[0]().resign()
     until(lambda: watcher.reported == [None, "a", "c", "b", None], f"in this order: {watcher.reported}")
@@ -132,7 +132,7 @@ def test_we_wait_for_etcdctl_and_see_it(
 
 
 def test_what_ran_as_the_leader_until_the_client_was_closed_is_no_result(server: ServerProcess, prefix: bytes) -> None:
-    """The function ends early because `lost` is set; its caller took what it returned for a whole result."""
+    """Regression: the function returned early because `lost` was set, and the caller treated the result as complete."""
     with coord.connect(server.endpoint, namespace=prefix) as client:
 
         @client.election("cron").leader_only

@@ -1,6 +1,6 @@
-"""The JSON gateway and the plain HTTP pages: one transcript, which every server must answer in the same way.
+"""The JSON gateway and the plain HTTP endpoints: one transcript that every server must reproduce.
 
-The requests are those of etcd's documentation (dev-guide/api_grpc_gateway), and common mistakes.
+The requests come from etcd's documentation (dev-guide/api_grpc_gateway), plus common mistakes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ ANY = object()  # a value that differs between servers
 
 
 class Ask(NamedTuple):
-    """One request and its answer; the header of the answer is compared only by its revision."""
+    """A request and its expected response. Only the revision of the response header is compared."""
 
     path: str
     body: Any  # sent as JSON unless it is bytes; None for GET
@@ -142,7 +142,7 @@ def connected(address: str) -> Iterator[Http]:
 
 
 def without_ids(value: Any) -> Any:
-    """An answer whose headers have only the revision."""
+    """Return a response with its headers reduced to the revision."""
     if isinstance(value, list):
         return [without_ids(each) for each in value]
     if not isinstance(value, dict):
@@ -153,7 +153,7 @@ def without_ids(value: Any) -> Any:
 
 
 def read(response: http.client.HTTPResponse) -> Any:
-    """The body of an answer: text, a JSON value, or a list of the results of a stream."""
+    """Return a response body: text, a JSON value, or a list of stream results."""
     text = response.read().decode()
     if response.status == 200 and response.getheader("Transfer-Encoding") == "chunked":
         return [without_ids(json.loads(line)["result"]) for line in text.splitlines()]
@@ -289,7 +289,7 @@ def test_anonymous_callers_cannot_have_large_requests_converted():
 
 
 def test_watch_goes_on_after_the_body(server, prefix):
-    """Each line is a response, as soon as there is one."""
+    """Each response is sent as one line, as soon as it is available."""
     key = base64.b64encode(prefix).decode()
     with connected(server.target) as watching, connected(server.target) as writing:
         lines = watching.send("/v3/watch", {"create_request": {"key": key}})
@@ -347,7 +347,7 @@ def test_the_gateway_can_be_switched_off(fresh_server):
 
 @pytest.mark.parametrize("header", ["Host", "Origin"])
 def test_web_pages_cannot_use_a_local_server(server, expected, header):
-    """Neither by a name of theirs that now points to 127.0.0.1, nor by a request to another site."""
+    """Neither through DNS rebinding nor through a cross-origin request."""
     with connected(server.target) as gateway:
         page = {"Host": "evil.example"} if header == "Host" else {"Origin": "http://evil.example"}
         status = gateway.send("/v3/kv/range", {"key": FOO}, **page).status
@@ -356,7 +356,7 @@ def test_web_pages_cannot_use_a_local_server(server, expected, header):
 
 @pytest.mark.unsafe("http: addresses of its own")
 def test_settings(fresh_server):
-    """Addresses of their own for HTTP and for metrics; hosts and web pages that are accepted."""
+    """Separate addresses for HTTP and metrics; allowed hosts and origins."""
     page = "http://good.example:8080"
     with closing(Port()) as http_port, closing(Port()) as metrics_port:
         addresses = [f"127.0.0.1:{port.number}" for port in (http_port, metrics_port)]
@@ -376,7 +376,7 @@ def test_settings(fresh_server):
 
 
 def test_bad_clients_disturb_nobody(server):
-    """They send half a request and wait, or no HTTP."""
+    """They send a partial request and stall, or send something other than HTTP."""
     begin = b"POST /v3/kv/txn HTTP/1.1\r\nHost: localhost\r\nContent-Length: 3000000\r\n\r\n"
     host, _, port = server.target.partition(":")
     with connected(server.target) as other, ExitStack() as stack:
@@ -388,7 +388,7 @@ def test_bad_clients_disturb_nobody(server):
 
 @pytest.mark.real_etcd
 def test_tls(server_kind, tmp_path):
-    """curl and etcdctl use the same address. curl would take HTTP/2, and gRPC needs it."""
+    """curl and etcdctl use the same address. curl would negotiate HTTP/2, and gRPC needs it."""
     authority = Authority(tmp_path / "ca")
     cert, key = authority.issue("server")
     with make_server(server_kind, flags=[f"--cert-file={cert}", f"--key-file={key}"], probe=False) as server:

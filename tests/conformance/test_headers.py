@@ -1,4 +1,4 @@
-"""The response header, and what a restart does to it."""
+"""The response header, and how a restart affects it."""
 
 import pytest
 

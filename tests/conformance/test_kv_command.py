@@ -12,9 +12,7 @@ from tests.support.servers import ServerProcess
 def test_a_value_that_is_no_text(server: ServerProcess, prefix: bytes) -> None:
     key = prefix.decode() + "raw"
     with pytest.raises(SystemExit) as ended:
-        main(
-            ("--endpoints", server.endpoint, "put", key, "\udcff\udcfe")
-        )  # so Python shows such bytes of a command line
+        main(("--endpoints", server.endpoint, "put", key, "\udcff\udcfe"))  # how Python represents such bytes in argv
     assert not ended.value.code
     with coord.connect(server.endpoint) as client:
         found = client.get(key)

@@ -1,4 +1,4 @@
-"""DeleteRange: what goes, what is said about it, which revision it has."""
+"""DeleteRange: which keys are deleted, the response, and its revision."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Put: revisions, versions, previous values, leases, refusals."""
+"""Put: revisions, versions, previous values, leases, errors."""
 
 import pytest
 
@@ -60,7 +60,7 @@ def test_value_may_be_any_bytes(wire, prefix, value):
 
 
 def test_long_key(wire, prefix):
-    key = prefix + b"k" * 20_000  # LMDB's own limit of 511 bytes must not show
+    key = prefix + b"k" * 20_000  # LMDB's 511-byte key limit must not leak
     wire.put(key, b"v")
     assert wire.get(key).value == b"v"
     wire.delete(key)

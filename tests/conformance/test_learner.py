@@ -1,4 +1,4 @@
-"""What a member answers that follows without voting: it may be far behind, so only what says that it is local."""
+"""What a learner serves. It may be far behind, so it serves only explicitly local requests."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def _has_key(wire: Wire) -> bool:
     try:
         return bool(_read(wire, serializable=True).kvs)
     except grpc.RpcError:
-        return False  # it does not listen yet
+        return False  # not listening yet
 
 
 def test_it_tells_how_it_is(learner: Wire) -> None:
@@ -78,7 +78,7 @@ def test_its_snapshot(learner: Wire, expected: Callable[[str], Any]) -> None:
 
 
 def _answer(wire: Wire, method: Method) -> tuple[grpc.StatusCode, str]:
-    """Code and text that an empty request is answered with, which for a range is a linearizable one."""
+    """Return the status code and message for an empty request. An empty range request is linearizable."""
     if method.kind is Kind.UNARY:
         call: Any = wire.channel.unary_unary(method.path).future(b"", timeout=10)
     elif method.kind is Kind.SERVER_STREAM:
@@ -90,5 +90,5 @@ def _answer(wire: Wire, method: Method) -> tuple[grpc.StatusCode, str]:
             for _ in call:
                 pass
         except grpc.RpcError:
-            pass  # the code says it
+            pass  # the code is sufficient
     return call.code(), call.details()

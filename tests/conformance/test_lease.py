@@ -1,4 +1,4 @@
-"""Leases: grant, attach, revoke, keep-alive, what is told about them. Expiry is in test_lease_expiry."""
+"""Leases: grant, attach, revoke, keep-alive, queries. Expiry is in test_lease_expiry."""
 
 import pytest
 
@@ -100,7 +100,7 @@ def test_time_to_live(wire, lease):
     lease_id = lease(600)
     response = wire.time_to_live(lease_id)
     assert (response.ID, response.grantedTTL, list(response.keys)) == (lease_id, 600, [])
-    assert 590 <= response.TTL < 600  # whole seconds, cut off: 599 right after the grant
+    assert 590 <= response.TTL < 600  # whole seconds, truncated: 599 right after the grant
 
 
 @pytest.mark.surprise(24)

@@ -1,6 +1,6 @@
-"""Leases: what expiry does, what prolongs them, what a restart does. These tests wait for real seconds.
+"""Lease expiry, renewal and restarts. These tests run in real time.
 
-All waiting is for conditions; lower bounds are taken from the clock, upper ones only from retrier.
+All waits are condition-based. Lower bounds come from the clock, upper bounds only from the retrier.
 """
 
 import threading
@@ -72,7 +72,7 @@ def test_put_does_not_prolong(quick, prefix):
         quick.put(prefix, lease=lease)
         return lease not in quick.leases()
 
-    # a put that comes after the expiry is refused, so the loop ends either way
+    # a put that comes after the expiry is rejected, so the loop ends either way
     with pytest.raises(grpc.RpcError, match="requested lease not found"):
         until(lambda: put_and_look() and False, "expiry in spite of the puts")
 

@@ -1,4 +1,4 @@
-"""Sizes: the largest request, the largest message, the largest transaction."""
+"""Size limits on requests, messages and transactions."""
 
 import re
 
@@ -14,7 +14,7 @@ MAX_MESSAGE = MAX_REQUEST + 512 * 1024
 
 @pytest.mark.surprise(40)
 def test_largest_value(wire):
-    # the limit is on the encoded internal request: value, key and about 26 bytes, which differ by the request's id
+    # the limit is on the encoded internal request: value, key and about 26 bytes, depending on the request ID
     largest = MAX_REQUEST - 40
     wire.put(b"big", b"x" * largest)
     assert len(wire.get(b"big").value) == largest

@@ -15,7 +15,7 @@ from tests.support.waiting import PATIENCE, in_thread, until
 
 
 def test_threads_and_clients_count_without_losing_any(client: coord.Client, other: coord.Client) -> None:
-    """Read, add one, write: without exclusion numbers would be lost."""
+    """Read, increment, write: without mutual exclusion, updates would be lost."""
 
     def count(who: coord.Client) -> None:
         lock = Lock(who, "counter")

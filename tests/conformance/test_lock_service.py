@@ -1,4 +1,4 @@
-"""The services Lock and Election, for clients that have no locks of their own."""
+"""The Lock and Election services, for clients that do not implement locks themselves."""
 
 import grpc
 import pytest
@@ -9,7 +9,7 @@ from tests.support.waiting import until
 
 
 class Contender:
-    """A call that may wait."""
+    """A call that may block."""
 
     def __init__(self, wire, method, request):
         call = wire.channel.unary_unary(method.path, lambda sent: sent.SerializeToString(), method.response.FromString)

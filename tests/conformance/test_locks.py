@@ -9,7 +9,7 @@ from tests.support.waiting import PATIENCE, in_thread
 
 
 def test_transfers_in_all_directions_lose_no_money(client: coord.Client, other: coord.Client) -> None:
-    """Every pair of accounts in both orders at once: without order they would wait for each other."""
+    """Lock every pair of accounts in both orders concurrently. Without lock ordering, this would deadlock."""
     accounts = ("accounts/1", "accounts/2", "accounts/3")
     for account in accounts:
         client.put(f"money/{account}", "100")

@@ -90,12 +90,12 @@ def test_status_names_the_alarm(fresh):
     member = wire.status().header.member_id
     wire.alarm(ACTIVATE, member, NOSPACE)
     [error] = wire.status().errors
-    assert error.split() == [f"memberID:{member}", "alarm:NOSPACE"]  # Go's protobuf varies the blanks on purpose
+    assert error.split() == [f"memberID:{member}", "alarm:NOSPACE"]  # Go's protobuf varies the whitespace on purpose
 
 
 @pytest.mark.unsafe("alarm: unknown type")
 def test_status_names_an_alarm_of_a_type_nobody_knows_by_its_number(fresh):
-    """Anybody may raise one, and it is kept; status must not fail for it from then on."""
+    """Any client may raise one, and it persists. Status must keep working afterwards."""
     wire = fresh()
     assert alarms(wire.alarm(ACTIVATE, 5, 9)) == [(5, 9)]
     assert [error.split() for error in wire.status().errors] == [["memberID:5", "alarm:9"]]
@@ -105,7 +105,7 @@ def test_status_names_an_alarm_of_a_type_nobody_knows_by_its_number(fresh):
 
 @pytest.fixture
 def full(fresh):
-    """A server with the alarm NOSPACE and a key from before, attached to a lease."""
+    """A server with a NOSPACE alarm and an existing key attached to a lease."""
     wire = fresh()
     lease = wire.grant(600, 77).ID
     wire.put(b"old", b"v")
@@ -270,7 +270,7 @@ def test_defragmentation_frees_space_and_keeps_the_data(fresh):
     wire = fresh()
     for number in range(20):
         wire.put(b"k%02d" % number, b"x" * 1_000_000)
-    wire.compact(wire.revision(), physical=True)  # answered when everything is in the file
+    wire.compact(wire.revision(), physical=True)  # returns once everything is in the file
     wire.delete(b"k01", b"l")
     wire.compact(wire.revision(), physical=True)
     assert wire.status().dbSize > 15_000_000

@@ -9,7 +9,7 @@ import coord
 from coord.recipes.membership.monitor import MonitorEvent, MonitorEventKind
 from tests.support.waiting import PATIENCE, in_thread, until
 
-TTL = 2  # the shortest that etcd grants with its usual election time-out
+TTL = 2  # the minimum TTL with etcd's default election timeout
 
 JOINED, UPDATED, LEFT = MonitorEventKind.JOINED, MonitorEventKind.UPDATED, MonitorEventKind.LEFT
 VANISHED, MISSED = MonitorEventKind.VANISHED, MonitorEventKind.MISSED

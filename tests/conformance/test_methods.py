@@ -1,4 +1,4 @@
-"""Every method of etcd's API is served, or stands in the table of differences as not served."""
+"""Every etcd API method is either served or listed as unsupported in the table of differences."""
 
 import grpc
 import pytest
@@ -8,11 +8,11 @@ from tests.conformance.differences import BY_CASE
 from tests.support.servers import KINDS
 
 BLOCKING = {"/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign", "/v3electionpb.Election/Observe"}
-CRASHING = {"/etcdserverpb.Auth/RoleGrantPermission"}  # without a permission it ends 3.4 and 3.5 (surprise 45)
+CRASHING = {"/etcdserverpb.Auth/RoleGrantPermission"}  # without permission it crashes 3.4 and 3.5 (surprise 45)
 
 
 def answered(wire, path):
-    """The code that an empty request is answered with."""
+    """Return the status code for an empty request."""
     method = methods.METHODS[path]
     timeout = 0.3 if path in BLOCKING else 10
     if method.kind is methods.Kind.UNARY:

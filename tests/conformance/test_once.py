@@ -1,4 +1,4 @@
-"""A job that is run once, over real connections, on every server, blocking and asyncio."""
+"""A job that runs once, over real connections, on every server, blocking and asyncio."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ def picks(view) -> set[str]:
 
 
 def problems(client: coord.Client) -> set[tuple[str, str, str]]:
-    """The findings about recipes; those about servers depend on the release and on the load of this machine."""
+    """Return the findings about recipes. Server findings depend on the release and on machine load."""
     return {
         (each.check, each.kind, each.name)
         for each in client.doctor(timeout=PATIENCE)

@@ -1,7 +1,7 @@
-"""Who may call what: every method, called by six kinds of callers, has the same answer on every server.
+"""Permissions: every method, called by six kinds of caller, gives the same result on every server.
 
-One table has the methods. The columns are the callers: without a token, with an invalid or an expired one, a user who
-may use the keys below ``m/``, a user who may use none, and root.
+The table has one row per method. The columns are the callers: without a token, with an invalid or an expired one, a
+user who may use the keys under ``m/``, a user who may use none, and root.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def answer_to(caller: str, row: Row) -> Status:
     refusal = {"nobody": statuses.USER_EMPTY}.get(caller, statuses.PERMISSION_DENIED_STATUS)
     if caller in ("invalid", "expired"):
         refusal = statuses.INVALID_AUTH_TOKEN
-    # The services for locks and elections lose the code.
+    # The Lock and Election services lose the status code.
     return Status(statuses.UNKNOWN, refusal.text) if row.method.path.startswith("/v3") else refusal
 
 
@@ -72,7 +72,7 @@ class House:
         self.expired = self._wait_until_expired()
 
     def enable(self) -> None:
-        """Enable authentication. All tokens from before are invalid."""
+        """Enable authentication, which invalidates all earlier tokens."""
         self.ask(methods.AUTH_ENABLE, pb.AuthEnableRequest())
         self._tokens.clear()
 
@@ -86,7 +86,7 @@ class House:
         return str(self.ask(methods.AUTHENTICATE, pb.AuthenticateRequest(name=user, password=user)).token)
 
     def _wait_until_expired(self) -> str:
-        """A token that has expired. To look at one renews it, so others of the same age are looked at, each once."""
+        """Return an expired token. Using a token renews it, so others of the same age are probed, once each."""
         expired, *others = [self.login("owner") for _ in range(40)]
         for token in others:
             threading.Event().wait(0.25)
@@ -108,20 +108,20 @@ class House:
         return (("token", token),)
 
     def lease(self, key: bytes = b"") -> int:
-        """A new lease, with a key attached to it."""
+        """Return a new lease, with a key attached to it."""
         lease = self.as_root(methods.LEASE_GRANT, pb.LeaseGrantRequest(TTL=600)).ID
         if key:
             self.as_root(methods.KV_PUT, pb.PutRequest(key=key, lease=lease))
         return int(lease)
 
     def user(self) -> str:
-        """A new user."""
+        """Create a user."""
         name = f"user{next(self.numbers)}"
         self.as_root(methods.USER_ADD, pb.AuthUserAddRequest(name=name, password="x"))
         return name
 
     def role(self) -> str:
-        """A new role, with a permission."""
+        """Create a role with one permission."""
         name = f"role{next(self.numbers)}"
         self.as_root(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=name))
         grant = pb.AuthRoleGrantPermissionRequest(name=name, perm=auth_pb2.Permission(key=b"x"))
@@ -129,23 +129,23 @@ class House:
         return name
 
     def user_with_role(self) -> dict[str, str]:
-        """The name of a new user, and its role."""
+        """Create a user and a role, and return their names."""
         user, role = self.user(), self.role()
         self.as_root(methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=user, role=role))
         return {"name": user, "role": role}
 
     def name(self) -> bytes:
-        """A name that no other lock or election has."""
+        """Return a unique lock or election name."""
         return b"m/%d" % next(self.numbers)
 
     def leader(self) -> election_pb2.LeaderKey:
-        """The key of a new leader of the election ``m/led``."""
+        """Return the key of a new leader of the election ``m/led``."""
         key = b"m/led/%d" % next(self.numbers)
         response = self.as_root(methods.KV_PUT, pb.PutRequest(key=key))
         return election_pb2.LeaderKey(name=b"m/led", key=key, rev=response.header.revision)
 
     def status(self, method: Method, request: Any, caller: str) -> Status:
-        """Make a call; return how it ended."""
+        """Make a call and return its status."""
         metadata = self.metadata(caller)
         try:
             if method.kind is Kind.UNARY:
@@ -179,7 +179,7 @@ def _status(code: grpc.StatusCode, text: str | None) -> Status:
 
 
 class Row(NamedTuple):
-    """One call: who may make it, and how it is answered then."""
+    """One call: who may make it, and the expected result."""
 
     method: Method
     who: str
@@ -235,7 +235,7 @@ TABLE: dict[str, Row] = {
     "watch": Row(methods.WATCH, "owner", watch(b"m/a")),
     "watch, prefix": Row(methods.WATCH, "owner", watch(b"m/", b"m0")),
     "watch, one key": Row(methods.WATCH, "owner", watch(b"one")),
-    # etcd once took this for the same as one key: GHSA-xg4h-6gfc-h4m8
+    # etcd once treated this as a single key: GHSA-xg4h-6gfc-h4m8
     "watch, one key and all after it": Row(methods.WATCH, "admin", watch(b"one", b"\0")),
     "watch, all keys": Row(methods.WATCH, "admin", watch(b"", b"\0")),
     # leases

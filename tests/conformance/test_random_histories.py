@@ -1,7 +1,7 @@
-"""Thousands of random requests, each sent to a server and given to the state machine: the answers are the same.
+"""Sends thousands of random requests to both a server and the state machine, and compares the responses.
 
-So the state machine is judged by real etcd far beyond what anybody would write down, and the bundled server by its own
-state machine, through log, disk and network.
+This checks the state machine against real etcd far beyond what handwritten tests could cover. It also checks the
+bundled server against its own state machine, through the log, disk and network.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ REQUESTS = 1500
 
 
 def by_machine(machine: Machine, kind: str, request: Any) -> Any:
-    """The answer of the state machine, validated before as the server's API does it."""
+    """Return the state machine's response, after validating the request as the server's API does."""
     match kind:
         case "range":
             check_range(request)
@@ -62,7 +62,7 @@ def answer_of_server(wire: Wire, kind: str, request: Any) -> Any:
 
 
 def comparable(response: Any, request: Any) -> Any:
-    """The response without what differs between any two servers."""
+    """Return the response without the fields that differ between servers."""
     response.header.cluster_id = response.header.member_id = response.header.raft_term = 0
     if isinstance(response, rpc_pb2.LeaseTimeToLiveResponse):
         response.TTL = min(response.TTL, 0)
@@ -77,7 +77,7 @@ def comparable(response: Any, request: Any) -> Any:
 
 
 def ties_removed(response: rpc_pb2.RangeResponse, request: rpc_pb2.RangeRequest) -> Any:
-    """The order of equals is anybody's choice, and with a limit so is which of them come."""
+    """The order of ties is unspecified, and so is which of them a limit returns."""
     field = ("key", "version", "create_revision", "mod_revision", "value")[request.sort_target]
     order = [getattr(kv, field) for kv in response.kvs if not (field == "value" and request.keys_only)]
     records = sorted(kv.SerializeToString() for kv in response.kvs) if request.limit <= 0 else len(response.kvs)
@@ -111,7 +111,7 @@ def test_random_requests_are_answered_alike(server_kind: str, seed: int, expecte
 
 
 def serves(wire: Wire, method: methods.Method) -> bool:
-    """False for a method that the server does not have."""
+    """False for a method that the server does not implement."""
     try:
         wire.call(method, method.request())
     except grpc.RpcError as error:

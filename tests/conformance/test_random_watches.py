@@ -1,4 +1,4 @@
-"""Random watchers beside random writes, on a server and on the state machine: both say the same of each, in order."""
+"""Random watchers and writes, on a server and on the state machine. Each watcher must see the same sequence."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from tests.server.state.machine import Machine
 STEPS = 500
 WATCHERS = 12
 Received = dict[int, list[Any]]
-"""What a stream said of each of its watchers: events, and whatever it said without any."""
+"""What a stream reported for each of its watchers: events, and responses without events."""
 
 
 class Watches:
-    """Draws the requests of one watch stream."""
+    """Generates the requests for one watch stream."""
 
     def __init__(self, requests: Requests) -> None:
         self._requests = requests
@@ -30,14 +30,14 @@ class Watches:
         self._free_id = 1000
 
     def next(self, watchers: list[int]) -> rpc_pb2.WatchRequest:
-        """A request, where `watchers` are the ids in use."""
+        """Return a request. `watchers` holds the IDs in use."""
         if watchers and (len(watchers) >= WATCHERS or self._requests.maybe(0.4)):
             return cancel(self._random.choice([*watchers, 99]))
         return rpc_pb2.WatchRequest(create_request=self._create(watchers))
 
     def _create(self, watchers: list[int]) -> rpc_pb2.WatchCreateRequest:
         draw, requests = self._random, self._requests
-        # Never one that was free once: etcd takes an id for used after it ended its watcher for a compaction.
+        # Never reuse an ID: etcd still considers it in use after cancelling its watcher because of a compaction.
         self._free_id += 1
         filters: list[Any] = draw.choice([[], [], [], [0], [1], [0, 1]])
         return rpc_pb2.WatchCreateRequest(
@@ -52,7 +52,7 @@ class Watches:
 
 
 class Streams:
-    """The same watch stream of the machine and of the server."""
+    """The same watch stream on the state machine and on the server."""
 
     def __init__(self, machine: Machine, wire: Wire) -> None:
         self._hub = machine.sm.watch_hub
@@ -68,7 +68,7 @@ class Streams:
         return [number for number, watcher in self._ours.watchers.items() if watcher.start_revision]
 
     def ask(self, request: rpc_pb2.WatchRequest) -> None:
-        """Both are asked the same."""
+        """Send the same request to both."""
         if request.HasField("create_request"):
             self._ours.create(request.create_request)
         else:
@@ -76,7 +76,7 @@ class Streams:
         self._theirs.send(request)
 
     def hear(self) -> tuple[Received, Received]:
-        """What both say now: all that the machine has to say, and as much of the server."""
+        """Read all pending responses from the state machine, and the same amount from the server."""
         finish(self._hub.catch_up())
         ours: Received = {}
         while (response := self._ours.pop()) is not None:
@@ -92,7 +92,7 @@ def cancel(watch_id: int) -> rpc_pb2.WatchRequest:
 
 
 def note(response: rpc_pb2.WatchResponse, reported: Received) -> None:
-    """Add what a response says to what was said of its watcher."""
+    """Append a response to its watcher's record."""
     said = reported.setdefault(response.watch_id, [])
     if not response.events:
         said.append((response.created, response.canceled, response.compact_revision, response.cancel_reason))
@@ -120,7 +120,8 @@ def test_random_watchers_get_the_same_events(server_kind: str, seed: int, expect
                 request = watches.next(streams.watchers)
                 streams.ask(request)
             else:
-                # Whoever is still behind is ended by a compaction, and of a silent watcher nobody knows whether it is.
+                # A compaction cancels lagging watchers, and there is no way to tell whether a silent watcher is
+                # lagging.
                 for watcher in streams.from_past() if kind == "compaction" else ():
                     streams.ask(cancel(watcher))
                 assert answer_of_machine(machine, kind, request) == answer_of_server(wire, kind, request)

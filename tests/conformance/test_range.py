@@ -13,7 +13,7 @@ KEY, VERSION, CREATE, MOD, VALUE = range(5)
 
 @pytest.fixture
 def letters(wire, prefix):
-    """Keys a-e; every order differs from every other: by version, by creation, by change, by value."""
+    """Keys a-e, in a different order by each of version, create revision, mod revision and value."""
     for letter in b"dbaec":
         wire.put(prefix + bytes([letter]), b"first")
     for letter, value in zip(b"becad", [b"3", b"1", b"5", b"2", b"4"], strict=True):
@@ -231,7 +231,7 @@ def test_empty_key_is_refused_before_the_sort_option(wire):
 
 @pytest.fixture
 def history(wire, prefix):
-    """Keys a-d created in this order, then b and a changed; returns the prefix and the revision before the first."""
+    """Create keys a-d in order, then update b and a. Return the prefix and the revision before the first put."""
     before = wire.revision()
     for name in b"abcdba":
         wire.put(prefix + bytes([name]))

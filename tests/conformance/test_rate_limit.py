@@ -20,7 +20,7 @@ def test_clients_share_one_rate(client: coord.Client, other: coord.Client) -> No
 
     for join in [in_thread(lambda who=who: work(who)) for who in (client, other, client)]:  # type: ignore[misc]  # mypy cannot infer a default's type
         join()
-    # 18 calls, of which 4 were there: never earlier, however fast the server is.
+    # 18 calls, 4 of which are available immediately. This lower bound holds however fast the server is.
     assert time.monotonic() - began >= 14 / 40
     mails = other.rate_limit("mails", 2, per="1h")
     assert [mails.try_acquire(), client.rate_limit("mails", 2, per="1h").try_acquire(), mails.try_acquire()] == [

@@ -16,13 +16,13 @@ from coord.recipes.registry.instance import Instance
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
-TTL = 2  # the shortest that etcd grants with its usual election time-out
+TTL = 2  # the minimum TTL with etcd's default election timeout
 
 JOINED, UPDATED, LEFT = ChangeKind.JOINED, ChangeKind.UPDATED, ChangeKind.LEFT
 
 
 class Listener:
-    """Collects the changes of a service in a thread."""
+    """Collects a service's changes in a thread."""
 
     def __init__(self, client: coord.Client, service: str) -> None:
         self.reported: list[tuple[ChangeKind, str]] = []
@@ -35,7 +35,7 @@ class Listener:
             for change in self._changes:
                 self.reported.append((change.kind, change.instance.address))
         except coord.ClosedError:
-            pass  # the client of the test is closed
+            pass  # the test's client is closed
 
     def hears(self, *wanted: tuple[ChangeKind, str]) -> None:
         until(lambda: len(self.reported) >= len(wanted), f"{wanted}, heard {self.reported}")
@@ -103,7 +103,7 @@ def test_a_blocked_event_loop_keeps_its_registration(server: ServerProcess, pref
                 listener = Listener(other, "orders")
                 listener.hears((JOINED, "a:1"))
                 until = time.monotonic() + 3 * TTL
-                # The loop can do nothing for three times the TTL.
+                # The loop is blocked for three times the TTL.
                 while time.monotonic() < until:
                     assert addresses(other.instances("orders")) == ["a:1"]
                 reported.extend(listener.reported)
@@ -138,7 +138,7 @@ def test_closing_the_client_ends_its_views(server: ServerProcess, prefix: bytes)
 def test_a_client_can_be_closed_while_a_view_is_open(
     server: ServerProcess, prefix: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The program of the view was not stopped, and closing the client waited for it until its timeout."""
+    """Regression: the view's coroutine was not stopped, so closing the client blocked until its timeout."""
     with coord.connect(server.endpoint, namespace=prefix) as client:
         client.discover("orders").__enter__()
     assert [record for record in caplog.records if record.name == "coord.background"] == []

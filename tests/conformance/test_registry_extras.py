@@ -14,7 +14,7 @@ from coord.recipes.registry.instance import Instance
 from tests.support.servers import ServerProcess
 from tests.support.waiting import until
 
-TTL = 2  # the shortest that etcd grants with its usual election time-out
+TTL = 2  # the minimum TTL with etcd's default election timeout
 
 
 def addresses(found: tuple[Instance, ...]) -> list[str]:
@@ -25,7 +25,7 @@ def addresses(found: tuple[Instance, ...]) -> list[str]:
 
 
 def test_a_view_is_stale_while_the_server_is_down(fresh_server: Callable[..., ServerProcess]) -> None:
-    """A view still reported to be up to date eight seconds after the server was killed."""
+    """Regression: a view still reported being up to date eight seconds after the server was killed."""
     server = fresh_server()
     states: list[coord.ConnectionState] = []
     with coord.connect(server.endpoint) as client:

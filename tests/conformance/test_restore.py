@@ -1,4 +1,4 @@
-"""The bundled server starts from a snapshot of every release of etcd."""
+"""The bundled server starts from a snapshot taken by any etcd release."""
 
 import coord
 from coord._wire import methods, rpc_pb2

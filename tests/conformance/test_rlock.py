@@ -1,4 +1,4 @@
-"""The re-entrant lock and functions under a lock over real connections, on every server, blocking and asyncio."""
+"""The reentrant lock and locked functions over real connections, on every server, blocking and asyncio."""
 
 from __future__ import annotations
 

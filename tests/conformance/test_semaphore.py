@@ -26,7 +26,7 @@ def test_no_more_holders_than_permits(client: coord.Client, other: coord.Client)
                     most.append(len(inside))
                     entered = len(most)
                 if entered <= 2:
-                    together.wait(PATIENCE)  # the first two are inside at once, however slowly the second one comes
+                    together.wait(PATIENCE)  # the first two overlap, however late the second arrives
                 who.get("something")
                 with guard:
                     inside.pop()

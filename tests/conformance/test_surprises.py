@@ -1,4 +1,4 @@
-"""The suite names every surprising behaviour of etcd that it is about."""
+"""The suite references every surprising etcd behavior that it covers."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Txn: branches, order of effects, revisions in headers, what a refusal leaves behind."""
+"""Txn: branches, order of effects, revisions in headers, what a rejected transaction leaves behind."""
 
 import pytest
 
@@ -166,7 +166,7 @@ def test_ignoring_does_not_see_a_key_made_by_the_txn(wire, prefix, option):
     before = wire.revision()
     inner = op_txn(success=[op_put(prefix, **{option: True})])
     with refused(KEY_NOT_FOUND):
-        # the first put is of another key: two puts of one key are refused for another reason
+        # the first put uses a different key: duplicate puts are rejected for another reason
         wire.txn(success=[op_put(prefix + b"other"), inner])
     assert wire.revision() == before
     assert wire.range(prefix, end_of(prefix)).count == 0

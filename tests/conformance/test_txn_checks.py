@@ -1,4 +1,4 @@
-"""What is refused before a transaction runs: empty keys and ops, duplicate keys, too many ops; and in which order."""
+"""Checks before a transaction runs, and their order: empty keys and ops, duplicate keys, too many ops."""
 
 import pytest
 

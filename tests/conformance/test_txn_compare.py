@@ -1,4 +1,4 @@
-"""Compares: every target and operator, missing keys, ranges, odd messages."""
+"""Compares: every target and operator, missing keys, ranges, malformed messages."""
 
 import pytest
 
@@ -10,7 +10,7 @@ TARGETS = ["version", "create_revision", "mod_revision", "lease", "value"]
 
 @pytest.fixture
 def stored(wire, prefix, lease):
-    """A key with four different numbers, and its record."""
+    """A key whose four numeric fields all differ, and its record."""
     attached = lease()
     wire.put(prefix)
     wire.put(prefix)

@@ -1,4 +1,4 @@
-"""The Auth service: changes of users and roles and their refusals, and what users prove themselves with."""
+"""The Auth service: user and role management, its errors, and credentials."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_changes_and_their_refusals(fresh: Callable[..., Wire]) -> None:
     status = wire.call(methods.AUTH_STATUS, pb.AuthStatusRequest())
     assert (status.enabled, status.authRevision) == (False, 11)
     assert wire.call(methods.USER_GET, pb.AuthUserGetRequest(name="cert")).roles == []
-    assert status_of(wire, methods.KV_PUT, pb.PutRequest(key=b"k"), token) == OK  # nobody looks at it
+    assert status_of(wire, methods.KV_PUT, pb.PutRequest(key=b"k"), token) == OK  # never checked
 
 
 def test_a_new_password_may_be_hashed_by_the_caller(fresh: Callable[..., Wire]) -> None:
@@ -137,7 +137,7 @@ def test_a_new_password_may_be_hashed_by_the_caller(fresh: Callable[..., Wire]) 
 
 
 def test_leases_expire_while_authentication_is_enabled(fresh: Callable[..., Wire]) -> None:
-    """The server revokes them itself, and has no token."""
+    """The server revokes them itself, without a token."""
     wire = fresh(*FLAGS)
     wire.put(b"k", lease=wire.grant(1).ID)
     enable(wire)
@@ -147,7 +147,7 @@ def test_leases_expire_while_authentication_is_enabled(fresh: Callable[..., Wire
 
 
 def test_json_web_tokens(fresh: Callable[..., Wire], tmp_path: Path) -> None:
-    """They survive restarts, but no change of users or roles: only administrators may go on then."""
+    """They survive restarts but not user or role changes, after which only administrators' tokens stay valid."""
     certificate, key = Authority(tmp_path / "ca").issue("token")
     wire = fresh(*FLAGS, f"--auth-token=jwt,sign-method=ES256,pub-key={certificate},priv-key={key},ttl=1m")
     enable(wire)
@@ -200,7 +200,7 @@ def test_user_in_the_certificate(server_kind: str, tmp_path: Path) -> None:
             with pytest.raises(PermissionDenied):
                 client.put("other", "x")
             with coord.connect(url, tls=authority.tls("cert"), user="root", password="secret") as root:
-                root.put("other", "x")  # a token counts more
+                root.put("other", "x")  # a token takes precedence
             tls = authority.tls("cert")
             files = {"ENDPOINTS": url, "CACERT": tls.ca, "CERT": tls.cert, "KEY": tls.key}
             variables = {f"ETCDCTL_{name}": str(value) for name, value in files.items()}

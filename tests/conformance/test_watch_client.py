@@ -1,4 +1,4 @@
-"""The client's watches on every server: no event is missed or repeated, whatever happens to stream and server."""
+"""The client's watches on every server: no event is missed or duplicated, whatever happens to the stream or server."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def watching(bench: Bench, wanted: WatchSpec, policy: str = "resync") -> A
 
 
 async def write(backend: Backend, *keys: str, value: bytes = b"v") -> int:
-    """One revision with these keys."""
+    """Write these keys in one revision."""
     done = await backend.txn(Txn(then=tuple(put(key, value) for key in keys)), deadline=backend.now() + PATIENCE)
     return done.header.revision
 
@@ -112,7 +112,7 @@ def test_a_compaction_can_overtake_a_slow_reader(bench: Bench) -> None:
     async def scenario() -> None:
         async with watching(bench, spec(capacity=1)) as slow:
             first = last = await write(bench.other, "w/0")
-            while not slow._opened()._inbox.waiting:  # or all may come in one reply, which is delivered whole
+            while not slow._opened()._inbox.waiting:  # otherwise all may arrive in one response
                 await bench.backend.sleep(until=bench.backend.now() + 0.01)
             for n in range(5):
                 last = await write(bench.other, f"w/{n}", value=b"new")

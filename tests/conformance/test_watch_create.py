@@ -1,4 +1,4 @@
-"""Watch: ids, creation, refusals of creation, cancellation, empty requests, half-close."""
+"""Watch: IDs, creation and its errors, cancellation, empty requests, half-close."""
 
 import pytest
 
@@ -105,7 +105,7 @@ def test_cancel_of_an_unknown_id_is_not_answered(wire, prefix):
     stream = wire.watch()
     stream.create(prefix)
     stream.cancel(99)
-    # requests are handled in order, so the answer to the next one would come second
+    # requests are handled in order, so the response to the next one would come second
     assert stream.create(prefix + b"b").watch_id == 1
 
 

@@ -1,4 +1,4 @@
-"""Watch: what an event says, order and atomicity, filters, previous values, fragments."""
+"""Watch: event contents, order and atomicity, filters, previous values, fragments."""
 
 import pytest
 
@@ -10,7 +10,7 @@ NOPUT, NODELETE = 0, 1
 
 @pytest.fixture
 def stream(wire, prefix) -> WatchStream:
-    """A stream with one watcher of the whole prefix."""
+    """A stream with one watcher on the whole prefix."""
     made = wire.watch()
     made.create(prefix, end_of(prefix))
     return made
@@ -121,7 +121,7 @@ def test_previous_value_is_absent_if_it_was_compacted(compacting, prefix):
 
 @pytest.fixture
 def large(wire, prefix):
-    """Five keys of 900 kB each below the prefix, put one by one; removed after the test."""
+    """Five keys of 900 kB each under the prefix, put one by one; removed after the test."""
     for number in range(5):
         wire.put(prefix + b"%d" % number, b"x" * 900_000)
     yield prefix

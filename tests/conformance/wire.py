@@ -1,6 +1,6 @@
-"""A bare hand on the wire: requests as protobuf messages over a plain gRPC channel, nothing of coord's client.
+"""A raw client that sends protobuf messages over a plain gRPC channel, without coord's client.
 
-Only the message classes and method paths are coord's; the suite judges both servers and those.
+Only the message classes and method paths come from coord, so the suite tests those along with the servers.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from coord._wire.mvcc_pb2 import Event, KeyValue
 from tests.support.servers import ServerProcess
 
 PATIENCE = 10.0
-"""Seconds after which something that was waited for counts as missing."""
+"""Timeout for anything that a test waits for, in seconds."""
 
 _CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
@@ -35,30 +35,30 @@ Metadata = tuple[tuple[str, str], ...]
 
 
 def pairs(kvs: Iterable[KeyValue]) -> KeyValues:
-    """Key and value of each record."""
+    """Return the key and value of each record."""
     return [(kv.key, kv.value) for kv in kvs]
 
 
 def keys(kvs: Iterable[KeyValue]) -> list[bytes]:
-    """Key of each record."""
+    """Return the key of each record."""
     return [kv.key for kv in kvs]
 
 
 def end_of(prefix: bytes) -> bytes:
-    """Range end of a prefix that does not end in 0xff."""
+    """Return the range end for a prefix that does not end in 0xff."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 @contextmanager
 def refused(expected: tuple[grpc.StatusCode, str]) -> Iterator[None]:
-    """The block ends with exactly this gRPC code and text."""
+    """Assert that the block raises exactly this gRPC code and message."""
     with pytest.raises(grpc.RpcError) as caught:
         yield
     assert (caught.value.code(), caught.value.details()) == expected
 
 
 class Stream:
-    """One bidirectional call; responses are read by a thread so that waiting for them can end."""
+    """A bidirectional call. Responses are read in a thread so that waits can time out."""
 
     _END = object()
 
@@ -83,7 +83,7 @@ class Stream:
         self._outgoing.put(request)
 
     def receive(self, seconds: float = PATIENCE) -> Any:
-        """The next response."""
+        """Return the next response."""
         try:
             response = self._incoming.get(timeout=seconds)
         except queue.Empty:
@@ -94,11 +94,11 @@ class Stream:
         return response
 
     def half_close(self) -> None:
-        """End the request side."""
+        """Half-close the stream."""
         self._outgoing.put(self._END)
 
     def status(self) -> tuple[grpc.StatusCode, str]:
-        """Wait for the end of the stream; its code and text. Unread responses are dropped."""
+        """Wait for the stream to end, and return its code and message. Unread responses are dropped."""
         self._reader.join(PATIENCE)
         assert not self._reader.is_alive(), "the stream does not end"
         return self.call.code(), self.call.details()
@@ -111,26 +111,26 @@ class Stream:
 
 
 class WatchStream(Stream):
-    """The Watch call with its three requests."""
+    """A Watch stream, with its three request types."""
 
     def request_create(self, key: bytes, end: bytes = b"", **fields: Any) -> None:
-        """Ask for a watcher; the answer is for the caller to receive."""
+        """Send a create request without receiving the response."""
         create = rpc_pb2.WatchCreateRequest(key=key, range_end=end, **fields)
         self.send(rpc_pb2.WatchRequest(create_request=create))
 
     def create(self, key: bytes, end: bytes = b"", **fields: Any) -> rpc_pb2.WatchResponse:
-        """Ask for a watcher and receive the created reply."""
+        """Create a watcher and receive the response."""
         self.request_create(key, end, **fields)
         reply = self.receive()
         assert reply.created
         return reply
 
     def cancel(self, watch_id: int) -> None:
-        """Ask to cancel a watcher."""
+        """Send a cancel request."""
         self.send(rpc_pb2.WatchRequest(cancel_request=rpc_pb2.WatchCancelRequest(watch_id=watch_id)))
 
     def progress(self) -> None:
-        """Ask for progress."""
+        """Send a progress request."""
         self.send(rpc_pb2.WatchRequest(progress_request=rpc_pb2.WatchProgressRequest()))
 
     def events(self, count: int) -> list[Event]:
@@ -152,29 +152,29 @@ class Wire:
         self._streams: list[Stream] = []
 
     def close(self) -> None:
-        """End all streams and the channel."""
+        """Close all streams and the channel."""
         self.close_streams()
         self.channel.close()
 
     def close_streams(self) -> None:
-        """End all streams that are still open."""
+        """Close all open streams."""
         for stream in self._streams:
             stream.close()
         self._streams.clear()
 
     def call(self, method: methods.Method, request: Any, *, timeout: float = PATIENCE, metadata: Any = ()) -> Any:
-        """One unary call."""
+        """Make a unary call."""
         made = self.channel.unary_unary(method.path, _encode, method.response.FromString)
         return made(request, timeout=timeout, metadata=metadata, wait_for_ready=True)
 
     def stream(self, method: methods.Method, metadata: Metadata = ()) -> Stream:
-        """One bidirectional call, closed with the test."""
+        """Open a bidirectional call that is closed when the test ends."""
         made = (WatchStream if method is methods.WATCH else Stream)(self.channel, method, metadata)
         self._streams.append(made)
         return made
 
     def watch(self, metadata: Metadata = ()) -> WatchStream:
-        """A new watch stream."""
+        """Open a watch stream."""
         made = self.stream(methods.WATCH, metadata)
         assert isinstance(made, WatchStream)
         return made
@@ -184,7 +184,7 @@ class Wire:
         return self.call(methods.KV_RANGE, rpc_pb2.RangeRequest(key=key, range_end=end, **fields))
 
     def get(self, key: bytes, **fields: Any) -> KeyValue:
-        """KV.Range of one key that exists."""
+        """Read one existing key with KV.Range."""
         [kv] = self.range(key, **fields).kvs
         return kv
 
@@ -210,7 +210,7 @@ class Wire:
         return self.call(methods.KV_COMPACT, rpc_pb2.CompactionRequest(revision=revision, physical=physical))
 
     def revision(self) -> int:
-        """Current store revision."""
+        """Return the current store revision."""
         return self.range(b"\0").header.revision
 
     def grant(self, ttl: int, lease: int = 0) -> rpc_pb2.LeaseGrantResponse:
@@ -226,7 +226,7 @@ class Wire:
         return self.call(methods.LEASE_TIME_TO_LIVE, rpc_pb2.LeaseTimeToLiveRequest(ID=lease, keys=keys))
 
     def leases(self) -> list[int]:
-        """Lease.LeaseLeases: the ids."""
+        """Return the IDs from Lease.LeaseLeases."""
         return [status.ID for status in self.call(methods.LEASE_LEASES, rpc_pb2.LeaseLeasesRequest()).leases]
 
     def status(self) -> rpc_pb2.StatusResponse:
@@ -244,17 +244,17 @@ def _encode(message: Any) -> bytes:
 
 
 def op_range(key: bytes, end: bytes = b"", **fields: Any) -> rpc_pb2.RequestOp:
-    """A range inside a transaction."""
+    """Build a range op for a transaction."""
     return rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key, range_end=end, **fields))
 
 
 def op_put(key: bytes, value: Any = b"", **fields: Any) -> rpc_pb2.RequestOp:
-    """A put inside a transaction."""
+    """Build a put op for a transaction."""
     return rpc_pb2.RequestOp(request_put=rpc_pb2.PutRequest(key=key, value=value, **fields))
 
 
 def op_delete(key: bytes, end: bytes = b"", **fields: Any) -> rpc_pb2.RequestOp:
-    """A delete inside a transaction."""
+    """Build a delete op for a transaction."""
     return rpc_pb2.RequestOp(request_delete_range=rpc_pb2.DeleteRangeRequest(key=key, range_end=end, **fields))
 
 
@@ -263,7 +263,7 @@ def op_txn(
     success: Sequence[rpc_pb2.RequestOp] = (),
     failure: Sequence[rpc_pb2.RequestOp] = (),
 ) -> rpc_pb2.RequestOp:
-    """A transaction inside a transaction."""
+    """Build a nested transaction op."""
     return rpc_pb2.RequestOp(request_txn=rpc_pb2.TxnRequest(compare=compare, success=success, failure=failure))
 
 
@@ -271,14 +271,14 @@ _RESULTS = {"=": 0, ">": 1, "<": 2, "!=": 3}
 
 
 def compare(key: bytes, target: str, result: str, operand: int | bytes, end: bytes = b"") -> rpc_pb2.Compare:
-    """A comparison: ``compare(b"k", "version", ">", 0)``; target is the name of the operand's field."""
+    """Build a comparison, such as ``compare(b"k", "version", ">", 0)``. The target names the operand's field."""
     number = ["version", "create_revision", "mod_revision", "value", "lease"].index(target)
     fields: dict[str, Any] = {target: operand, "target": number, "result": _RESULTS[result]}
     return rpc_pb2.Compare(key=key, range_end=end, **fields)
 
 
 def response_of(op: rpc_pb2.ResponseOp) -> Any:
-    """The message inside a response of a transaction."""
+    """Unwrap the message in a transaction's response op."""
     name = op.WhichOneof("response")
     assert name is not None
     return getattr(op, name)

@@ -1,4 +1,4 @@
-"""Checks of the invariants of the server's data structures. They are too slow for the server itself."""
+"""Invariant checks for the server's data structures, too slow to run in the server itself."""
 
 import math
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""Opening a member: with a new or existing directory, in memory, and directories that are refused."""
+"""Opening a member: with a new or existing directory, in memory, and directories that are rejected."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def config(path: Path, **changes: Any) -> ServerConfig:
 
 
 class FatalErrors(list[BaseException]):
-    """Collects fatal errors instead of ending the process."""
+    """Collects fatal errors instead of exiting."""
 
 
 async def started(config: ServerConfig, *, memory: bool = False) -> Member:
@@ -117,7 +117,7 @@ def test_half_of_an_entry_never_reaches_the_database(tmp_path: Path) -> None:
 
 
 def change(kind: MembershipChange.Kind) -> MembershipChange:
-    """A change that concerns a learner that cannot be reached."""
+    """A change involving an unreachable learner."""
     return MembershipChange(kind=kind, member=rpc_pb2.Member(ID=9, isLearner=True))
 
 
@@ -183,7 +183,7 @@ def test_an_old_log_without_a_mark_can_be_opened(left: str, last: int, tmp_path:
 
 
 def test_a_lease_is_revoked_in_the_term_of_the_leader_that_found_it_expired(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Another member leads already, but this one has not processed the change of role because its disk is slow."""
+    """Another member is already the leader, but this one has not processed the role change because its disk is slow."""
     terms: list[int] = []
     encode = commands.encode
 
@@ -205,7 +205,7 @@ def test_a_lease_is_revoked_in_the_term_of_the_leader_that_found_it_expired(monk
 
 @pytest.mark.parametrize("fault", ["write:1", "fdatasync:1", "preallocate:1", "database:1", "database:2"])
 def test_an_interrupted_first_start_is_repeated(fault: str, tmp_path: Path) -> None:
-    """The list of members may differ, because it may have been the reason for the failure."""
+    """The member list may differ, because it may have been the reason for the failure."""
 
     def settings(*names: str) -> ServerConfig:
         cluster = ",".join(f"{name}=http://{name}:2380" for name in names)
@@ -298,7 +298,7 @@ def test_a_lost_database_is_rebuilt_from_a_log_that_reaches_back_to_the_start(tm
 def test_a_failed_start_leaves_no_file_open(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def check() -> None:
         await (await started(config(tmp_path))).stop()
-        gc.collect()  # what earlier tests left would be closed meanwhile
+        gc.collect()  # otherwise files leaked by earlier tests could be closed during this one
         before = len(os.listdir("/proc/self/fd"))
         monkeypatch.setattr(StateMachine, "restore", broken)
         with pytest.raises(RuntimeError, match="cannot be rebuilt"):

@@ -1,4 +1,4 @@
-"""What strangers send, and settings that are damaged: each is read or refused, and never causes another error."""
+"""Untrusted input and corrupt settings are either parsed or rejected, and never raise any other error."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_http1_requests(sent: bytes) -> None:
 # --- The JSON gateway
 
 NAMES = ["compare", "target", "key", "lease", "success", "requestPut", "request_put", "request_range", "sort_order"]
-TEXT = some.text(some.characters(), max_size=5)  # with halves of surrogate pairs
+TEXT = some.text(some.characters(), max_size=5)  # with lone surrogates
 VALUES = some.none() | some.booleans() | some.integers() | some.floats() | TEXT | some.sampled_from(["YQ==", "ASCEND"])
 JSON = some.recursive(
     VALUES,
@@ -123,7 +123,7 @@ def test_json_requests(body: bytes) -> None:
 
 @given(some.sampled_from(list(gateway.URLS.values())), some.data())
 def test_json_requests_of_every_method(method: methods.Method, data: some.DataObject) -> None:
-    """Also through the parser for streams."""
+    """Also through the stream parser."""
     fields = some.sampled_from([field.name for field in method.request.DESCRIPTOR.fields] or ["none"])
     text = json.dumps(data.draw(some.dictionaries(fields, JSON, max_size=3)))
     with suppress(Refused):

@@ -14,7 +14,7 @@ from tests.server.member.test_replica import run
 
 
 def test_publishing_is_repeated_until_it_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a disk that hangs for seconds during the start would end the server with a traceback."""
+    """Otherwise a disk that hangs for seconds during startup would crash the server with a traceback."""
 
     async def check() -> None:
         member = open_member(ServerConfig(name="x"), asyncio.get_running_loop(), memory=True)

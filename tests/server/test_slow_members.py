@@ -1,4 +1,4 @@
-"""Backpressure, and snapshots for members that fell behind, on three servers in this process."""
+"""Backpressure, and snapshots for members that fell behind, on three in-process servers."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def test_forwarded_writes_do_not_use_the_leaders_reserved_disk_space(tmp_path: P
 
 
 async def fall_behind(leader: Server, follower: Server, meanwhile: Callable[[], Awaitable[object]]) -> None:
-    """Let the follower hear nothing until the leader has truncated its log."""
+    """Isolate the follower until the leader has truncated its log."""
     with patch.object(follower.member.network, "receive"):
         await meanwhile()
         missed = leader.member.replica.applied

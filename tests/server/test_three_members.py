@@ -1,4 +1,4 @@
-"""Failover, renewals and saved messages, on three servers in this process whose election timeout never passes."""
+"""Failover, renewals and message coalescing, on three in-process servers whose election timeout never expires."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def run(
     heartbeat_ms: int = 50,
     options: Sequence[str] = (),
 ) -> None:
-    """Run a scenario, which gets the leader first."""
+    """Run a scenario, passing the leader as its first argument."""
 
     async def main(urls: list[str]) -> None:
         shared = [
@@ -88,7 +88,7 @@ def test_a_living_leader_keeps_its_term(tmp_path: Path, fault: str) -> None:
     async def scenario(leader: Server, follower: Server, other: Server) -> None:
         term, leader_id = leader.member.replica.term, leader.member.identity.member_id
         for _ in range(3):
-            if fault == "port of the leader":  # as after it moved: it still reaches the others
+            if fault == "port of the leader":  # as if it had moved: it can still reach the others
                 leader.member.network._timer.stop()
                 follower.member.network._peer_refused(leader_id)
                 other.member.network._peer_refused(leader_id)
@@ -118,7 +118,7 @@ def test_a_living_leader_keeps_its_term(tmp_path: Path, fault: str) -> None:
 
 @asynccontextmanager
 async def renewing(server: Server, leases: Sequence[int]) -> AsyncIterator[asyncio.Task[list[tuple[int, int]]]]:
-    """Renew leases on one stream; gives a task for the ids and TTLs of the responses."""
+    """Renew leases on one stream, and provide a task for the IDs and TTLs in the responses."""
 
     async def responses(call: Any) -> list[tuple[int, int]]:
         return [(each.ID, each.TTL) async for each in call]
@@ -164,7 +164,7 @@ def test_only_leases_that_an_unapplied_entry_changes_wait_for_it(tmp_path: Path,
     async def scenario(*servers: Server) -> None:
         leader, replica = servers[0].member.replica, servers[2].member.replica
         await grant(servers[0], 1, 2)
-        leader._apply_scheduled = True  # as during a long entry
+        leader._apply_scheduled = True  # as if applying a slow entry
         await replica.propose(lease_revoke=pb.LeaseRevokeRequest(ID=1))
         await replica.propose(lease_grant=pb.LeaseGrantRequest(ID=3, TTL=1003))
         async with renewing(servers[through], [1]) as revoked, renewing(servers[through], [3]) as granted:

@@ -84,7 +84,7 @@ class LocalCluster:
 
     def _member(self, number: int, port: int | None) -> MemberProcess:
         name, directory = f"m{number}", self.directory / f"m{number}"
-        if port is None and not local_sockets.NATIVE:  # gRPC, which members also use, cannot reach the emulated ones
+        if port is None and not local_sockets.NATIVE:  # gRPC cannot connect to emulated Unix sockets
             return MemberProcess(name, f"unix://{directory}.sock", f"http://127.0.0.1:{_free_port()}", directory)
         if port is None:
             return MemberProcess(name, f"unix://{directory}.sock", f"unix://{directory}.peer", directory)

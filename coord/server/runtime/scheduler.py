@@ -96,7 +96,7 @@ class Scheduler:
     def start_background(
         self, steps: Steps[None], fatal: Callable[[BaseException], None], lane: object = None
     ) -> Job[None]:
-        """Like `start`, for the member's own work. An error may leave the state inconsistent, so it goes to `fatal`."""
+        """Like `start`, for the member's internal work. An error may corrupt the state, so it goes to `fatal`."""
 
         def guarded() -> Steps[None]:
             try:

@@ -95,7 +95,7 @@ def _destination(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Addres
 
 
 def _is_local(address: IPv4Address | IPv6Address) -> bool:
-    """Ask the routing table; nothing is sent. A test with bind() would accept any address under ip_nonlocal_bind."""
+    """Consult the routing table without sending. A bind() test would accept any address under ip_nonlocal_bind."""
     try:
         with socket.socket(socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as probe:
             probe.connect((str(address), 1))

@@ -28,7 +28,7 @@ def certificate_names(transport: Any) -> Mapping[str, Sequence[bytes]]:
 
 
 def _common_name(certificate: Mapping[str, Any]) -> str:
-    """Of several common names the last one counts, as in Go. It is the one that a CA written in Go has checked."""
+    """With several common names, the last one wins, as in Go. That is the one a CA written in Go validates."""
     subject = dict(pair for part in certificate.get("subject", ()) for pair in part)
     return str(subject.get("commonName", ""))
 

@@ -241,7 +241,7 @@ class GrpcServer:
         if reason:
             self._reject(connection, reason)
         elif self._verify_addresses:
-            connection.transport.pause_reading()  # the check may need DNS, and no request may overtake it
+            connection.transport.pause_reading()  # no request may run before the DNS check finishes
             _run(self._verify_address(connection), self._connecting)
         if self._stopping:
             connection.drain()

@@ -1,4 +1,4 @@
-"""What membership changes wait for: a leader, and a promoted learner."""
+"""Membership changes wait for a leader, and for a promoted learner."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OWN, URLS = 1, ["http://127.0.0.1:1"]
 
 
 class Member:
-    """A member whose cluster elects a leader in `wait_leader`, or does not."""
+    """A member whose cluster may or may not elect a leader in `wait_leader`."""
 
     def __init__(self, elects: bool) -> None:
         self.state = Machine().sm

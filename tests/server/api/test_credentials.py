@@ -1,4 +1,4 @@
-"""Who a caller is: passwords that many clients send at once, and tokens that another member issued."""
+"""Authentication: many concurrent password logins, and tokens issued by another member."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_a_flood_of_wrong_passwords_delays_a_login_by_one_check(checked: list[by
 
 
 def test_giving_up_does_not_speed_up_guessing(monkeypatch: pytest.MonkeyPatch, checked: list[bytes]) -> None:
-    """A known password is accepted without bcrypt, but not while an earlier guess of the host is being checked."""
+    """A cached password is accepted without bcrypt, but not while an earlier guess from the host is being checked."""
 
     async def main() -> None:
         passwords, finish = Passwords(4), threading.Event()
@@ -140,7 +140,7 @@ def test_a_login_on_another_member_is_waited_for(monkeypatch: pytest.MonkeyPatch
         assert waiting is not None
         locking = asyncio.create_task(authenticator.identify_first(ctx))  # for the lock service
         await asyncio.sleep(0)
-        bench.state.auth.logins.add("new.1", "root")  # the log entry of the login arrives
+        bench.state.auth.logins.add("new.1", "root")  # the login's log entry arrives
         barrier.resolve(None)
         waiting.result()
         assert ctx.identity.user == "root"

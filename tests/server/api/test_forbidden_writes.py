@@ -1,4 +1,4 @@
-"""A write without the permission costs nothing: it is not validated, enters no log and raises no alarm."""
+"""An unauthorized write costs nothing: it is not validated, never enters the log, and raises no alarm."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The API handlers over a member in memory: what reaches the log, what is answered without it, and how streams end."""
+"""API handlers on an in-memory member: what reaches the log, what is served without it, and how streams end."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.server.transport.test_handler_table import FakeCall
 
 
 class Bench:
-    """A member and a table over it, called as an adapter would."""
+    """A member and its handler table, called as a transport would."""
 
     def __init__(self, member: Member, fatal: list[BaseException]) -> None:
         self.member = member
@@ -65,7 +65,7 @@ class Bench:
 
 
 class Line:
-    """A stream that a test feeds and reads; `taking` off means a peer whose window is full."""
+    """A stream that the test feeds and reads. Clear `taking` to simulate a peer whose window is full."""
 
     def __init__(self) -> None:
         self.requests: asyncio.Queue[Any] = asyncio.Queue()

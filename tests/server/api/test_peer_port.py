@@ -1,4 +1,4 @@
-"""What a server does with callers on its peer port that its membership does not know, or knows at another address.
+"""Peer port callers that are not in the membership, or are listed there with a different address.
 
 ``COORD_FUZZ_CALLS`` and ``COORD_FUZZ_SEED`` set the length and the seed of the fuzz test.
 """
@@ -59,7 +59,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 class Target:
-    """A server in this process, and a channel to its peer port."""
+    """An in-process server, and a channel to its peer port."""
 
     def __init__(self, server: Server, channel: Any, port: int) -> None:
         self.server = server
@@ -76,7 +76,7 @@ class Target:
     async def dial(
         self, metadata: dict[str, str]
     ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, int]]:
-        """Send an Upgrade request; gives the connection and the status of the response."""
+        """Send an Upgrade request, and provide the connection and the response status."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         with closing(writer):
             headers = {"host": "peer", "connection": "upgrade", "upgrade": connections.UPGRADE, **metadata}
@@ -378,7 +378,7 @@ class Fuzzer:
             return
         path, requests = choice(METHODS).path, [self._random.randbytes(choice([0, 2, 9]))] * choice([0, 1, 1, 2])
         call = self._it.channel.stream_stream(path)(iter(requests), metadata=tuple(metadata.items()), timeout=30)
-        with suppress(grpc.aio.AioRpcError):  # refusals are expected; the test looks at the server
+        with suppress(grpc.aio.AioRpcError):  # errors are expected; the test checks the server
             async for _ in call:
                 pass
 

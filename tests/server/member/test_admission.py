@@ -49,7 +49,7 @@ def test_deletions_are_accepted_while_the_segment_has_room() -> None:
 
 
 def test_writes_are_refused_before_they_reach_the_log_while_an_alarm_is_set() -> None:
-    """Otherwise retried writes would fill the log of the member whose disk is full, and end it."""
+    """Otherwise retried writes would fill the log of the member whose disk is full, and crash it."""
 
     async def check() -> None:
         bench = Bench()

@@ -24,7 +24,7 @@ BIG = b"v" * 10_000
 
 
 class Member:
-    """A state machine with some large values. The requests with `pending_ids` wait for a response."""
+    """A state machine with some large values. The requests in `pending_ids` await a response."""
 
     def __init__(self, pending_ids: Container[int]) -> None:
         self.machine = Machine()
@@ -41,7 +41,7 @@ class Member:
 
 
 def test_a_command_is_refused_alike_where_nobody_waits() -> None:
-    """Its reads are dropped there, but not the check whether the user may read."""
+    """Its reads are skipped there, but the read permission is still checked."""
     reads_all = {"txn": pb.TxnRequest(success=[op_put(b"a"), op_range(b"a", b"z")])}
     grant = pb.AuthRoleGrantPermissionRequest(name="r", perm=Permission(permType=Permission.READWRITE, key=b"a"))
     setup: list[dict[str, Any]] = [

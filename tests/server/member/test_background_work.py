@@ -1,4 +1,4 @@
-"""Background work of the server: pauses, lease expiry, quota, and compaction in slices."""
+"""The server's background work: pauses, lease expiry, quota, and compaction in slices."""
 
 from __future__ import annotations
 

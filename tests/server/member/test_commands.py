@@ -1,4 +1,4 @@
-"""Log entries: the envelope, its version, its size as etcd measures it, and request ids."""
+"""Log entries: the envelope, its version, its size as etcd measures it, and request IDs."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ def test_members_that_do_not_respond_are_ignored() -> None:
 
 
 def test_a_member_that_lacks_the_revision_has_another_history() -> None:
-    """In #13766 the revisions of members differed, and etcd only considered some of them slow."""
+    """In #13766, members' revisions diverged, and etcd merely considered some of them slow."""
     assert compared(said(1, 7), FUTURE_REVISION, said(3, 7)) == [2]
     assert compared(said(1, 7), FUTURE_REVISION, FUTURE_REVISION) == [1]
     assert compared(said(1, 7), said(2, 7, compacted=2), said(3, 7)) == [2], "it lacks a compaction"

@@ -1,4 +1,4 @@
-"""Flushes of the backend, and the snapshot marks that follow them."""
+"""Backend flushes, and the snapshot marks that follow them."""
 
 from __future__ import annotations
 
@@ -218,7 +218,7 @@ def test_flush_all_fails_after_a_fatal_error() -> None:
 
 
 def test_a_physical_compaction_ends_when_its_space_is_free(tmp_path: Path) -> None:
-    """Otherwise the next write after a compaction and the end of the alarm would set the alarm again."""
+    """Otherwise the next write after a compaction and clearing the alarm would raise the alarm again."""
 
     async def check() -> None:
         member = open_member(ServerConfig(data_dir=str(tmp_path / "data")), asyncio.get_running_loop())

@@ -69,7 +69,7 @@ def test_the_delay_is_repeated_while_the_loop_is_busy() -> None:
         loop.timers[-1].callback()
         assert len(loop.timers) == timers
         assert not commit.is_complete(9)
-    loop.timers[-1].callback()  # the loop was idle meanwhile
+    loop.timers[-1].callback()  # the loop was idle during the delay
     assert timeouts == ["timeout"]
     assert commit.is_complete(1)
 

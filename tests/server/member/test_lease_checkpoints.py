@@ -1,8 +1,8 @@
-"""Lease checkpoints: no renewed lease ends too early, and elections do not extend leases without limit.
+"""Lease checkpoints: no renewed lease expires early, and elections do not extend leases without limit.
 
 A seeded simulation of several members, each with a real lessor. Leases are granted and renewed. Leaders change, and
-some proposals of the previous leader are lost. Deposed leaders continue to propose, and members restart. Known defects
-of etcd are reintroduced, and the simulation must find them.
+some proposals of the previous leader are lost. Deposed leaders continue to propose, and members restart. Known etcd
+bugs are reintroduced, and the simulation must find them.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ LONG = 6000
 
 
 class WrongExpiry(AssertionError):
-    """A lease ended too early, or was extended too much."""
+    """A lease expired early, or was extended too much."""
 
 
 @dataclass
 class Entry:
-    """One of the log: `remaining` of a checkpoint; None revokes. `told` is called when its proposer applies it."""
+    """A log entry: a checkpoint's `remaining`, or None to revoke. `told` is called when its proposer applies it."""
 
     lease: int
     remaining: int | None
@@ -53,7 +53,7 @@ class Member:
 
 
 class Group:
-    """Members, their common log, and the responses that clients received."""
+    """Members, their shared log, and the responses that clients received."""
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
@@ -134,7 +134,7 @@ class Group:
             if self.now + self.leader.lessor.remaining(lease, self.now) < self.kept_until[lease]:
                 raise WrongExpiry(f"the next leader lets lease {lease} end before {self.kept_until[lease]}")
         if self.random.random() < 0.5:
-            # The old leader is partitioned and does not know its successor. Its proposals arrive later.
+            # The old leader is partitioned and is unaware of its successor. Its proposals arrive later.
             self.now += self.random.uniform(0.0, INTERVAL)
             self.renew(RENEWED)
             reported = old.lessor.checkpoints(self.now, 500)
@@ -156,10 +156,10 @@ class Group:
 
 
 def run(seed: int) -> None:
-    """Simulate three leases: one is renewed from time to time, one is not, and one is too short for checkpoints.
+    """Simulate three leases: one is renewed occasionally, one is not, and one is too short for checkpoints.
 
     Raises:
-        WrongExpiry: If a lease ends too early, or does not end.
+        WrongExpiry: If a lease expires early or never expires.
     """
     group = Group(seed)
     group.grant(RENEWED, 2 * LONG)
@@ -189,12 +189,12 @@ def test_leases_end_on_time() -> None:
 
 
 def not_scheduled_by_a_new_leader(patch: pytest.MonkeyPatch) -> None:
-    """#13491: there were no checkpoints after the first change of the leader."""
+    """#13491: there were no checkpoints after the first leader change."""
     patch.setattr(CheckpointSchedule, "inherit", lambda self, lease: None)
 
 
 def not_stored(patch: pytest.MonkeyPatch) -> None:
-    """#13508: checkpoints were kept in memory only, and lost by a restart."""
+    """#13508: checkpoints were kept in memory only, and lost on restart."""
 
     def checkpoint(self: Lessor, lease_id: int, remaining: int) -> None:
         self._leases[lease_id].remaining_ttl = remaining

@@ -1,4 +1,4 @@
-"""The Raft driver: which entries it keeps in memory, and elections of a single member."""
+"""The Raft driver: which entries it keeps in memory, and single-member elections."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SINGLE, WITH_LEARNER = ConfState((7,)), ConfState((7,), (8,))
 def single_leader(
     conf: ConfState, catch_up: int = 0, recovered: Recovered | None = None, applied: int = 1
 ) -> RaftDriver:
-    """The driver of a sole voter that leads. By default its log starts after a snapshot mark."""
+    """The driver of a sole voter that is the leader. By default its log starts after a snapshot mark."""
     found = recovered or Recovered(Metadata(1, 7), mark=SnapshotMetadata(1, 1, conf))
     raft = make_raft_driver(7, found, applied, conf, first_term=1, election_ticks=10, catch_up=catch_up)
     raft.campaign()
@@ -79,7 +79,7 @@ def test_a_single_member_truncates_applied_entries() -> None:
 
 
 def join(raft: RaftDriver) -> list[Message]:
-    """Add a learner with an empty log; return the messages sent to it after its first answers."""
+    """Add a learner with an empty log; return the messages sent to it after its first responses."""
     assert raft.propose(raft.encode_change("add learner", 8, b""), CONF_CHANGE)
     sent: list[Message] = []
     while raft.has_ready():
@@ -106,7 +106,7 @@ def test_a_member_that_joins_a_single_member_gets_a_snapshot() -> None:
 
 @pytest.mark.parametrize("applied", [0, 1, 3])
 def test_an_old_log_without_a_mark_is_not_sent_from_its_start(applied: int) -> None:
-    """No entry of such a log contains the first membership."""
+    """No entry of such a log contains the initial membership."""
     entries = [Entry(2, 1, NORMAL, b""), Entry(2, 2, NORMAL, b"a"), Entry(2, 3, NORMAL, b"b")]
     recovered = Recovered(Metadata(1, 7), HardState(2, 7, 0), entries=entries)
     raft = make_raft_driver(7, recovered, applied, SINGLE, first_term=1, election_ticks=10, catch_up=100)

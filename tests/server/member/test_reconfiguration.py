@@ -1,4 +1,4 @@
-"""Membership changes that are refused while members are down.
+"""Membership changes that are rejected while members are down.
 
 Source: etcd server/etcdserver/server.go mayAddMember, mayRemoveMember, mayPromoteMember.
 """
@@ -24,8 +24,8 @@ NEW_LEARNER = Member(ID=9, peerURLs=["http://127.0.0.1:9"], isLearner=True)
 
 
 def reconfiguration(members: str, *, strict: bool = True) -> Reconfiguration:
-    """Members 1, 2, …: v is a voter, r one that has just restarted, d a dead one, n one that never started, l a
-    learner, b a learner behind.
+    """Members 1, 2, …: v is a voter, r a voter that has just restarted, d a dead one, n one that never started, l a
+    learner, and b a lagging learner.
     """
     state = Machine().sm
     for number, kind in enumerate(members, 1):
@@ -69,7 +69,7 @@ ADD, LEARN = add(NEW), add(NEW_LEARNER)
         ("vvvvd", ADD, None),
         ("vvvdd", ADD, UNHEALTHY),
         ("vvvl", LEARN, TOO_MANY_LEARNERS),
-        ("vvd", remove(3), None),  # a dead member does not count as working
+        ("vvd", remove(3), None),  # a dead member does not count as healthy
         ("vvd", remove(2), UNHEALTHY),
         ("vvr", remove(3), UNHEALTHY),
         ("vvn", remove(3), None),
@@ -94,7 +94,7 @@ def test_without_strict_all_changes_are_allowed(members: str, change: Change) ->
 
 
 def test_two_concurrent_removals_do_not_remove_the_last_voter() -> None:
-    """Raft would refuse to apply this, which would end the server, and every later start with the same log."""
+    """Raft would refuse to apply this, which would crash the server, now and on every restart with the same log."""
     members = Machine().sm.members
     for number in (1, 2, 3):
         members.put(Member(ID=number, isLearner=number == 3))

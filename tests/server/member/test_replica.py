@@ -1,4 +1,4 @@
-"""The replica: log, commit, apply and answer, with a state machine and a disk that the test controls."""
+"""The replica: log, commit, apply and respond, with a state machine and a disk that the test controls."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ IDENTITY = MemberIdentity(0x11, 0x22)
 
 
 class Recorder:
-    """A state machine that records keys. It refuses a put of b"refuse" and raises an error for b"break".
+    """A state machine that records keys. It rejects a put of b"refuse" and raises an error for b"break".
 
     A put of b"long" takes 5 steps.
     """

@@ -18,7 +18,7 @@ class Value(NamedTuple):
 
 
 class LoggedChange(NamedTuple):
-    """One change; `previous` is what the key was before the revision began."""
+    """One change; `previous` is the key's record before that revision."""
 
     main: int
     key: bytes
@@ -28,7 +28,7 @@ class LoggedChange(NamedTuple):
 
 
 class Reference:
-    """Every state there ever was, and every change."""
+    """Keeps every historical state and every change."""
 
     def __init__(self) -> None:
         self.states: list[dict[bytes, Value]] = [{}, {}]  # by revision; a fresh store is at 1
@@ -63,7 +63,7 @@ class Reference:
         return sorted(self._now)
 
     def now(self) -> list[bytes]:
-        """Records of all live keys, changes of the transaction in progress included."""
+        """Records of all live keys, including changes from the current transaction."""
         return [encode(key, self._now[key]) for key in self.live()]
 
     def record(self, key: bytes, revision: int) -> bytes | None:
@@ -80,13 +80,13 @@ def encode(key: bytes, value: Value) -> bytes:
 
 
 def read(store: Store, start: bytes, end: bytes | None, revision: int) -> list[bytes]:
-    """A range of the real store at a revision, the plain way."""
+    """Read a range from the real store at a revision, naively."""
     found = (store.index.find(key, revision) for key in store.index.select_with_deleted(start, end))
     return [store.fetch(rev_key) for rev_key in found if rev_key is not None]
 
 
 def restored(backend: MemoryBackend) -> Store:
-    """The store that a new process would build from the backend."""
+    """Return the store that a new process would build from the backend."""
     store = Store(backend)
     for _ in store.load():
         pass

@@ -56,7 +56,7 @@ def test_entries_for_a_slow_member_are_dropped_and_heartbeats_are_not(monkeypatc
         async with listener() as member:
             peers.set_members({3: [member.url]})
             await until(lambda: peers.connected(3) and peers._peers[3].bulk.connected_at is not None)
-            for _ in range(30):  # the member reads nothing meanwhile, because it runs on this loop
+            for _ in range(30):  # the member cannot read here, because it runs on this loop
                 peers.send([Message(Kind.APP, 3, 2, entries=[Entry(1, 1, 0, bytes(1 << 20))])])
             peers.send([Message(Kind.HEARTBEAT, 3, 2)])
             assert {message.kind for message in dropped} == {Kind.APP}

@@ -1,4 +1,4 @@
-"""The gRPC proxy's merging of watches and its cache, with a member whose responses the test releases."""
+"""The gRPC proxy's watch coalescing and cache, with a member whose responses the test releases."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def settle() -> None:
 
 
 class Member:
-    """Each revision has two events. `feeds` has the next revision of each open stream."""
+    """Each revision has two events. `feeds` holds the next revision of each open stream."""
 
     def __init__(self) -> None:
         self.revision = 5

@@ -12,7 +12,7 @@ from coord.server.raft.log import Compacted, Log, MemoryStorage, Unavailable
 
 
 class LogMachine(RuleBasedStateMachine):
-    """A log and a plain list. The log continues while the disk is written in steps."""
+    """A log and a plain list. The log keeps changing while it is persisted in steps."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class LogMachine(RuleBasedStateMachine):
 
     @rule(back=st.integers(0, 5), count=st.integers(0, 4), kept=st.integers(0, 3), commit=st.integers(0, 9))
     def follow(self, back: int, count: int, kept: int, commit: int) -> None:
-        """Receive entries of a later leader, the first of which exist already."""
+        """Receive entries from a later leader, starting with some that already exist."""
         index = max(self.last - back, self.log.committed, min(self.terms))
         same = [self.terms[index + 1 + n] for n in range(min(kept, count, self.last - index))]
         changes = len(same) < count and index + 1 + len(same) <= self.last

@@ -1,4 +1,4 @@
-"""Settings that need a package of the extra `discovery`."""
+"""Settings that require a package from the `discovery` extra."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Log lines of a server that is embedded in a program."""
+"""Log lines of a server embedded in an application."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_programs_that_format_log_lines_get_readable_text(caplog: pytest.LogCapt
 
 
 def test_json_is_written_like_etcds(capsys: pytest.CaptureFixture[str]) -> None:
-    """Without spaces: people search the lines for texts such as ``"level":"error"``."""
+    """No spaces, because users grep for strings such as ``"level":"error"``."""
     handlers = configure("info", "json", ("stderr",))
     try:
         logger("coord.server.some").info("a member left", term=2)

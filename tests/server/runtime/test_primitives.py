@@ -1,4 +1,4 @@
-"""Basic parts of the replica: `Pending`, worker threads, timers, histograms."""
+"""Runtime primitives: `Pending`, worker threads, timers, histograms."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Periodic backups of a server in this process."""
+"""Periodic backups of an in-process server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Damaged and hostile snapshots are refused without a trace, or give a data directory that a server can use.
+"""Corrupt or malicious snapshots are either rejected cleanly or restored to a usable data directory.
 
 ``COORD_FUZZ_INPUTS=100000 pytest -s tests/server/snapshot/test_backup_fuzzing.py`` tries more inputs.
 """
@@ -56,7 +56,7 @@ def mutate(original: bytes, random: Random) -> bytes:
                 data[at] = random.choice((0, 1, 2, 0x7F, 0x80, 0xFF, random.randrange(len(pages))))
             case 2:
                 data[at : at + 4] = random.choice((bytes(4), b"\xff" * 4, random.randbytes(4)))
-            case 3:  # another page, under the right number
+            case 3:  # a different page with the right number
                 other = random.choice(pages)
                 data[page + 8 : page + PAGE] = data[other + 8 : other + PAGE]
             case _:

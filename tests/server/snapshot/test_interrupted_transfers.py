@@ -1,4 +1,4 @@
-"""Transfers of the state that are interrupted: nothing stays open, and nothing is sent twice."""
+"""Interrupted snapshot transfers: nothing is leaked, and nothing is sent twice."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from coord.server.storage.flush import FULL, FlushJob
 from coord.server.transport.handler_table import Context
 
 BEHIND = 9
-"""Id of the member that fetches the state."""
+"""ID of the member that fetches the state."""
 
 
 def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -99,7 +99,7 @@ class BlockedStream:
 
 
 class RecordingStream:
-    """A stream that records the numbers of the parts."""
+    """A stream that records the chunk numbers."""
 
     def __init__(self) -> None:
         self.parts: list[int] = []
@@ -147,7 +147,7 @@ def added(member: int) -> MembershipChange:
 
 
 def test_the_state_for_a_new_learner_contains_the_learner(tmp_path: Path) -> None:
-    """Otherwise it would take itself for a voter, and the members would disagree about the voters."""
+    """Otherwise it would consider itself a voter, and the members would disagree about the voters."""
 
     async def check() -> None:
         member = open_member(ServerConfig(data_dir=str(tmp_path / "data")), asyncio.get_running_loop())
@@ -198,7 +198,7 @@ def test_a_member_is_sent_nothing_until_it_has_installed_the_snapshot(
         await member.replica.propose_change(added(BEHIND))
 
         async def responses_to(kind: Kind, **more: Any) -> list[Kind]:
-            """Return the kinds of messages with which the leader responds to this message."""
+            """Return the types of the messages that the leader sends in response to this one."""
             sent.clear()
             network.receive([Message(kind, member.identity.member_id, BEHIND, member.replica.term, **more)])
             await asyncio.sleep(0)

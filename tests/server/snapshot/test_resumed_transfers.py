@@ -1,4 +1,4 @@
-"""Snapshot transfers between members: continuing an interrupted one."""
+"""Resuming interrupted snapshot transfers between members."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_a_transfer_continues_after_the_receiver_was_closed_or_killed(sender: Lm
     assert killed.request().parts == 5
     for part in made[5:8]:
         killed.add(part)
-    killed.backend.close()  # parts that were not flushed are lost
+    killed.backend.close()  # chunks that were not flushed are lost
     last = received(directory)
     assert 5 <= last.request().parts < 8
     assert last.request().checksum == made[last.request().parts - 1].checksum

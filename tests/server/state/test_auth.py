@@ -41,7 +41,7 @@ def test_a_range_is_permitted_if_all_its_keys_are(granted: list[KeyRange], wante
 
 def test_users_and_roles_survive_a_restart() -> None:
     machine = Machine()
-    assert (machine.sm.auth.enabled, machine.sm.auth.revision) == (False, 1)  # as in a directory of an older version
+    assert (machine.sm.auth.enabled, machine.sm.auth.revision) == (False, 1)  # as in a directory from an older version
     machine.apply(user_add=pb.AuthUserAddRequest(name="root", hashedPassword="aGFzaA=="))
     machine.apply(user_grant_role=pb.AuthUserGrantRoleRequest(user="root", role="root"))
     machine.apply(role_add=pb.AuthRoleAddRequest(name="r"))

@@ -1,4 +1,4 @@
-"""The minimum TTL depends on a setting of the member that gets the request, and must hold on all members."""
+"""The minimum TTL depends on a setting on the member that receives the request, and must hold on all members."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.server.transport.test_handler_table import FakeCall
 
 
 def granted_and_proposed(config: ServerConfig, ttl: int) -> tuple[int, pb.LeaseGrantRequest]:
-    """The TTL in the response to a request for `ttl`, and the command that is replicated."""
+    """Return the TTL in the response to a request for `ttl`, and the command that is replicated."""
     proposed: list[dict[str, Any]] = []
 
     def look(body: dict[str, Any]) -> bool:

@@ -243,7 +243,7 @@ def test_a_demoted_member_revokes_nothing(lessor):
 
 
 def all_due(lessor: Lessor, now: float) -> list[int]:
-    """Like `due`, with as many calls as it takes; checks that each does little work."""
+    """Like `due`, but call it as often as needed, checking that each call does little work."""
     found: list[int] = []
     while lessor.is_behind(now):
         before = set(lessor._queue)
@@ -307,7 +307,7 @@ def test_random_operations(seed, backend):
     lessor.promote(0.0, 0.0)
     now, shift = 0.0, 0.0
     expiry: dict[int, float] = {}
-    doomed: set[int] = set()  # were due once: a pause does not extend them
+    doomed: set[int] = set()  # already due, so a pause does not extend them
     for _ in range(600):
         now += rng.random()
         lease = rng.randint(1, 12)

@@ -1,4 +1,4 @@
-"""Ranges with orders, limits and filters, at once and in steps."""
+"""Ranges with sorting, limits and filters, run in one go and in steps."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ EXIST = pb.Compare(**ALL, target=pb.Compare.LEASE, result=pb.Compare.EQUAL, leas
 
 
 class CountingBackend(MemoryBackend):
-    """Counts work by itself: code that forgets to yield would also forget to report its work."""
+    """Counts work independently: code that forgets to yield would also forget to report its work."""
 
     work = 0
 

@@ -1,4 +1,4 @@
-"""Checks of requests: errors and their order."""
+"""Request validation: errors and their order."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_read_only_transactions():
 
 
 def test_the_deepest_transaction_can_be_read_from_the_log() -> None:
-    """Without the limit, an entry could be written that could not be read, so that the server did not start again."""
+    """Without the limit, an unreadable entry could be written, and the server could never restart."""
     request = txn([op_txn([op_put(b"k")])])
     for _ in range(MAX_TXN_DEPTH - 2):
         request = txn([pb.RequestOp(request_txn=request)])

@@ -330,7 +330,7 @@ def test_another_format_is_refused_by_its_number(tmp_path: Path, version: int, w
     with backend._environment.begin(write=True) as transaction:
         transaction.put(FORMAT_KEY, version.to_bytes(2, "big"), db=backend._databases[META])
     backend.close()
-    for _ in range(2):  # a refused environment must be closed
+    for _ in range(2):  # a rejected environment must be closed
         with pytest.raises(UnsupportedFormat, match=f"format {version} was written by an? {what}"):
             LmdbBackend.open(RealFiles(), tmp_path)
 

@@ -1,4 +1,4 @@
-"""Files with stored data are private, whatever the umask is."""
+"""Files with stored data are private, regardless of the umask."""
 
 from __future__ import annotations
 

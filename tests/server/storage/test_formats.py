@@ -1,7 +1,7 @@
 """Every released storage format can still be opened.
 
-`python -m tests.server.storage.test_formats <n>` created `fixtures/format-<n>.tar.gz`. It must never be created again
-for the same number: a change that cannot read it requires a new format.
+`python -m tests.server.storage.test_formats <n>` created `fixtures/format-<n>.tar.gz`. It must never be regenerated for
+the same number: a change that cannot read it requires a new format.
 """
 
 from __future__ import annotations

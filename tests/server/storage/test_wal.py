@@ -233,7 +233,7 @@ def test_after_a_failed_write_every_call_fails(tmp_path: Path, call: str) -> Non
         with pytest.raises(WalFailed, match="Input/output error"):
             again()
     wal.close()
-    # The files work again, so the log itself refuses. Entry 1 must exist; entry 2 may exist.
+    # The files work again, so the error comes from the log itself. Entry 1 must exist; entry 2 may exist.
     assert open_log(RealFiles(), tmp_path)[1].entries[:1] == [entry(1)]
 
 

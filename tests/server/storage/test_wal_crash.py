@@ -1,4 +1,4 @@
-"""Damaged logs: the result of a crash is repaired, all other damage is refused, and no acknowledged write is lost."""
+"""Damaged logs: crash damage is repaired, any other corruption is rejected, and no acknowledged write is lost."""
 
 from __future__ import annotations
 
@@ -227,7 +227,7 @@ def test_frames_of_two_histories_of_one_log_are_refused(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("header_lost", [False, True])
 def test_a_value_cannot_imitate_a_later_frame(tmp_path: Path, header_lost: bool) -> None:
-    """Otherwise a client could turn a power failure into a log that is refused."""
+    """Otherwise a client could turn a power failure into an unrecoverable log."""
     wal = new_log(RealFiles(), tmp_path, segment_size=1 << 16)
     written = _grow(wal, 2, 300, seed=1)
     path = next(tmp_path.glob("*.wal"))
@@ -312,7 +312,7 @@ class _Run:
 
     def __init__(self, directory: Path, seed: int) -> None:
         self.directory = directory
-        # Either sectors are missing or one is cut; a disk does not do both to one write.
+        # Either sectors are missing or one is truncated; a disk does not do both to one write.
         self.seed = seed if seed % 2 else None
         self.files = LossyFiles(torn_seed=self.seed)
         self.wal = new_log(self.files, directory, 2048)
@@ -374,7 +374,7 @@ class _Run:
         allowed = [self.model]
         if source.random() < 0.7:
             attempted = self.model.copy()
-            # The same state with other files, so that only the sync of this write fails.
+            # The same state with different files, so that only the sync of this write fails.
             fault = Fault(FDATASYNC, 1, errno.EIO)
             self.wal._file = FaultyFiles(self.files, fault).open(
                 self.wal._segments[-1].path, self.wal._current_file().position

@@ -66,7 +66,7 @@ def test_host_names_of_a_certificate(names: tuple[str, ...], host: str, valid: b
 
 
 class FakeTransport:
-    """Knows the address of a client, and the names in its certificate."""
+    """Provides a client's address and the names in its certificate."""
 
     def __init__(self, common_name: str, hosts: Sequence[str], address: str = "127.0.0.1") -> None:
         subject = ((("commonName", common_name),),)
@@ -148,7 +148,7 @@ def test_the_previous_certificates_are_used_while_the_new_ones_are_unusable(auth
 
 
 def test_nobody_else_can_read_the_directory_of_made_certificates(tmp_path: Path) -> None:
-    """They are made before anything else, so this also creates the data directory."""
+    """They are generated before anything else, so this also creates the data directory."""
     data = tmp_path / "data"
     add_certificates(ServerConfig(data_dir=str(data), client_security=Security(auto_tls=True)))
     assert data.stat().st_mode & 0o077 == 0

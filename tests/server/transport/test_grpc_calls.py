@@ -31,7 +31,7 @@ Play = Callable[["Bench"], Coroutine[Any, Any, None]]
 
 @pytest.fixture(autouse=True)
 def _no_time_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Process everything at once, however slow the machine is."""
+    """Process everything in one time slice, however slow the machine is."""
     monkeypatch.setattr(http2, "_SLICE_S", 60.0)
 
 
@@ -161,7 +161,7 @@ def test_a_response_in_parts_is_one_message() -> None:
 
 @pytest.mark.parametrize("method", [methods.KV_PUT, methods.WATCH])
 def test_a_call_is_answered_if_its_work_is_cancelled(method: Any) -> None:
-    """grpcio cancels calls to a removed member. Without an answer the client would wait for good."""
+    """grpcio cancels calls to a removed member. Without a response, the client would wait forever."""
     pending: Pending[Any] = Pending()
 
     async def stream(ctx: Context, stream: CallStream) -> None:

@@ -37,7 +37,7 @@ class FakeCall:
 
 
 class FakeStream:
-    """A stream with given requests, which records the responses."""
+    """A stream that replays the given requests and records the responses."""
 
     def __init__(self, *requests: Any) -> None:
         self.requests = list(requests)
@@ -80,7 +80,7 @@ def test_calls_during_a_stop_get_a_status_that_is_safe_to_retry() -> None:
 
 
 def test_watches_during_a_stop_get_a_status_after_which_clients_reconnect() -> None:
-    """After "no leader" etcd's Go client ends a watch for good."""
+    """After "no leader", etcd's Go client closes a watch permanently."""
     row = Row(methods.WATCH, never)
     table = Table([row])
     table.serving = False

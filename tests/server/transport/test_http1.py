@@ -23,7 +23,7 @@ BEGIN = b"POST /x HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n"
 
 
 class Bench:
-    """A client of one connection, and its server."""
+    """A single-connection client and its server."""
 
     def __init__(self) -> None:
         self.closed = asyncio.Event()
@@ -44,7 +44,7 @@ class Bench:
         self.closed.set()
 
     async def answer(self) -> tuple[bytes, bytes]:
-        """Status line and body of the next response."""
+        """Return the status line and body of the next response."""
         head = await self.reader.readuntil(b"\r\n\r\n")
         size = next(int(line[16:]) for line in head.splitlines() if line.lower().startswith(b"content-length: "))
         return head.splitlines()[0], await self.reader.readexactly(size)
@@ -108,7 +108,7 @@ def test_a_large_body_is_refused_before_it_is_read() -> None:
 
 
 def test_a_client_that_is_gone_cancels_its_request() -> None:
-    """Otherwise it could still get a lock."""
+    """Otherwise it could still acquire a lock."""
     began, ended = asyncio.Event(), asyncio.Event()
 
     async def handler(exchange: Exchange) -> None:
@@ -156,7 +156,7 @@ def test_malformed_requests_end_the_connection() -> None:
 
 
 async def longest_turn(what: Awaitable[None]) -> float:
-    """How many seconds of processor time the loop was busy without a pause, in which others are served."""
+    """Measure the CPU seconds for which the loop ran without yielding to other clients."""
     task = asyncio.ensure_future(what)
     longest, before = 0.0, time.thread_time()
     while not task.done():
@@ -229,7 +229,7 @@ def test_text_that_is_not_unicode_is_refused() -> None:
 
 
 def test_a_large_request_is_converted_only_for_users() -> None:
-    """Otherwise anybody could keep the thread for conversions busy."""
+    """Otherwise any client could tie up the conversion thread."""
     table = Table([Row(each, Mock()) for each in (methods.KV_PUT, methods.AUTHENTICATE)])
     table.authorizer = Mock(authorize=Mock(side_effect=Refused(USER_EMPTY)))
 

@@ -1,4 +1,4 @@
-"""Outgoing connections: addresses that lead back to the caller, and who may use the TLS tunnel."""
+"""Outgoing connections: addresses that loop back to the caller, and who may use the TLS tunnel."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_spellings_of_an_address(url: str, listening: str, same: bool) -> None:
 
 
 def test_the_gateway_does_not_forward_to_itself(tmp_path: Path) -> None:
-    """A name may begin to lead to the gateway after its startup."""
+    """A name may start resolving to the gateway after startup."""
 
     async def main() -> None:
         own = Url("unix", path=str(tmp_path / "own"))
@@ -65,7 +65,7 @@ def test_the_gateway_does_not_forward_to_itself(tmp_path: Path) -> None:
 
 
 def test_the_grpc_proxy_finds_a_loop_through_another_proxy() -> None:
-    """No comparison of addresses finds this loop, or one through NAT."""
+    """Comparing addresses cannot detect this loop, or one through NAT."""
 
     async def main(front: Url, back: Url) -> None:
         of_proxy, of_gateway = Members([back], PLAIN, front), Members([front], PLAIN, back)

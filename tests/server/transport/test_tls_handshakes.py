@@ -1,4 +1,4 @@
-"""New connections with TLS: many at the same time, silent ones, and those whose address is being verified."""
+"""New TLS connections: concurrent handshakes, silent clients, and address verification."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CLIENTS = 50
 
 
 class CountingCertificates:
-    """Certificates that record the iterations of the loop in which they were used."""
+    """Certificates that record the loop iterations in which they were used."""
 
     def __init__(self) -> None:
         self.turn = 0
@@ -43,7 +43,7 @@ class CountingCertificates:
 
 
 def test_tls_handshakes_start_one_at_a_time() -> None:
-    """A thousand handshakes at once would block the loop for seconds."""
+    """A thousand simultaneous handshakes would block the loop for seconds."""
 
     async def main() -> None:
         server = GrpcServer(Table([]), receive_bytes_max=1000, keepalive=KeepalivePolicy())

@@ -140,7 +140,7 @@ def test_on_work_is_called_when_a_watcher_starts_lagging(watched):
 
 @pytest.mark.parametrize("keys", [1, 10, 100, 900])
 def test_a_step_is_bounded_for_keys_with_long_histories(watched, keys):
-    """A watcher of 1000 keys with 300 revisions each once stopped the server for five seconds at a time."""
+    """Regression: a watcher on 1000 keys with 300 revisions each stalled the server for five seconds at a time."""
     rounds = 9_000 // keys
     for _ in range(rounds):
         for n in range(keys):

@@ -1,6 +1,6 @@
 """Random interleavings of writes, slow and fast clients, compaction and catching up.
 
-Each watcher must get every event of its range exactly once, in order and in complete revisions, or be canceled because
+Each watcher must get every event in its range exactly once, in order and in complete revisions, or be canceled because
 the events it missed were compacted.
 """
 
@@ -194,7 +194,7 @@ class World:
         next(self.compaction, None)
 
     def finish(self) -> None:
-        """Everybody reads everything."""
+        """Drain all streams."""
         finish(self.publishing)
         finish(self.catching_up)
         while True:
@@ -215,7 +215,7 @@ class World:
         assert vars(self.quota) == vars(WatchQuota())
 
     def check(self, expected: Expected, *, up_to: int) -> None:
-        """What was heard is what happened, in order from the start, and nothing up to a revision is missing."""
+        """Check that the received events match the history, in order and with none missing up to a revision."""
         heard = {one[:3] for one in expected.heard}
         wanted = [
             change
@@ -234,7 +234,7 @@ class World:
         assert [change.main for change in wanted[len(expected.heard) :] if change.main <= up_to] == []
 
     def must_be_heard(self, change: LoggedChange) -> bool:
-        """Of two changes of one key in the very revision of a compaction, only the later survives it."""
+        """If a key changes twice in the compaction revision itself, only the later change survives."""
         if change.main not in self.marks:
             return True
         return change is [one for one in self.reference.log if (one.main, one.key) == (change.main, change.key)][-1]

@@ -1,4 +1,4 @@
-"""The quota that the watch streams of one connection share. `test_watch_model.py` shows that it loses no event."""
+"""The quota that the watch streams of one connection share. `test_model.py` shows that it loses no event."""
 
 from coord.server.watch.stream import TOO_MANY_WATCHERS, WatchQuota
 from tests.server.watch.watching import Watched, create, responses

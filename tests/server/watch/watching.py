@@ -1,4 +1,4 @@
-"""Helpers for watch tests: a store with a hub, and requests and responses in short form."""
+"""Helpers for watch tests: a store with a hub, and request and response shorthands."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def responses(stream: WatchStream) -> list[WatchResponse]:
 
 
 def summaries(stream: WatchStream) -> list[str]:
-    """Return all queued responses, one line for each."""
+    """Return all queued responses, one line each."""
     return [line(response) for response in responses(stream)]
 
 

@@ -14,7 +14,7 @@ from coord.server.raft.settings import Settings
 
 FOLLOWER, PRE_CANDIDATE, CANDIDATE, LEADER = Role.FOLLOWER, Role.PRE_CANDIDATE, Role.CANDIDATE, Role.LEADER
 E = 10
-"""Ticks of an election timeout."""
+"""Ticks per election timeout."""
 
 
 def entries(first: int, *terms: int, data: bytes = b"") -> list[Entry]:
@@ -79,7 +79,7 @@ class Member:
             self.storage.set_hard_state(ready.hard_state)
 
     def finish(self, ready: Ready) -> list[Message]:
-        """Persist and apply a Ready, and call advance. Returns the messages to send."""
+        """Persist and apply a Ready, and call advance. Return the messages to send."""
         self.persist(ready)
         for entry in ready.committed:
             self.applied.append(entry)
@@ -90,7 +90,7 @@ class Member:
         return [*ready.messages, *ready.messages_after_sync]
 
     def work(self) -> list[Message]:
-        """Process all Readys. Returns the messages to send."""
+        """Process all Readys. Return the messages to send."""
         sent = []
         while self.node.has_ready():
             sent += self.finish(self.take())
@@ -135,7 +135,7 @@ class Member:
     # --- input
 
     def hear(self, kind: Kind, sender: int, term: int | None = None, **fields: Any) -> list[Message]:
-        """Receive a message, by default of the current term. Returns the messages to send."""
+        """Receive a message, by default in the current term. Return the messages to send."""
         self.tell(kind, sender, term, **fields)
         return self.work()
 
@@ -144,7 +144,7 @@ class Member:
         self.node.step(Message(kind, self.id, sender, self.term if term is None else term, **fields))
 
     def follow(self, leader: int, term: int) -> Member:
-        """Receive a heartbeat of `leader` in `term`."""
+        """Receive a heartbeat from `leader` in `term`."""
         self.hear(Kind.HEARTBEAT, leader, term)
         return self
 
@@ -163,11 +163,11 @@ class Member:
         return self
 
     def ack(self, sender: int, index: int | None = None) -> list[Message]:
-        """Receive the acknowledgement of `sender` up to `index`, by default for the whole log."""
+        """Receive an acknowledgement from `sender` up to `index`, by default for the whole log."""
         return self.hear(Kind.APP_RESP, sender, index=self.core.log.last_index if index is None else index)
 
     def propose(self, data: bytes = b"x") -> list[Message]:
-        """Make a proposal, which must be accepted. Returns the messages to send."""
+        """Make a proposal, which must be accepted. Return the messages to send."""
         assert self.node.propose(data)
         return self.work()
 

@@ -12,7 +12,7 @@ from tests.server.raft.spec.group import FOLLOWER, LEADER, Group, Member, entrie
 
 
 def log_of(*terms, committed=0, stable=True):
-    """Create a log. Unless `stable`, nothing of it is on disk."""
+    """Create a log. Unless `stable`, none of it is on disk."""
     storage = stored(ConfState(), terms if stable else ())
     log = Log(storage, 1 << 20)
     if not stable and terms:
@@ -58,7 +58,7 @@ def test_s060_s061_s062_s063_s064_a_conflict_is_found_term_by_term(number, leade
 
 
 def test_a_replaced_tail_is_not_read_from_disk():
-    """Found by the model test of the log: the follower acknowledged an entry that it had just dropped."""
+    """Found by the log's model test: the follower acknowledged an entry that it had just dropped."""
     follower = Member(2, log=[1, 1])
     follower.tell(Kind.APP, 1, 2, entries=entries(1, 2))
     follower.tell(Kind.APP, 3, 3, index=2, log_term=1)
@@ -102,7 +102,7 @@ def test_s066_no_match_in_the_compacted_part(index, term, found):
     ],
 )
 def test_s067_responses_update_the_progress(index, reject, match, next_index, sent, committed, flow):
-    """n1 leads with three entries of its term, and probes both others from entry 3."""
+    """n1 leads with three entries of its term, and probes both followers from entry 3."""
     member = Member().lead()
     member.propose()
     member.propose()

@@ -1,4 +1,4 @@
-"""Defects that the cluster simulator found, each in as few steps as possible."""
+"""Minimal reproductions of bugs found by the cluster simulator."""
 
 from __future__ import annotations
 

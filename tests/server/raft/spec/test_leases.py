@@ -159,7 +159,7 @@ def test_s045_a_leadership_transfer_ignores_the_lease(kind, forced):
 
 
 def test_responses_of_a_removed_member_are_ignored():
-    """etcd refuses responses of unknown members for the same reason."""
+    """etcd rejects responses from unknown members for the same reason."""
     member = Member(check_quorum=True).lead()
     member.hear(Kind.VOTE_RESP, 9, 7, reject=True)
     member.hear(Kind.APP_RESP, 9, 7)

@@ -170,7 +170,7 @@ def test_s127_without_validation_changes_may_overlap():
 
 
 def test_a_refused_change_has_no_effect():
-    """The state machine may refuse a committed change. The next one is accepted as usual."""
+    """The state machine may reject a committed change. The next one is accepted as usual."""
     member = Member().lead()
     member.ack(2)
     member.applies_changes = False
@@ -213,7 +213,7 @@ def test_s126_quorum_index(voters, values):
 
 
 def brute_vote_result(voters, votes):
-    """Return the result by trying all possible answers of the voters that have not answered."""
+    """Return the result by trying every possible vote from the voters that have not voted."""
     open_votes = [voter for voter in voters if voter not in votes]
     results = set()
     for answers in itertools.product((True, False), repeat=len(open_votes)):

@@ -9,7 +9,7 @@ from tests.server.raft.spec.group import Group, Member, entries, led
 ADD, REMOVE, LEARN = ChangeKind.ADD_VOTER, ChangeKind.REMOVE, ChangeKind.ADD_LEARNER
 
 
-# 6 Changes of members, one at a time as in the thesis: there is no joint consensus
+# 6 Membership changes, one at a time as in the thesis: there is no joint consensus
 
 
 def test_6_new_members_first_receive_the_log_without_a_vote():

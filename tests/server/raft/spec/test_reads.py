@@ -126,7 +126,7 @@ def test_s102_a_response_to_an_earlier_round_confirms_no_later_read():
 
 
 def test_s102_an_unknown_round_number_confirms_nothing():
-    """It may be from before a restart of the member."""
+    """It may predate a restart of the member."""
     member = Member().lead()
     member.ack(2)
     member.node.read_index(b"t")

@@ -76,11 +76,11 @@ def test_s130_entries_are_replaced_while_they_are_written():
 
 
 def test_every_situation_has_a_test():
-    """There are 130 situations. The name of a test contains their numbers."""
+    """There are 130 situations. Each test's name lists the numbers it covers."""
     texts = [path.read_text() for path in Path(__file__).parent.glob("test_*.py")]
     names = [name for text in texts for name in re.findall(r"def (test_s\d\w*)", text)]
     shown = {int(number) for name in names for number in re.findall(r"_s(\d{3})(?=_)", name)}
-    assert shown == set(range(1, 131)) - {99, 119, 120, 121, 123}  # lease reads and joint consensus do not exist
+    assert shown == set(range(1, 131)) - {99, 119, 120, 121, 123}  # lease reads and joint consensus are not implemented
 
 
 def test_one_ready_at_a_time():

@@ -13,7 +13,7 @@ from tests.server.raft.spec.group import CANDIDATE, LEADER, Group, Member, entri
 
 
 def log_of(*terms, committed=0, stable=True):
-    """Create a log. Unless `stable`, nothing of it is on disk."""
+    """Create a log. Unless `stable`, none of it is on disk."""
     storage = stored(ConfState(), terms if stable else ())
     log = Log(storage, 1 << 20)
     if not stable and terms:

@@ -52,18 +52,18 @@ def test_3_8_a_member_that_lost_its_disk_must_not_rejoin_with_its_id():
         member.hear(Kind.HEARTBEAT, 2, 1, commit=5)
 
 
-# 4 Changes of members
+# 4 Membership changes
 
 
 def test_4_1_a_leader_changes_nothing_before_it_has_committed_in_its_term():
-    """Otherwise single changes by leaders of different terms could overlap (the bug found in 2015)."""
+    """Otherwise single-member changes by leaders of different terms could overlap (the bug found in 2015)."""
     member = Member(log=[1]).lead()
     member.change((ADD, 4))
     assert [entry.kind == CONF_CHANGE for entry in member.log()] == [False, False, False]
 
 
 def test_4_1_members_accept_messages_from_outside_their_configuration():
-    """A new member has none, and the vote of a candidate outside of the configuration may be needed."""
+    """A new member has none, and the vote of a candidate outside the configuration may be needed."""
     new = Member(4, voters=())
     assert not new.hear(Kind.APP, 1, 1, entries=entries(1, 1))[0].reject
     assert not Member().hear(Kind.VOTE, 9, 1)[0].reject

@@ -1,4 +1,4 @@
-"""Fixtures for the tests of HTTP/2 connections."""
+"""Fixtures for the HTTP/2 connection tests."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from coord.server.transport.http2 import connection as http2
 
 @pytest.fixture(autouse=True)
 def _no_time_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Process everything at once, however slow the machine is."""
+    """Process everything in one time slice, however slow the machine is."""
     monkeypatch.setattr(http2, "_SLICE_S", 60.0)

@@ -1,6 +1,6 @@
-"""An HTTP/2 client for tests of the server, based on the library `h2`, which rejects protocol violations.
+"""An HTTP/2 client for server tests, based on the `h2` library, which rejects protocol violations.
 
-There is no network and no waiting: each side receives in the same call what the other one sends.
+There is no network and no waiting: data sent by one side is delivered to the other synchronously.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Loop:
         return self._timers[-1]
 
     def advance(self, seconds: float = 0.0) -> None:
-        """Let time pass and run the callbacks that are due."""
+        """Advance the clock and run the callbacks that are due."""
         until = self.now + seconds
         while due := [timer for timer in self._timers if timer.at <= until]:
             timer = min(due, key=lambda each: each.at)
@@ -121,7 +121,7 @@ class Network:
 
 
 class Client:
-    """A connection of `server` and the client at its other end."""
+    """A connection to `server`, and the client at its other end."""
 
     def __init__(self, server: Any, *, loop: Any = None, capacity: float = float("inf")) -> None:
         self.loop = loop or Loop()
@@ -139,7 +139,7 @@ class Client:
         return self
 
     def exchange(self) -> None:
-        """Transfer data in both directions until neither side sends any more."""
+        """Transfer data in both directions until neither side has more to send."""
         while True:
             if isinstance(self.loop, Loop):
                 self.loop.advance()
@@ -160,21 +160,21 @@ class Client:
         return stream_id
 
     def ask(self, body: bytes, headers: Sequence[tuple[str, str]] = HEADERS) -> int:
-        """Send a complete request and receive the response, if there is one already."""
+        """Send a complete request and receive the response, if available."""
         stream_id = self.open(headers)
         self.h2.send_data(stream_id, body, end_stream=True)
         self.exchange()
         return stream_id
 
     def of(self, stream_id: int, *kinds: type[Any]) -> list[Any]:
-        """Events of these kinds on one stream."""
+        """Return the events of these types on one stream."""
         return [each for each in self.events if isinstance(each, kinds) and getattr(each, "stream_id", 0) == stream_id]
 
     def body(self, stream_id: int) -> bytes:
         return b"".join(each.data for each in self.of(stream_id, h2.events.DataReceived))
 
     def status(self, stream_id: int) -> tuple[int, str] | None:
-        """The gRPC status and its text, None before they are received."""
+        """Return the gRPC status code and message, or None if not received yet."""
         for each in self.of(stream_id, h2.events.TrailersReceived, h2.events.ResponseReceived):
             found = dict(each.headers)
             if "grpc-status" in found:

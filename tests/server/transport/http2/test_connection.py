@@ -268,7 +268,7 @@ def test_pings_without_a_call_are_limited_more_strictly() -> None:
 
 
 def test_clients_may_ping_after_each_response() -> None:
-    """gRPC clients do this to measure the bandwidth."""
+    """gRPC clients do this to estimate bandwidth."""
     client = Client(EchoServer()).connect()
     for _ in range(20):
         client.ask(b"x")
@@ -279,7 +279,7 @@ def test_clients_may_ping_after_each_response() -> None:
 def test_a_silent_client_is_pinged_and_then_disconnected() -> None:
     client = Client(EchoServer(KeepalivePolicy(ping_after_s=10, ping_timeout_s=5))).connect()
     client.loop.advance(11)
-    client.exchange()  # the client answers the ping
+    client.exchange()  # the client acknowledges the ping
     client.loop.advance(12)
     assert not client.network.closed
     client.loop.advance(5)

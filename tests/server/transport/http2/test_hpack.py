@@ -1,4 +1,4 @@
-"""Decoding of request headers that an independent library has encoded."""
+"""Decoding of request headers encoded by an independent library."""
 
 from __future__ import annotations
 

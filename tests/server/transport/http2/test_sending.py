@@ -47,7 +47,7 @@ def test_requests_of_a_client_that_reads_slowly_are_handled() -> None:
 
 
 def test_reading_stops_if_the_client_never_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the acknowledgements of its frames would fill the memory."""
+    """Otherwise the acknowledgements of its frames would exhaust memory."""
     monkeypatch.setattr(http2, "_UNREAD_BYTES", 150_000)
     client = slow_client({b"long": b"x" * 500_000})
     call = send_request(client, b"long")
@@ -92,7 +92,7 @@ def test_a_long_response_is_sent_in_slices() -> None:
 
 
 def test_requests_are_deferred_and_refused_while_responses_are_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Once, 250 KB of requests produced 4 GB of responses that waited in memory."""
+    """Regression: 250 KB of requests produced 4 GB of buffered responses."""
     monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 100_000)
     monkeypatch.setattr("coord.server.transport.http2.reader._DEFERRED_BYTES", 5000)
     client = Client(EchoServer(answers={b"long": b"x" * 200_000})).connect()
@@ -122,7 +122,7 @@ def test_requests_of_streams_are_not_deferred(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_unread_stream_messages_do_not_defer_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise unread watches would block every write of their client for good."""
+    """Otherwise unread watches would block every write of their client forever."""
     monkeypatch.setattr("coord.server.transport.http2.writer._BACKLOG_BYTES", 100_000)
     client = Client(EchoServer()).connect()
     client.h2.increment_flow_control_window(1 << 20)
@@ -170,7 +170,7 @@ def test_a_closed_connection_has_no_reference_cycles() -> None:
         client.ask(b"long")
         client.connection.connection_lost(None)
         gone = weakref.ref(client.connection)
-        # Reference cycles of the test itself.
+        # Reference cycles created by the test itself.
         server.calls.clear()
         del client.network.connection, client
         assert gone() is None
