@@ -60,7 +60,7 @@ if sys.platform == "win32":
             self._job.release()
             return code
 
-    def start_child(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+    def start_child(command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
         """Like `subprocess.Popen`, but the process is killed if this one dies."""
         process = subprocess.Popen(command, creationflags=win32.CREATE_SUSPENDED, **options)
         win32.Job(process)  # its handle stays open until this process exits
@@ -128,6 +128,6 @@ else:
                 self._pipe = None
             return 128 - code if code < 0 else code
 
-    def start_child(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+    def start_child(command: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
         """Like `subprocess.Popen`, but the process is killed if this one dies."""
         return subprocess.Popen([sys.executable, "-P", launch.__file__, "exec", str(os.getpid()), *command], **options)

@@ -23,7 +23,7 @@ with coord.connect(sys.argv[1], timeout=60) as client:
     ("platform", "python"), [("win32", "wine.sh"), ("darwin", "macos.sh")], ids=["windows", "macos"]
 )
 def test_clients_on_two_systems_exclude_each_other(endpoint: str, platform: str, python: str) -> None:
-    command = [ROOT / "tools" / python, "-c", PROGRAM, endpoint]
+    command = [str(ROOT / "tools" / python), "-c", PROGRAM, endpoint]
     with (
         coord.connect(endpoint) as client,
         client.lock("held by linux"),
