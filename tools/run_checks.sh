@@ -165,7 +165,8 @@ prepare_python() {
 
 check_windows() {
     local failed=0
-    tools/wine.sh -m pytest -q -p no:cacheprovider @tests/portable.txt -m "not linux and not socket_table" || failed=1
+    tools/wine.sh -m pytest -q -p no:cacheprovider --basetemp="Z:$logs/windows.tmp" @tests/portable.txt \
+        -m "not linux and not socket_table" || failed=1
     pytest tests/e2e/portable/test_mixed.py -k windows --servers=bundled || failed=1
     tools/wine.sh --stop
     return "$failed"

@@ -18,7 +18,7 @@ export WINEPREFIX="$home/prefix" WINEDEBUG=-all WINEPATH="$(windows_path "$home/
 export WINEDLLOVERRIDES='mscoree=;mshtml=;winemenubuilder.exe=d;winedbg.exe=d;ucrtbase=n,b'
 export PYTHONTZPATH= # conda-forge ships time zones; Windows does not
 export OPENSSL_CONF="$(windows_path /etc/ssl/openssl.cnf)" # the tests make certificates, and conda-forge ships none
-unset PYTHONPATH
+unset PYTHONPATH TMPDIR # with a shared TMPDIR, pytest would try to clean up after its runs on Linux
 
 install_python() {
     for program in wine ld micromamba; do
